@@ -86,9 +86,24 @@ class AdminRequests:
     async def _on_each_group(
         self, code: int, ext: Mapping[str, object] | None, body: bytes = b"", *, cluster: str | None = None
     ) -> None:
-        """Execute a change on every broker group, each given some time to find a leader."""
-        for name in await self._leaders(cluster):
-            await self._call_group(name, code, ext, body)
+        """Execute a change on every broker group, each given some time to find a leader.
+
+        Raises the first error when all have had their turn: a group without a leader must not keep it from the others.
+        """
+        errors: list[QuorateError] = []
+
+        async def change(name: str) -> None:
+            try:
+                await self._call_group(name, code, ext, body)
+            except QuorateError as error:
+                errors.append(error)
+
+        names = list(await self._leaders(cluster))
+        async with trio.open_nursery() as nursery:
+            for name in names:
+                nursery.start_soon(change, name)
+        if errors:
+            raise errors[0]
 
     async def _call_group(
         self,

@@ -21,7 +21,7 @@ called there; handlers of messages are called in the event loop.
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator
-from contextlib import AbstractAsyncContextManager, AbstractContextManager, asynccontextmanager, nullcontext
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, asynccontextmanager, nullcontext, suppress
 from datetime import timedelta
 from functools import partial, wraps
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar, overload
@@ -73,6 +73,7 @@ from quorate.runtime.from_asyncio import (
     is_cancelled,
     this_task,
 )
+from quorate.runtime.portal import Closed
 from quorate.runtime.stop_signals import stopping_on_signals
 from quorate.transactions import Transaction
 from quorate.transactions import TransactionProducer as _TransactionProducer
@@ -259,7 +260,8 @@ class Inbox(Outlet[ReceivedMessage]):
         self, handlers: Handlers[ReceivedMessage], work: Callable[[], Awaitable[object]], concurrency: int
     ) -> None:
         try:
-            await self._portal.call_to_end(self._counter.work, work, concurrency)
+            with suppress(Closed):  # whoever closes the client leaves the block, too
+                await self._portal.call_to_end(self._counter.work, work, concurrency)
         finally:
             handlers.close()
 
@@ -406,10 +408,12 @@ class Client:
     async def send(self, *args: Any, **kwargs: Any) -> SendReceipt:
         if kwargs.get("order_key") is None:
             return await self._portal.call(self._inner.send, *args, **kwargs)
+        self._portal.check_loop()
         return await self._intake.send(*args, **kwargs)
 
     @_like(_Client.send_soon)
     async def send_soon(self, *args: Any, **kwargs: Any) -> PendingReceipt:
+        self._portal.check_loop()
         return await self._intake.put(*args, **kwargs)
 
     flush = _awaited(_Client.flush)
@@ -426,7 +430,8 @@ class Client:
         counter.shelf = shelf = AsyncioShelf[ReceivedMessage](self._portal, counter.fetch, counter.put_back)
         wake = partial(self._portal.loop.call_soon_threadsafe, counter.stop)
         with stopping_on_signals(wake if stop_on_signals else None):
-            async with AsyncioStay(self._portal, counter.open(self._inner.subscribe(*args, **kwargs))):
+            membership = counter.open(self._inner.subscribe(*args, **kwargs))
+            async with AsyncioStay(self._portal, membership, ends_with_client=True):
                 inbox = Inbox(self._portal, counter, shelf)
                 try:
                     yield inbox

@@ -68,6 +68,13 @@ def text_of(what: str, given: object) -> str:
     raise InvalidArgument(f"{what} is text, not {_kind(given)}")
 
 
+def concurrency_of(given: object) -> int:
+    """How many handlers may be at work. Without any, a program would end at once. Raises InvalidArgument."""
+    if isinstance(given, int) and given >= 1:
+        return given
+    raise InvalidArgument(f"concurrency is a whole number from 1 on, not {given!r}")
+
+
 def keys_of(key: object, keys: object) -> list[str]:
     """All keys of a message; `keys` may be a single one. Raises InvalidArgument."""
     if keys == ():

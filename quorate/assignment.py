@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import trio
 
 from quorate.attempts import LedElsewhere
-from quorate.errors import NoRoute, PullFailed, RequestRefused
+from quorate.errors import NoRoute, NoTopic, PullFailed, RequestRefused
 from quorate.process_queue import CACHE_MESSAGES, ProcessQueue
 from quorate.pull import pull_from
 from quorate.remoting.bodies import SubscriptionData
@@ -128,6 +128,8 @@ class Assignment:
             await client.routes.refresh(topic)
         except (NoRoute, RequestRefused) as error:
             client.log.debug("route refresh failed", topic=topic, reason=str(error))
+            if isinstance(error, NoTopic):  # it was deleted, perhaps for good
+                pause = REFUSED_PULL_S
         await client.clock.sleep(pause)
 
     def _address(self) -> str | None:

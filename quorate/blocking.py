@@ -434,7 +434,10 @@ class Client:
         self._portal.value.buffer.hurry()
 
     def close(self) -> None:
-        """Leave all groups, store what was acknowledged, and disconnect. May be called twice."""
+        """Leave all groups, store what was acknowledged, and disconnect. May be called twice.
+
+        In a handler, of messages or of a signal, it may return before that is done. The program's end waits for it.
+        """
         self._portal.close()
 
     @property
@@ -456,7 +459,9 @@ class Client:
             buffer = self._inner.buffer
             with self._lock:
                 if self._made_intake is None:
-                    self._made_intake = ThreadIntake(buffer, PendingReceipt, Crossing(self._portal, buffer).put)
+                    self._made_intake = ThreadIntake(
+                        buffer, PendingReceipt, Crossing(self._portal, buffer).put, self._portal.check_fork
+                    )
                     buffer.tell = self._made_intake.hear
         return self._made_intake
 
@@ -484,9 +489,10 @@ class Client:
         expect_loop(None)
         counter = Counter(self._portal, ReceivedMessage)
         counter.shelf = shelf = ThreadShelf[ReceivedMessage](self._portal, counter.fetch, counter.put_back)
+        membership = counter.open(self._inner.subscribe(*args, **kwargs))
         with (
             stopping_on_signals(counter.stop if stop_on_signals else None),
-            ThreadStay(self._portal, counter.open(self._inner.subscribe(*args, **kwargs))),
+            ThreadStay(self._portal, membership, ends_with_client=True),
         ):
             inbox = Inbox(self._portal, counter, shelf)
             try:

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 import trio
 
-from quorate.arguments import Start
+from quorate.arguments import Start, concurrency_of
 from quorate.handlers import Handlers, OrderBy, awaitable
 from quorate.loops import how_left, is_loop
 from quorate.member import Wishes
@@ -37,6 +37,8 @@ if TYPE_CHECKING:
 REDELIVER_S = 5.0
 LEAVE_S = 6.0
 GIVE_BACK_S = 1.5
+LOOK_S = 0.001
+"""A call that may not wait still waits for so long. It gets what is here, and a broker is asked for more."""
 INTERRUPTED = 1
 """Delay level of a message whose consumer was stopped: 1 s, since nothing is wrong with it."""
 
@@ -265,9 +267,10 @@ class Inbox:
     async def _run(
         self, handlers: Handlers[ReceivedMessage], work: Callable[[], Awaitable[object]], concurrency: int
     ) -> None:
+        count = concurrency_of(concurrency)
         try:
             async with trio.open_nursery() as nursery:
-                for _ in range(concurrency):
+                for _ in range(count):
                     nursery.start_soon(work)
         finally:
             handlers.close()
@@ -279,9 +282,9 @@ class Inbox:
     ) -> ReceivedMessage | None:
         """Wait for a message; None after `timeout` seconds, or if the inbox was stopped."""
         if timeout is not None:
-            with self._clock.move_on_after(timeout):
+            with self._clock.move_on_after(max(timeout, LOOK_S)):
                 return await self._next(None, admit)
-            return None
+            return self._take() if admit is None else None  # other tasks may have been busy for all that time
         if self._clock.wall_ms() == self._slice_ms:
             await trio.lowlevel.checkpoint_if_cancelled()
         else:

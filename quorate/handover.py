@@ -15,7 +15,7 @@ from weakref import WeakKeyDictionary, WeakValueDictionary
 
 import trio
 
-from quorate.arguments import level_of
+from quorate.arguments import concurrency_of, level_of
 from quorate.consumer import Inbox
 from quorate.loops import Left, how_left
 from quorate.received_message import ReceivedMessage, Settled
@@ -133,6 +133,7 @@ class Counter(Generic[M]):
 
     async def work(self, worker: Callable[[], object], count: int) -> None:
         """Have the program run `worker` so many times at once. They end before the inbox is left."""
+        count = concurrency_of(count)
         scope, ended = trio.CancelScope(), trio.Event()
         self._at_work[scope] = ended
         try:

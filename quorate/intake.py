@@ -74,6 +74,8 @@ class Intake(Generic[B]):
         self._producer.check_topic(message.topic)
         if not message.body:
             raise InvalidArgument("brokers store no empty body")
+        if type(timeout) is not float and not isinstance(timeout, int | float):  # the task that sends would fail
+            raise InvalidArgument(f"timeout is a number of seconds, not {timeout!r}")
         choice: Choice | None = None
         if queue is not None or selector is not None or order_key is not None:
             choice = _choice_of(queue, selector, order_key)
@@ -161,15 +163,20 @@ R = TypeVar("R", bound=PromisedReceipt)
 class ThreadIntake(Intake[R]):
     """For any number of threads."""
 
-    def __init__(self, buffer: SendBuffer, receipt_type: type[R], hand_over: HandOver) -> None:
+    def __init__(
+        self, buffer: SendBuffer, receipt_type: type[R], hand_over: HandOver, check_fork: Callable[[], None]
+    ) -> None:
+        """`check_fork` raises RuntimeError in a forked process, where nothing that one could wait for happens."""
         super().__init__(buffer, receipt_type, ThreadEvent, hand_over)
         self._lock = ThreadLock()
+        self._check_fork = check_fork
 
     def put(self, *args: Any, **kwargs: Any) -> R:
         """See `Client.send_soon`."""
         pending = self._make(*args, **kwargs)
         pending._intake = self
         nbytes = pending._nbytes
+        self._check_fork()
         with self._lock:
             waiter = None if self._room.enter_now(nbytes) else self._room.line_up(nbytes)
         if waiter is not None:
@@ -199,6 +206,7 @@ class ThreadIntake(Intake[R]):
             pending._watchers += 1
             return pending._get()
         expect_loop(None)
+        self._check_fork()
         with self._lock:
             pending._watchers += 1
             if pending._outcome is None and pending._event is None:

@@ -63,6 +63,9 @@ class Wishes:
                 raise InvalidArgument(problem)
         if not 1 <= self.batch_size <= 1024:
             raise InvalidArgument("batch_size is 1 to 1024")
+        interval = self.rebalance_interval
+        if not isinstance(interval, int | float) or not interval >= 0:
+            raise InvalidArgument(f"rebalance_interval is a number of seconds, not {interval!r}")
 
 
 class Member(ABC):
@@ -183,21 +186,30 @@ class Member(ABC):
         """Ask for the locks of queues; returns those granted, with the time until which they are trusted."""
         granted: dict[MessageQueue, float] = {}
         asked_at = self._clock.monotonic()
-        for name, topic, body in self._lock_bodies(queues):
+
+        async def ask(name: str, topic: str, body: bytes) -> None:
             try:
                 answer = await self._client.call_group(name, topic, RequestCode.LOCK_BATCH_MQ, None, body)
                 for queue in decode_body(answer.body, LockBatchResponseBody).lock_ok_mq_set:
                     granted[queue] = asked_at + LOCK_VALID_S
             except (RequestRefused, Unavailable, BodyError) as error:
                 self._client.log.debug("locks not granted", broker=name, reason=str(error))
+
+        async with trio.open_nursery() as nursery:
+            for each in self._lock_bodies(queues):
+                nursery.start_soon(ask, *each)
         return granted
 
     async def _unlock(self, queues: list[MessageQueue]) -> None:
-        for name, topic, body in self._lock_bodies(queues):
+        async def tell(name: str, topic: str, body: bytes) -> None:
             try:
                 await self._client.call_group(name, topic, RequestCode.UNLOCK_BATCH_MQ, None, body, timeout=1.0)
             except (RequestRefused, Unavailable) as error:
                 self._client.log.debug("locks not released", broker=name, reason=str(error))
+
+        async with trio.open_nursery() as nursery:
+            for each in self._lock_bodies(queues):
+                nursery.start_soon(tell, *each)
 
     def _lock_bodies(self, queues: list[MessageQueue]) -> list[tuple[str, str, bytes]]:
         """(broker group, a topic to find it by, request body), one for each broker group."""

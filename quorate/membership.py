@@ -123,29 +123,36 @@ class Membership(Member):
 
     async def _rebalance(self) -> bool:
         """Take and give up queues according to the present members; False if something could not be found out."""
-        complete = True
-        absences = self._absences
-        for topic in sorted(self._subscriptions):
-            try:
-                route = await self._client.routes.get(topic)
-                self._silent_topics.pop(topic, None)
-            except (NoRoute, RequestRefused) as error:
-                self._say_why_nothing_comes(topic, error)
-                complete = complete and topic == self.retry_topic
-                continue
-            members = await self._members(route)
-            if members is None or self._client.client_id not in members:
-                # The broker does not know this member yet: take nothing, but keep what we hold.
-                if members is not None:
-                    self._introduce()
-                complete = False
-                continue
-            mine = self._strategy(self._client.client_id, route.readable, members)
-            self.notice_absence()
-            if self._absences != absences:
-                return False  # that was the share before
-            complete = await self._apply(topic, mine) and complete
-        return complete
+        outcomes: list[bool] = []
+
+        async def share_out(topic: str, absences: int) -> None:
+            outcomes.append(await self._share_out(topic, absences))
+
+        # Side by side: a broker group without a leader must not hold up the topics that others have.
+        async with trio.open_nursery() as nursery:
+            for topic in sorted(self._subscriptions):
+                nursery.start_soon(share_out, topic, self._absences)
+        return all(outcomes)
+
+    async def _share_out(self, topic: str, absences: int) -> bool:
+        """The same for one topic. `absences` is how often this process was away when that began."""
+        try:
+            route = await self._client.routes.get(topic)
+            self._silent_topics.pop(topic, None)
+        except (NoRoute, RequestRefused) as error:
+            self._say_why_nothing_comes(topic, error)
+            return topic == self.retry_topic
+        members = await self._members(route)
+        if members is None or self._client.client_id not in members:
+            # The broker does not know this member yet: take nothing, but keep what we hold.
+            if members is not None:
+                self._introduce()
+            return False
+        mine = self._strategy(self._client.client_id, route.readable, members)
+        self.notice_absence()
+        if self._absences != absences:
+            return False  # that was the share before
+        return await self._apply(topic, mine)
 
     async def _members(self, route: TopicRoute) -> list[str] | None:
         """Client ids of the group, None if no broker could say."""

@@ -90,31 +90,38 @@ class PopMembership(Member):
     # ---------------------------------------------------------------------------------------------------- the sources
 
     async def _rebalance(self) -> bool:
-        complete = True
-        wanted: dict[tuple[str, str], None] = {}
-        for topic in sorted(self._subscriptions):
-            try:
-                route = await self._client.routes.get(topic)
-                self._silent_topics.pop(topic, None)
-            except (NoRoute, RequestRefused) as error:
-                self._say_why_nothing_comes(topic, error)
-                complete = complete and topic == self.retry_topic
-                wanted |= {key: None for key in self._sources if key[0] == topic}
-                continue
-            by_broker: dict[str, list[MessageQueue]] = {}
-            for queue in route.readable:
-                by_broker.setdefault(queue.broker_name, []).append(queue)
-            # Side by side: a group without a leader must not keep the others' messages.
-            async with trio.open_nursery() as nursery:
-                for broker_name, queues in by_broker.items():
-                    nursery.start_soon(self._pop_from, topic, broker_name, queues)
-            wanted |= {(topic, broker_name): None for broker_name in by_broker}
-            complete = complete and self._begun.issuperset(route.readable)
-        if self.is_stopped:
-            return complete
-        for key in [key for key in self._sources if key not in wanted]:
-            self._sources.pop(key).stop()
-        return complete
+        wanted: set[tuple[str, str]] = set()
+        outcomes: list[bool] = []
+
+        async def look_at(topic: str) -> None:
+            outcomes.append(await self._look_at(topic, wanted))
+
+        # Side by side: a group without a leader must not keep the others' messages.
+        async with trio.open_nursery() as nursery:
+            for topic in sorted(self._subscriptions):
+                nursery.start_soon(look_at, topic)
+        if not self.is_stopped:
+            for key in [key for key in self._sources if key not in wanted]:
+                self._sources.pop(key).stop()
+        return all(outcomes)
+
+    async def _look_at(self, topic: str, wanted: set[tuple[str, str]]) -> bool:
+        """Pop the topic wherever it is, which is added to `wanted`. False if something was not to be found out."""
+        try:
+            route = await self._client.routes.get(topic)
+            self._silent_topics.pop(topic, None)
+        except (NoRoute, RequestRefused) as error:
+            self._say_why_nothing_comes(topic, error)
+            wanted |= {key for key in self._sources if key[0] == topic}
+            return topic == self.retry_topic
+        by_broker: dict[str, list[MessageQueue]] = {}
+        for queue in route.readable:
+            by_broker.setdefault(queue.broker_name, []).append(queue)
+        async with trio.open_nursery() as nursery:
+            for broker_name, queues in by_broker.items():
+                nursery.start_soon(self._pop_from, topic, broker_name, queues)
+        wanted |= {(topic, broker_name) for broker_name in by_broker}
+        return self._begun.issuperset(route.readable)
 
     async def _pop_from(self, topic: str, broker_name: str, queues: list[MessageQueue]) -> None:
         """Pop these queues of one broker group, unless it does not know yet where the group begins."""

@@ -61,6 +61,9 @@ RETRIES_ELSEWHERE = 2
 HELD_S = 2.25
 """A node that knows no leader holds a send for 2 s before it says that the message is not stored."""
 
+ADDED_PROPERTIES_BYTES = 128
+"""Room for the properties that brokers and this client add."""
+
 SYSFLAG_PREPARED = 4
 """The sysFlag of a half message."""
 
@@ -139,7 +142,7 @@ class Producer:
             for name, value in properties.items():
                 if name in RESERVED_PROPERTIES:
                     raise InvalidArgument(f"property {name} belongs to the protocol")
-                found[name] = text_of(f"property {name}", value)
+                found[text_of("the name of a property", name)] = text_of(f"property {name}", value)
         if key is not None or keys != ():
             all_keys = keys_of(key, keys)
             if all_keys:
@@ -465,7 +468,10 @@ class _Send:
         """Done once there is a route: the id holds our address, which is known when a name server is connected."""
         self.body = self.producer._complete(self.message, self.batch)
         if self.selector is not None:
-            self._choose(self.selector(route.writable, self.message))
+            queue = self.selector(route.writable, self.message)
+            if not isinstance(queue, MessageQueue):
+                raise InvalidArgument(f"a selector returns one of the queues that it is given, not {queue!r}")
+            self._choose(queue)
         if PROPERTY_TRAN_MSG in self.message.properties:
             self.sys_flag = SYSFLAG_PREPARED
         else:
@@ -573,15 +579,17 @@ def _check_properties(properties: Mapping[str, str]) -> None:
     try:
         text = "".join([*properties, *properties.values()])
     except TypeError as error:
-        name = next(name for name, value in properties.items() if not isinstance(value, str))
-        raise InvalidArgument(f"property {name} must be text") from error
+        pairs = properties.items()
+        name = next(name for name, value in pairs if not (isinstance(name, str) and isinstance(value, str)))
+        raise InvalidArgument(f"property {name!r}: its name and its value are text") from error
     if NAME_VALUE_SEPARATOR in text or PROPERTY_SEPARATOR in text:
         separators = {NAME_VALUE_SEPARATOR, PROPERTY_SEPARATOR}
         name = next(name for name, value in properties.items() if separators & {*name, *value})
         raise InvalidArgument(f"property {name!r} holds a character that separates properties")
     size = len(encoded(text)) + 2 * len(properties)
-    if size > PROPERTIES_LIMIT_BYTES - 128:
-        raise InvalidArgument(f"properties of {size} bytes are over the limit of {PROPERTIES_LIMIT_BYTES}")
+    limit = PROPERTIES_LIMIT_BYTES - ADDED_PROPERTIES_BYTES
+    if size > limit:
+        raise InvalidArgument(f"properties of {size} bytes are over the limit of {limit}")
 
 
 def _receipt(

@@ -215,7 +215,13 @@ class PullConsumer:
 
     async def commit(self, queue: MessageQueue, offset: int, *, timeout: float = 3.0) -> None:
         """Store the group's offset; returns once it is committed. Raises RequestRefused, Unavailable. Checkpoint."""
-        await update_offset(self._client, self.group, queue, offset, timeout=timeout)
+        try:
+            await update_offset(self._client, self.group, queue, offset, timeout=timeout)
+        except RequestRefused as error:
+            if error.code != ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST:
+                raise
+            await self.pull(queue, offset, max_messages=1, timeout=timeout)  # with that, brokers know a new group
+            await update_offset(self._client, self.group, queue, offset, timeout=timeout)
 
     async def max_offset(self, queue: MessageQueue, *, timeout: float = 3.0) -> int:
         """The offset the next message will get. Raises RequestRefused, Unavailable. Checkpoint."""

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import trio
 
 from quorate.arguments import DELAYS_S
-from quorate.errors import QuorateError, RequestRefused, Unavailable
+from quorate.errors import InvalidArgument, QuorateError, RequestRefused, Unavailable
 from quorate.pop_batch import PopBatch
 from quorate.received_message import DEAD_LETTER
 from quorate.remoting.bodies import SubscriptionGroupConfig, decode_body
@@ -36,7 +36,9 @@ class Redelivery:
     def __init__(
         self, client: ClientInstance, producer: Producer, group: str, max_reconsume_times: int | None, *, orderly: bool
     ) -> None:
-        """`max_reconsume_times` is the limit of tries, None for that of the group."""
+        """`max_reconsume_times` is the limit of tries, None for that of the group. Raises InvalidArgument."""
+        if max_reconsume_times is not None and not isinstance(max_reconsume_times, int):
+            raise InvalidArgument(f"max_reconsume_times is a whole number, not {max_reconsume_times!r}")
         self._client = client
         self._producer = producer
         self._group = group
@@ -131,7 +133,7 @@ class PopRedelivery(Redelivery):
         if self.becomes_dead_letter(message, delay_level):
             return await super().hand_back(message, held, delay_level)
         assert isinstance(held, PopBatch)
-        level = delay_level or min(3 + message.reconsume_times, len(DELAYS_S))
+        level = min(delay_level or 3 + message.reconsume_times, len(DELAYS_S))  # brokers may have more levels
         return await held.give_back(message, DELAYS_S[level - 1])
 
     async def may_interrupt(self, message: MessageExt, queue: MessageQueue) -> bool:

@@ -27,6 +27,11 @@ from quorate.runtime.model import Clock
 
 POLL_S = 30.0
 MISSING_POLL_S = 3.0
+MISSING_MAX = 100
+"""So many topics are waited for that nobody has. A program may be given any number of wrong names."""
+KEPT_S = 5.0
+"""How long a route is used after all name servers have lost it. One that has just started knows no topic at all, until
+the brokers have found it."""
 PROVISIONAL_S = 0.2
 COALESCE_S = 0.02
 """A refresh this soon after the last one gets the same answer, without a request."""
@@ -108,6 +113,10 @@ class RouteCache:
         self._flights: dict[str, _Flight] = {}
         self._wanted: dict[str, float] = {}
         """Topics in use, with the time at which a name server was last asked for them."""
+        self._lost: dict[str, float] = {}
+        """Topics with a route that no name server knows any more, and since when."""
+        self._missing: dict[str, None] = {}
+        """Topics without a route, the one asked for last at the end."""
         self.on_change: list[Callable[[str], None]] = []
         """Called with the topic whenever its route has changed."""
 
@@ -121,6 +130,8 @@ class RouteCache:
     def forget(self, topic: str) -> None:
         """Stop polling for a topic that is no longer used."""
         self._wanted.pop(topic, None)
+        self._lost.pop(topic, None)
+        self._missing.pop(topic, None)
         self._routes.pop(topic, None)
 
     def broker_addresses(self) -> list[str]:
@@ -205,10 +216,21 @@ class RouteCache:
         return route
 
     async def _ask(self, topic: str, for_publish: bool) -> TopicRoute:
-        self._wanted.setdefault(topic, self._clock.monotonic())
-        data = await self.ask_name_server(topic)
+        try:
+            data = await self.ask_name_server(topic)
+        except (NoRoute, RequestRefused):
+            self._wanted.setdefault(topic, self._clock.monotonic())
+            raise
+        now = self._clock.monotonic()  # any other error means that nobody can be asked for such a name, now or later
+        self._wanted.setdefault(topic, now)
+        self._missing.pop(topic, None)
         if data is not None:
-            return route_of(topic, data, self._clock.monotonic())
+            self._lost.pop(topic, None)
+            return route_of(topic, data, now)
+        route = self._routes.get(topic)
+        if route is not None and not route.provisional and now < self._lost.setdefault(topic, now) + KEPT_S:
+            raise NoTopic(f"no name server knows topic {topic} any more")
+        self._lost.pop(topic, None)
         if for_publish:
             template = await self.ask_name_server(SYSTEM_TOPIC_TEMPLATE)
             if template is not None:
@@ -216,6 +238,9 @@ class RouteCache:
                 if route.writable:
                     return route
         self._routes.pop(topic, None)
+        self._missing[topic] = None
+        if len(self._missing) > MISSING_MAX:
+            self.forget(next(iter(self._missing)))
         raise NoTopic(f"no name server knows topic {topic}")
 
     async def ask_name_server(self, topic: str) -> TopicRouteData | None:
@@ -299,7 +324,7 @@ class RouteCache:
             await self._clock.sleep(1.0)
             now = self._clock.monotonic()
             for topic, asked_at in list(self._wanted.items()):
-                interval = POLL_S if topic in self._routes else MISSING_POLL_S
+                interval = POLL_S if topic in self._routes and topic not in self._lost else MISSING_POLL_S
                 if now - asked_at >= interval:
                     self._wanted[topic] = now
                     try:

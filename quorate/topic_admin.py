@@ -15,7 +15,10 @@ class TopicAdmin(AdminRequests):
 
     async def topics(self) -> list[str]:
         """All topic names, sorted."""
-        answer = await self._client.routes.call_name_server(RequestCode.GET_ALL_TOPIC_LIST_FROM_NAMESERVER)
+        answer = await self._client.routes.ask_name_servers(
+            RequestCode.GET_ALL_TOPIC_LIST_FROM_NAMESERVER,
+            is_known=lambda answer: bool(decode_body(answer.body, TopicList).topic_list),
+        )
         return sorted(decode_body(answer.body, TopicList).topic_list)
 
     async def create_topic(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import AbstractAsyncContextManager
+from contextlib import AbstractAsyncContextManager, suppress
 from contextvars import copy_context
 from functools import partial
 from types import TracebackType
@@ -13,7 +13,7 @@ from typing import Any, Generic, ParamSpec, TypeVar
 
 import trio
 
-from quorate.runtime.portal import Call, Portal, Shelf, Stay, ending_of
+from quorate.runtime.portal import Call, Closed, Portal, Shelf, Stay, ending_of
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -51,11 +51,15 @@ class AsyncioPortal(Portal[T]):
 
     def begin(self, function: Callable[P, Awaitable[R]], *args: P.args, **kwargs: P.kwargs) -> _FutureCall:
         """Have `function(*args, **kwargs)` awaited in trio's thread."""
-        if asyncio.get_running_loop() is not self.loop:
-            raise RuntimeError("this client belongs to another event loop: connect in the one that uses it")
+        self.check_loop()
         call = _FutureCall(self, partial(function, *args, **kwargs))
         self.submit(call)
         return call
+
+    def check_loop(self) -> None:
+        """Raise RuntimeError in any other loop, which would never hear that something is done."""
+        if asyncio.get_running_loop() is not self.loop:
+            raise RuntimeError("this client belongs to another event loop: connect in the one that uses it")
 
     async def call(self, function: Callable[P, Awaitable[R]], *args: P.args, **kwargs: P.kwargs) -> R:
         """The same, and wait for the result. When cancelled, it is cancelled there too."""
@@ -130,6 +134,7 @@ class AsyncioPortal(Portal[T]):
                 with trio.CancelScope(shield=True):
                     await errand.done.wait()
             self._errands_out.discard(errand)
+            self.run_errands()  # the function may have posted some, and the caller counts on them
         if errand.error is not None:
             raise errand.error
 
@@ -170,6 +175,7 @@ class _Errand:
         self._function = function
         self._context = copy_context()
         self._task: asyncio.Task[None] | None = None
+        self._token = trio.lowlevel.current_trio_token()
         self.done = trio.Event()
         self.error: Exception | None = None
 
@@ -194,7 +200,7 @@ class _Errand:
             self.error = error
         elif error is not None:
             self.error = RuntimeError(f"the task was ended by {error!r}")
-        self._portal.post(self.done.set)
+        self._token.run_sync_soon(self.done.set)  # while the client closes, nobody looks at what is posted
 
 
 class AsyncioShelf(Shelf[T]):
@@ -207,6 +213,7 @@ class AsyncioShelf(Shelf[T]):
         put_back: Callable[[Sequence[T]], None],
     ) -> None:
         super().__init__(portal, fetch, put_back)
+        self._check_loop = portal.check_loop
         self._loop = portal.loop
         self._waiting: deque[asyncio.Future[None]] = deque()
 
@@ -216,10 +223,11 @@ class AsyncioShelf(Shelf[T]):
         A cancelled call has taken nothing.
         """
         self._portal.check_fork()
+        self._check_loop()
         if timeout is None:
             return await self._get_next(admit)
         try:
-            async with asyncio.timeout(timeout):
+            async with asyncio.timeout(self.patience(timeout)):
                 return await self._get_next(admit)
         except TimeoutError:
             return None
@@ -265,9 +273,13 @@ class AsyncioShelf(Shelf[T]):
 class AsyncioStay(Generic[T]):
     """`async with` for a context in trio's thread."""
 
-    def __init__(self, portal: AsyncioPortal[Any], context: AbstractAsyncContextManager[T]) -> None:
+    def __init__(
+        self, portal: AsyncioPortal[Any], context: AbstractAsyncContextManager[T], *, ends_with_client: bool = False
+    ) -> None:
+        """`ends_with_client`: whoever closes the client leaves this, too, and that is no error."""
         self._portal = portal
         self._stay = Stay(portal, context)
+        self._expected = (Closed,) if ends_with_client else ()
 
     async def __aenter__(self) -> T:
         try:
@@ -280,7 +292,8 @@ class AsyncioStay(Generic[T]):
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         if not self._portal.has_ended:
-            await self._portal.call_to_end(self._stay.leave, ending_of(kind))
+            with suppress(*self._expected):
+                await self._portal.call_to_end(self._stay.leave, ending_of(kind))
 
 
 async def _until_done(future: asyncio.Future[Any], on_cancel: Callable[[], object] = lambda: None) -> None:

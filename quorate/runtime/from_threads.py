@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
+import sys
 import threading
 import time
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import AbstractAsyncContextManager
+from contextlib import AbstractAsyncContextManager, suppress
 from functools import partial
-from types import TracebackType
+from types import FrameType, TracebackType
 from typing import Any, Generic, ParamSpec, TypeVar
 
 import trio
 
-from quorate.runtime.portal import Call, Portal, Shelf, Stay, ending_of
+from quorate.runtime.portal import Call, Closed, Portal, Shelf, Stay, ending_of
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -32,8 +33,14 @@ class ThreadPortal(Portal[T]):
         return self.value
 
     def close(self) -> None:
-        """Leave the context. Raises what ended it before."""
+        """Leave the context, and wait for that. Raises what ended it before.
+
+        If the client's own code has called the program's function that does this, it only asks for it: trio's thread
+        may need the end of that function, or a lock that a signal handler keeps this thread from giving back.
+        """
         self.stop()
+        if _is_called_by_client():
+            return
         self.join()
         if self.failure is not None:
             raise self.reason()
@@ -120,7 +127,7 @@ class ThreadShelf(Shelf[T]):
             thing = None if self.is_closed else self.take()
             if thing is not None and (admit is None or admit(thing)):
                 return thing
-        deadline = None if timeout is None else time.monotonic() + timeout
+        deadline = None if timeout is None else time.monotonic() + self.patience(timeout)
         with self._changed:
             self._waiting += 1
             try:
@@ -165,9 +172,13 @@ class ThreadShelf(Shelf[T]):
 class ThreadStay(Generic[T]):
     """`with` for a context in trio's thread."""
 
-    def __init__(self, portal: ThreadPortal[Any], context: AbstractAsyncContextManager[T]) -> None:
+    def __init__(
+        self, portal: ThreadPortal[Any], context: AbstractAsyncContextManager[T], *, ends_with_client: bool = False
+    ) -> None:
+        """`ends_with_client`: whoever closes the client leaves this, too, and that is no error."""
         self._portal = portal
         self._stay = Stay(portal, context)
+        self._expected = (Closed,) if ends_with_client else ()
 
     def __enter__(self) -> T:
         try:
@@ -180,7 +191,21 @@ class ThreadStay(Generic[T]):
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         if not self._portal.has_ended:
-            self._portal.call_to_end(self._stay.leave, ending_of(kind))
+            with suppress(*self._expected):
+                self._portal.call_to_end(self._stay.leave, ending_of(kind))
+
+
+def _is_called_by_client() -> bool:
+    """Whether code of this package is at work below a function of the program: a handler of messages or of a signal."""
+    is_in_program = False
+    frame: FrameType | None = sys._getframe(1)
+    while frame is not None:
+        is_ours = str(frame.f_globals.get("__name__")).partition(".")[0] == "quorate"
+        if is_ours and is_in_program:
+            return True
+        is_in_program = not is_ours
+        frame = frame.f_back
+    return False
 
 
 def this_thread() -> threading.Thread:

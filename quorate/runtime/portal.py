@@ -27,6 +27,8 @@ T = TypeVar("T")
 
 FRESH_S = 1.0
 """What was fetched for a program is given back if it was not taken within this time: things may have changed."""
+LOOK_S = 0.01
+"""Whoever does not want to wait still waits for so long while trio's thread looks for something."""
 BATCH = 256
 _AT_EXIT_S = 10.0
 """How long the interpreter waits at its end for a loop that nobody has stopped."""
@@ -40,6 +42,13 @@ def ending_of(kind: type[BaseException] | None) -> Ending:
     if kind is None:
         return "done"
     return "failed" if issubclass(kind, Exception) else "cancelled"
+
+
+class Closed(RuntimeError):
+    """Nothing can be called any more, because the context was left."""
+
+    def __init__(self) -> None:
+        super().__init__("the client is closed")
 
 
 class Call(ABC):
@@ -59,7 +68,7 @@ class Call(ABC):
         self._scope = trio.CancelScope()
         context, self._context = self._context, None
         assert context is not None
-        context.run(portal.nursery.start_soon, self.serve_call, portal)
+        context.run(portal.start_soon, self.serve_call, portal)
 
     async def serve_call(self, portal: Portal[Any]) -> None:
         """Get the result, or the exception, for the caller."""
@@ -89,7 +98,7 @@ class Portal(ABC, Generic[T]):
     def __init__(self, context: Callable[[], AbstractAsyncContextManager[T]], name: str) -> None:
         self._context = context
         self._name = name
-        self._lock = threading.Lock()
+        self._lock = threading.RLock()  # a signal handler may stop what its own thread is starting
         self._thread: threading.Thread | None = None
         self._token: trio.lowlevel.TrioToken | None = None
         self._errands: deque[tuple[Callable[..., object], tuple[Any, ...]]] = deque()
@@ -97,6 +106,8 @@ class Portal(ABC, Generic[T]):
         """Whether trio is about to look into the queue. It does so when it begins."""
         self._sleeping: trio.lowlevel.ParkingLot
         self._is_forked = False
+        self._is_stopped = False
+        """Whether trio's thread knows that it is to leave the context."""
         self.has_ended = False
         self.failure: BaseException | None = None
         """What ended the loop before it was stopped."""
@@ -152,7 +163,7 @@ class Portal(ABC, Generic[T]):
             return RuntimeError("this client was connected before the process forked: connect again in the new process")
         if self.failure is not None:
             return self.failure.with_traceback(self._failed_at)  # without the places where it was raised before
-        return RuntimeError("the client is closed")
+        return Closed()
 
     def check_fork(self) -> None:
         """Raise RuntimeError in a process that was forked from the one with the thread."""
@@ -170,7 +181,7 @@ class Portal(ABC, Generic[T]):
     def lose_thread(self) -> None:
         """A fork copies no threads: the new process has only the object."""
         self._is_forked = self.has_ended = self._is_woken = True
-        self._lock = threading.Lock()  # the old one may be held by a thread that does not exist here
+        self._lock = threading.RLock()  # the old one may be held by a thread that does not exist here
 
     def _start(self) -> None:
         with self._lock:
@@ -213,7 +224,13 @@ class Portal(ABC, Generic[T]):
             function, args = self._errands.popleft()
             function(*args)
 
+    def start_soon(self, function: Callable[..., Awaitable[object]], *args: Any) -> None:
+        """Begin a task, unless the context is being left."""
+        if not self._is_stopped:
+            self.nursery.start_soon(function, *args)
+
     def _cancel(self) -> None:
+        self._is_stopped = True
         self.nursery.cancel_scope.cancel()
 
     def begun(self) -> None:
@@ -339,6 +356,10 @@ class Shelf(ABC, Generic[T]):
             return None
         return self._things.popleft()
 
+    def patience(self, timeout: float) -> float:
+        """How long to wait at least, so that what is ready in trio's thread gets here."""
+        return timeout if self._is_fetching else max(timeout, LOOK_S)
+
     def want(self, waiting: int) -> None:
         """Nothing is here for so many takers."""
         if not self._is_fetching and not self.is_closed:
@@ -359,7 +380,7 @@ class Shelf(ABC, Generic[T]):
 
     def _begin(self, limit: int) -> None:
         self._scope = trio.CancelScope()
-        self._portal.nursery.start_soon(self._get, limit, self._scope)
+        self._portal.start_soon(self._get, limit, self._scope)
 
     def _stop(self) -> None:
         if self._scope is not None:

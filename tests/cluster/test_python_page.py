@@ -1,6 +1,7 @@
 """The programs of docs/python.md and docs/python-reference.md that need a whole cluster.
 
-`tests/unit/quorate/test_snippets.py` has the others.
+`tests/unit/quorate/test_snippets.py` has the others. These share one cluster and its topics, so they must not run at
+the same time (`--dist loadfile`).
 """
 
 from __future__ import annotations
@@ -41,10 +42,9 @@ def run(*arguments: str) -> str:
     return ran.stdout
 
 
-@pytest.fixture
-def billing(quorate_cluster: Cluster) -> None:
-    """A consumer group with a dead letter."""
-    with quorate.blocking.connect(quorate_cluster.namesrv) as mq:
+def give_up_a_message(namesrv: str) -> None:
+    """The group `billing` gets a dead letter."""
+    with quorate.blocking.connect(namesrv) as mq:
         mq.send("orders", "no order")
         with mq.subscribe("orders", group="billing", start="earliest") as inbox:
             for message in inbox:
@@ -52,7 +52,8 @@ def billing(quorate_cluster: Cluster) -> None:
                 break
 
 
-def test_groups_are_watched(project: Path, billing: None) -> None:
+def test_groups_are_watched_and_managed(project: Path, quorate_cluster: Cluster) -> None:
+    give_up_a_message(quorate_cluster.namesrv)
     assert "billing is 0 messages behind" in run("lag.py")
     assert len(COMMANDS) == 5
     for command in COMMANDS:
@@ -60,14 +61,14 @@ def test_groups_are_watched(project: Path, billing: None) -> None:
         printed = run("-P", "-m", "quorate", *command.split(), *needs_yes)
         assert printed, command
 
-
-def test_the_examples_of_the_reference_run(project: Path, billing: None) -> None:
+    give_up_a_message(quorate_cluster.namesrv)
     assert re.search(r"^2 messages in queue \d from \d+\nstored as \w+\n$", run("options.py"))
     assert run("read.py").splitlines().count("on its way") == 1
     assert run("read.py") == "", "it goes on where it was"
     printed = run("manage.py")
-    for part in ("found b'can be filtered", "orders 0 is", "would repeat 1 messages", "given up", "\n1 sent again"):
+    for part in ("found b'can be filtered", "orders 0 is", "given up", "\n1 sent again"):
         assert part in printed
+    assert re.search(r"would repeat [1-9]\d* messages", printed), "how many depends on the queues they went to"
 
 
 def test_a_message_that_waits_is_recalled(project: Path) -> None:

@@ -309,8 +309,15 @@ async def test_a_client_ends_with_its_loop_and_belongs_to_it() -> None:
         async def program() -> None:
             async with aio.connect(cluster.namesrv) as mq:
                 kept.append(mq)
-                with pytest.raises(RuntimeError, match="another event loop"):
-                    await asyncio.to_thread(asyncio.run, mq.send("t", b""))
+                async with mq.subscribe("t", group="g") as inbox:
+                    for use in (
+                        mq.send("t", b""),
+                        mq.send("t", b"", order_key=1),
+                        mq.send_soon("t", b"x"),
+                        inbox.receive(),
+                    ):
+                        with pytest.raises(RuntimeError, match="another event loop"):
+                            await asyncio.to_thread(asyncio.run, use)
             with pytest.raises(RuntimeError, match="the client is closed"):
                 await mq.send("t", b"")
 

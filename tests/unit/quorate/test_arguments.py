@@ -75,6 +75,8 @@ def test_where_to_start() -> None:
         ({"topic": [None]}, "a topic is text, not None"),
         ({"filter": None}, "a filter is text"),
         ({"group": None}, "a group is text, not None"),
+        ({"rebalance_interval": timedelta(seconds=5)}, "rebalance_interval is a number of seconds"),
+        ({"max_reconsume_times": "3"}, "max_reconsume_times is a whole number, not '3'"),
     ],
 )
 async def test_subscriptions_that_mean_nothing(options: dict[str, Any], said: str) -> None:
@@ -120,3 +122,30 @@ async def test_a_text_is_no_batch() -> None:
     async with quorate.connect("127.0.0.1:9876") as mq:  # dials nothing before it is used
         with pytest.raises(quorate.InvalidArgument, match="a batch is a list of messages, not str"):
             await mq.send_batch("t", "hello")
+
+
+async def test_one_wrong_message_leaves_the_client_at_work() -> None:
+    seconds: Any = timedelta(seconds=5)
+    names: Any = {1: "a"}
+
+    def index_of_a_queue(_queues: object, _message: object) -> Any:
+        return 0
+
+    env = make_env()
+    async with fake_cluster(env) as cluster, quorate.connect(cluster.namesrv, env=env) as mq:
+        cluster.topics["t"] = 1
+        with pytest.raises(quorate.InvalidArgument, match="timeout is a number of seconds, not datetime"):
+            await mq.send_soon("t", b"x", timeout=seconds)
+        with pytest.raises(quorate.InvalidArgument, match="a selector returns one of the queues that it is given"):
+            await mq.send("t", b"x", selector=index_of_a_queue)
+        with pytest.raises(quorate.InvalidArgument, match="property 1: its name and its value are text"):
+            await mq.send_batch("t", [quorate.Message(topic="t", body=b"x", properties=names)])
+        await mq.send("t", b"right", properties=names)
+        (record,) = cluster.groups["broker-a"].queues["t", 0]
+        assert decode_stored(record).properties["1"] == "a"
+
+
+async def test_a_refusal_of_large_properties_names_the_limit_that_counts() -> None:
+    async with quorate.connect("127.0.0.1:9876") as mq:  # dials nothing before it is used
+        with pytest.raises(quorate.InvalidArgument, match="32640 bytes are over the limit of 32639"):
+            await mq.send("t", b"x", properties={"a": "b" * 32_637})

@@ -165,3 +165,26 @@ for _ in range(1000):
         done = await trio.run_process([sys.executable, "-c", text], capture_stdout=True)
         assert b"before the process forked: connect again" in done.stdout
         assert cluster.groups["broker-a"].stored("t") == [b"first", *[b"x"] * 1000]
+
+
+async def test_after_a_fork_nobody_waits_for_what_the_old_process_sends() -> None:
+    async with fake_cluster(make_env()) as cluster:
+        text = f"""
+import os, signal, quorate.blocking, quorate.intake
+quorate.intake.MESSAGES = 1
+mq = quorate.blocking.connect({cluster.namesrv!r})
+on_its_way = mq.send_soon("t", "x")
+if (child := os.fork()) == 0:
+    signal.alarm(5)
+    for use in (on_its_way.result, lambda: mq.send_soon("t", "no room")):
+        try:
+            use()
+        except RuntimeError as error:
+            print(error, flush=True)
+    os._exit(0)
+os.waitpid(child, 0)
+os._exit(0)
+"""
+        cluster.groups["broker-a"].nodes[0].is_frozen = True
+        done = await trio.run_process([sys.executable, "-c", text], capture_stdout=True)
+        assert done.stdout.count(b"before the process forked: connect again") == 2

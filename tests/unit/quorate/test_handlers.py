@@ -362,3 +362,26 @@ async def test_a_plain_function_may_handle_messages_too() -> None:
         await trio.to_thread.run_sync(asyncio.run, program(aio))
         assert offsets(cluster) == {0: 4}
         assert sorted(done) == [b"a0", b"b1", b"c0", b"d1"]
+
+
+@pytest.mark.parametrize("loop", ["trio", "asyncio", "none"])
+async def test_no_handler_at_all_is_a_mistake(loop: str) -> None:
+    """`concurrency=os.cpu_count() // 2` on a small machine: the program would end at once, without a word."""
+
+    async def consume_with_asyncio() -> None:
+        async with aio.connect(cluster.namesrv) as mq, mq.subscribe("t", group="g") as inbox:
+            await inbox.run_handler(print, concurrency=0)
+
+    def consume_in_thread() -> None:
+        with blocking.connect(cluster.namesrv) as mq, mq.subscribe("t", group="g") as inbox:
+            inbox.run_batches(print, concurrency=0)
+
+    env = make_env()
+    async with fake_cluster(env) as cluster:
+        with pytest.raises(quorate.InvalidArgument, match="concurrency is a whole number from 1 on, not 0"):
+            if loop == "trio":
+                async with quorate.connect(cluster.namesrv, env=env) as mq, mq.subscribe("t", group="g") as inbox:
+                    await inbox.run_handler(print, concurrency=0)
+            else:
+                program = consume_in_thread if loop == "none" else lambda: asyncio.run(consume_with_asyncio())
+                await run_in_thread(program)

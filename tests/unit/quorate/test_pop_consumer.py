@@ -13,11 +13,14 @@ import trio
 
 import quorate
 from quorate import aio, blocking
-from quorate.arguments import invisible_time_of
+from quorate.arguments import DELAYS_S, invisible_time_of
 from quorate.consumer import DEAD_LETTER
 from quorate.pop import pop
+from quorate.pop_batch import PopBatch
 from quorate.pull import subscription_of
+from quorate.redelivery import PopRedelivery
 from quorate.remoting.codes import RequestCode
+from quorate.remoting.message import MessageExt
 from quorate.runtime.testing import test_env as make_env
 from quorate.runtime.testing import wait_until
 from tests.unit.broker.node_rig import Cluster
@@ -335,3 +338,21 @@ async def test_a_broker_group_without_leader_does_not_keep_the_others_messages(s
             nursery.start_soon(inbox.receive)
             await wait_until(lambda: any(request.code == RequestCode.POP_MESSAGE for _, request in there.requests))
             nursery.cancel_scope.cancel()
+
+
+async def test_a_delay_level_that_only_brokers_know_is_the_longest_delay() -> None:
+    """`messageDelayLevel` may name more than RocketMQ's 18."""
+
+    class Batch(PopBatch):
+        def __init__(self) -> None:
+            self.delays: list[float] = []
+
+        async def give_back(self, message: MessageExt, after_s: float) -> bool:
+            self.delays.append(after_s)
+            return True
+
+    nobody: Any = None
+    batch = Batch()
+    way_back = PopRedelivery(nobody, nobody, "g", None, orderly=False)
+    assert await way_back.hand_back(MessageExt(topic="t", body=b"x", properties={}), batch, 19)
+    assert batch.delays == [DELAYS_S[-1]]

@@ -161,7 +161,8 @@ async def test_a_decision_that_comes_too_late_is_an_error(tmp_path: Path) -> Non
 
         mq.transaction_producer("shop", is_unknown_here)
         broker = cluster.nodes["n0"].broker
-        await wait_until(lambda: bool(broker.clients.producers("shop")), what="the broker to know whom to ask")
+        # It asks 15 times at most, and in vain if only the producer with the open block is known.
+        await wait_until(lambda: len(broker.clients.producers("shop")) == 2, limit=WITHIN_S, what="both to be known")
         with pytest.raises(quorate.RequestRefused, match="rolled back or given up before"):
             async with shop.transaction("orders", "slow", max_duration=0):
                 with trio.fail_after(WITHIN_S):

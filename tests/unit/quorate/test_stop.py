@@ -2,19 +2,25 @@
 
 from __future__ import annotations
 
+import asyncio
 import signal
 import subprocess
 import sys
+import threading
 from collections.abc import AsyncIterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
 
 import pytest
+import test_aio
+import test_blocking
 import trio
 import trio.testing
 from fake_cluster import fake_cluster
 from test_consumer import fill, offsets
 
 import quorate
+from quorate import aio, blocking
 from quorate.runtime.testing import test_env as make_env
 from quorate.runtime.testing import wait_until
 
@@ -262,3 +268,100 @@ with quorate.blocking.connect(NAMESRV) as mq, mq.subscribe("t", group="g", start
                 assert await worker.process.wait() == -signal.SIGINT
         assert offsets(cluster) == {0: 1}
         assert cluster.groups["broker-a"].sent_back == []
+
+
+async def test_workers_end_in_order_when_the_client_closes() -> None:
+    async with fake_cluster(make_env()) as cluster:
+        fill(cluster, 1)
+
+        async def in_asyncio() -> None:
+            async def work() -> None:
+                async with mq.subscribe("t", group="tasks", start="first") as inbox:
+                    async for _ in inbox:
+                        has_begun.set()
+
+            has_begun = asyncio.Event()
+            async with aio.connect(cluster.namesrv) as mq:
+                worker = asyncio.create_task(work())
+                await has_begun.wait()
+            await worker
+
+        def in_threads() -> None:
+            def work() -> None:
+                with mq.subscribe("t", group="threads", start="first") as inbox:
+                    for _ in inbox:
+                        has_begun.set()
+
+            has_begun = threading.Event()
+            with ThreadPoolExecutor() as pool, blocking.connect(cluster.namesrv) as mq:
+                worker = pool.submit(work)
+                assert has_begun.wait(10)
+                mq.close()
+                worker.result()
+
+        await test_aio.run(in_asyncio)
+        await test_blocking.run(in_threads)
+
+
+async def test_handlers_of_asyncio_end_when_another_task_closes_the_client() -> None:
+    async with fake_cluster(make_env()) as cluster:
+        fill(cluster, 1, queues=1)
+
+        async def program() -> None:
+            async def work() -> None:
+                async with mq.subscribe("t", group="g", start="first") as inbox:
+                    await inbox.run_handler(handle)
+
+            async def handle(message: aio.ReceivedMessage) -> None:
+                has_begun.set()
+
+            has_begun = asyncio.Event()
+            async with aio.connect(cluster.namesrv) as mq:
+                worker = asyncio.create_task(work())
+                await has_begun.wait()
+            await worker
+
+        await test_aio.run(program)
+        assert offsets(cluster) == {0: 1}
+
+
+async def test_a_handler_of_messages_may_close_the_client_of_threads() -> None:
+    async with fake_cluster(make_env()) as cluster:
+        fill(cluster, 1, queues=1)
+
+        def program() -> None:
+            mq = blocking.connect(cluster.namesrv)
+            with mq.subscribe("t", group="g", start="first") as inbox:
+                inbox.run_handler(lambda message: mq.close())
+            mq.close()
+
+        await test_blocking.run(program)
+        assert offsets(cluster) == {0: 1}
+
+
+async def test_a_signal_handler_may_close_the_client_of_threads() -> None:
+    """Also while the main thread holds a lock that the client needs for its end."""
+    program = """
+import signal, sys, quorate.blocking
+from quorate.in_flight import InFlight
+
+def interrupted(self, nbytes, enter_now=InFlight.enter_now):
+    signal.raise_signal(signal.SIGTERM)
+    return enter_now(self, nbytes)
+
+mq = quorate.blocking.connect(sys.argv[1])
+signal.signal(signal.SIGTERM, lambda *_: mq.close())
+for _ in range(1000):
+    mq.send_soon("t", "x")
+InFlight.enter_now = interrupted
+try:
+    while True:
+        mq.send_soon("t", "y")
+except RuntimeError as error:
+    print(error)
+"""
+    async with fake_cluster(make_env()) as cluster:
+        with trio.fail_after(10):
+            done = await trio.run_process([sys.executable, "-c", program, cluster.namesrv], capture_stdout=True)
+        assert done.stdout == b"the client is closed\n"
+        assert cluster.groups["broker-a"].stored("t").count(b"x") == 1000

@@ -7,13 +7,16 @@ from typing import Any
 
 import pytest
 
+from quorate import route_cache
 from quorate.errors import NoTopic
+from quorate.remoting.bodies import encode_names
 from quorate.remoting.codes import ResponseCode
 from quorate.remoting.command import Command
 from quorate.remoting.errors import ConnectFailed
 from quorate.route_cache import RouteCache
 from quorate.runtime.logs import get_logger
 from quorate.runtime.real import real_env
+from quorate.topic_admin import TopicAdmin
 
 ROUTE = (
     b'{"brokerDatas":[{"brokerName":"a","cluster":"c","brokerAddrs":{"0":"h:1"}}],"queueDatas":[{"brokerName":"a",'
@@ -64,3 +67,56 @@ async def test_a_topic_that_nobody_has_is_asked_for_once_at_each_that_answers() 
     with pytest.raises(NoTopic):
         await routes.get("T")
     assert sorted(servers.asked[3:]) == ["one", "two"]
+
+
+async def test_the_route_at_hand_serves_until_the_brokers_have_found_the_only_name_server(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(route_cache, "COALESCE_S", 0.0)
+    servers = NameServers(only="T")
+    routes = cache_of(servers)
+    route = await routes.get("T")
+    servers.topics["only"] = "TBW102"  # of a broker group that was quicker than the one that has the topic
+    for _ in range(2):
+        with pytest.raises(NoTopic, match="any more"):
+            await routes.refresh("T", for_publish=True)
+        assert routes.at_hand("T") is route
+    monkeypatch.setattr(route_cache, "KEPT_S", 0.0)
+    with pytest.raises(NoTopic):
+        await routes.refresh("T")
+    assert routes.known("T") is None
+
+
+async def test_wrong_names_are_not_asked_for_forever() -> None:
+    """A gateway gets the names of topics from others."""
+    routes = cache_of(NameServers(only="T"))
+    await routes.get("T")
+    for number in range(2 * route_cache.MISSING_MAX):
+        with pytest.raises(NoTopic):
+            await routes.get(f"wrong{number}", for_publish=True)
+    assert len(routes.topics()) == 1 + route_cache.MISSING_MAX
+    assert "T" in routes.topics()
+
+
+async def test_a_name_that_cannot_be_sent_is_never_asked_for_again() -> None:
+    """JSON may hold half a character. The task that polls would fail on it, and end the client."""
+
+    class Strict(NameServers):
+        def request(self, code: int, ext: dict[str, Any], body: bytes) -> Any:
+            ext["topic"].encode()
+            return super().request(code, ext, body)
+
+    routes = cache_of(Strict(only="T"))
+    with pytest.raises(UnicodeEncodeError):
+        await routes.get("half \ud83d")
+    assert routes.topics() == []
+
+
+async def test_the_list_of_topics_comes_from_one_that_has_some() -> None:
+    class Lists(NameServers):
+        async def invoke(self, address: str, request: Any, _timeout: float) -> Command:
+            names = [name for name in (self.topics[address],) if name]
+            return Command(code=ResponseCode.SUCCESS, opaque=0, body=encode_names("topicList", names))
+
+    client: Any = SimpleNamespace(routes=cache_of(Lists(young="", old="T")))
+    assert await TopicAdmin(client).topics() == ["T"]

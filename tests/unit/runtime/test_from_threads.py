@@ -1,11 +1,14 @@
-"""What several threads take from one shelf at the same time."""
+"""What several threads do at the same time."""
 
 from __future__ import annotations
 
 import threading
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from typing import Any
 
 import pytest
+import trio
 
 from quorate.runtime import portal
 from quorate.runtime.from_threads import ThreadPortal, ThreadShelf
@@ -31,3 +34,31 @@ def test_a_batch_and_another_thread_get_different_things(monkeypatch: pytest.Mon
     assert shelf.get_batch(10) == [1, 2]
     others[0].join()
     assert got == [None]
+
+
+def test_a_call_that_comes_while_the_context_is_left_harms_nobody() -> None:
+    """A function of the program is still at work then, and does what was posted meanwhile."""
+    refused: list[str] = []
+
+    def call_late() -> None:
+        with pytest.raises(RuntimeError) as caught:
+            running.call(trio.lowlevel.checkpoint)
+        refused.append(str(caught.value))
+
+    late = threading.Thread(target=call_late)
+
+    def work() -> None:
+        late.start()
+        while not running._errands:
+            late.join(0.001)
+
+    @asynccontextmanager
+    async def context() -> AsyncIterator[None]:
+        yield
+        await running.call_out(work)
+
+    running: ThreadPortal[None] = ThreadPortal(context, "test")
+    running.open()
+    running.close()
+    late.join()
+    assert refused == ["the client is closed"]

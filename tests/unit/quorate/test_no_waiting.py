@@ -1,0 +1,70 @@
+"""Programs that look for a message between other work, and do not wait for one: `receive(timeout=0)`."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+
+import pytest
+import trio
+from fake_cluster import fake_cluster
+from test_consumer import fill
+
+import quorate
+from quorate import aio, blocking
+from quorate.remoting.codes import RequestCode
+from quorate.runtime import portal
+from quorate.runtime.testing import test_env as make_env
+from quorate.runtime.testing import wait_until
+
+
+async def test_what_is_here_is_handed_out() -> None:
+    env = make_env()
+    async with fake_cluster(env) as cluster, quorate.connect(cluster.namesrv, env=env) as mq:
+        fill(cluster, 5, queues=1)
+        async with mq.subscribe("t", group="g", start="first") as inbox:
+            assert await inbox.receive() is not None
+            assert await inbox.receive(timeout=0) is not None
+            assert len(await inbox.receive_batch(timeout=-1)) == 3
+            assert await inbox.receive(timeout=0) is None
+
+
+async def test_popping_begins() -> None:
+    env = make_env()
+    async with fake_cluster(env, nodes=1) as cluster, quorate.connect(cluster.namesrv, env=env) as mq:
+        cluster.topics["t"] = 1
+        there = cluster.groups["broker-a"]
+        there.refuse = lambda request: (210, "nothing") if request.code == RequestCode.POP_MESSAGE else None
+        async with mq.subscribe("t", group="g", start="first", pop=True) as inbox:
+            await inbox.assigned.wait()
+            assert await inbox.receive(timeout=0) is None
+            await wait_until(lambda: any(request.code == RequestCode.POP_MESSAGE for _, request in there.requests))
+
+
+@pytest.mark.parametrize("loop", ["asyncio", "none"])
+async def test_a_program_may_look_seldom(loop: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """What was fetched for it has gone back by then."""
+    monkeypatch.setattr(portal, "FRESH_S", 0.01)
+    found: list[bytes] = []
+
+    async def look() -> None:
+        async with aio.connect(cluster.namesrv) as mq, mq.subscribe("t", group="g", start="first") as inbox:
+            while len(found) < 3:
+                found.extend(message.body for message in await inbox.receive_batch(timeout=0))
+                await asyncio.sleep(0.03)
+
+    def look_without_loop() -> None:
+        with (
+            blocking.connect(cluster.namesrv) as mq,
+            mq.subscribe("t", group="g", start="first") as inbox,
+        ):
+            while len(found) < 3:
+                found.extend(message.body for message in inbox.receive_batch(timeout=0))
+                time.sleep(0.03)
+
+    async with fake_cluster(make_env()) as cluster:
+        fill(cluster, 3, queues=1)
+        with trio.fail_after(5):
+            program = look_without_loop if loop == "none" else lambda: asyncio.run(asyncio.wait_for(look(), 4))
+            await trio.to_thread.run_sync(program, abandon_on_cancel=True)
+    assert found == [b"0", b"1", b"2"]
