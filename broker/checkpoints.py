@@ -230,7 +230,7 @@ class Checkpoints:
         tables, indexes, group = self._tables, self._indexes, self._group
         run_in_thread = self._env.run_in_thread
         run = self.runs
-        await indexes.queues.settle()
+        await indexes.queues.settle(run_in_thread)
         await indexes.keys.persist(run_in_thread)
         await indexes.queues.flush_long()
         if self.runs != run or self._missing is not None:
@@ -267,8 +267,8 @@ class Checkpoints:
         if not is_saved or self.runs != run:
             return  # the group has stopped meanwhile: an older checkpoint counts, with its own files
         self.saved_index = index
-        indexes.dedup_files.keep_only(saved)
-        indexes.keys.remove(dropped)
+        unused = [*indexes.dedup_files.unused(saved), *filter(self._env.files.exists, dropped)]
+        indexes.queues.throw_away_files(unused)
         await indexes.queues.drop_files(shrunk)
 
     def _begin_from(self, position: int) -> None:

@@ -35,14 +35,27 @@ ANSWER_S: Final = 3.0
 JUST_DELETED_S: Final = 10.0
 """So long after its deletion a topic is not created again because another group tells of it."""
 DELETED_MAX: Final = 10_000
+AGES: Final = "ages"
+"""The header field that says how many milliseconds ago each topic was created. The next leader does not know whom the
+last one has told, and tells everybody again. Who has deleted a topic since then does not create it again."""
 
 _AGAIN: Final = frozenset(
     {ResponseCode.SYSTEM_ERROR, ResponseCode.SYSTEM_BUSY, ResponseCode.SERVICE_NOT_AVAILABLE},
 )
 """Answers after which a group is told again."""
 
+_DIGITS_MAX: Final = 15
+
 RouteOf = Callable[[str], Awaitable[TopicRouteData | None]]
 Ask = Callable[[str, Command, float], Awaitable[Command]]
+
+
+def ages_in(request: Command, count: int) -> list[int]:
+    """How old each of so many topics is, in milliseconds. 0 if the request does not say."""
+    ages = request.ext.get(AGES, "").split()
+    if len(ages) != count or not all(age.isdecimal() and len(age) <= _DIGITS_MAX for age in ages):
+        return [0] * count
+    return [int(age) for age in ages]
 
 
 @define(eq=False)
@@ -61,6 +74,7 @@ class ClusterTopics:
         self._created: dict[str, _Created] = {}
         """While this node leads: topics that first sends have created here."""
         self._deleted: dict[str, float] = {}
+        """When topics were deleted here, on the monotonic clock. Those of the last hour, oldest first."""
         self._work = trio.Event()
         state.on_topics_changed.append(self._topics_changed)
         state.on_role.append(self._role_changed)
@@ -80,13 +94,15 @@ class ClusterTopics:
                 self._work.set()
         while self._deleted:
             oldest = next(iter(self._deleted))
-            if len(self._deleted) <= DELETED_MAX and self._deleted[oldest] > now - JUST_DELETED_S:
+            if len(self._deleted) <= DELETED_MAX and self._deleted[oldest] > now - TOLD_FOR_S:
                 break
             del self._deleted[oldest]
 
-    def is_just_deleted(self, name: str) -> bool:
-        """Whether somebody deletes this topic everywhere, so that news of it is out of date."""
-        return self._deleted.get(name, -JUST_DELETED_S) > self._clock.monotonic() - JUST_DELETED_S
+    def is_outdated(self, name: str, age_ms: int) -> bool:
+        """Whether a topic that another group created so long ago has been deleted here since. Just after a deletion
+        the age does not matter, because somebody may be deleting the topic everywhere."""
+        deleted_s = self._deleted.get(name)
+        return deleted_s is not None and deleted_s > self._clock.monotonic() - max(JUST_DELETED_S, age_ms / 1000)
 
     async def run(self, route_of: RouteOf, ask: Ask) -> None:
         """Tell the other groups. `route_of` asks the name servers, `ask` a broker. Cancel-safe."""
@@ -135,14 +151,18 @@ class ClusterTopics:
 
     async def _tell(self, broker: BrokerData, ask: Ask) -> None:
         group = broker.broker_name
+        topics = self._state.topics
         names = [name for name, created in self._to_tell().items() if group not in created.told][
             :TOPICS_PER_REQUEST_MAX
         ]
-        configs = [config for name in names if (config := self._state.topics.get(name)) is not None]
+        configs = [config for name in names if (config := topics.get(name)) is not None]
         if not configs:
             return
         body = encode_body(TopicConfigList(topic_config_list=configs))
-        command = Command(code=RequestCode.CREATE_CLUSTER_TOPICS, opaque=0, version=VERSION, body=body)
+        now_ms = self._clock.wall_ms()
+        ages = [max(0, now_ms - topics.first_sends.get(config.topic_name, now_ms)) for config in configs]
+        ext = {AGES: " ".join(map(str, ages))}
+        command = Command(code=RequestCode.CREATE_CLUSTER_TOPICS, opaque=0, version=VERSION, ext=ext, body=body)
         address = broker.broker_addrs.get(MASTER_ID) or next(iter(broker.broker_addrs.values()))
         try:
             answer = await ask(address, command, ANSWER_S)

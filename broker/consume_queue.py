@@ -1,7 +1,7 @@
 """ConsumeQueues: for each queue of a topic, 20-byte units that point to its messages in the log.
 
 Units are appended in memory when their entry is applied, so nothing above the commit index is ever here. They can be
-read at once, and are written to their file every second or when 4 KiB have gathered. At a start the files are cut to
+read at once, and are written to their file every second or when 32 KiB have gathered. At a start the files are cut to
 what the checkpoint of the tables covers, and the log is replayed for the rest. If the files hold less than that, for
 example after the log was copied from another node, all units are rebuilt from the log.
 
@@ -18,14 +18,14 @@ from __future__ import annotations
 import hashlib
 import heapq
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
 from itertools import islice
 from typing import Any, Final, Protocol
 
 import trio
 
-from broker.errors import DISK_FULL, PASSING
+from broker.errors import DISK_FULL, PASSING, sync_for_good
 from broker.queue_repair import Log, LostFiles, UnitsLost
 from broker.queue_state import QueueState
 from broker.records import STORE_TIMESTAMP_END, UNIT, UNIT_BYTES, store_timestamp_of
@@ -39,7 +39,9 @@ UPPER: Final = "UPPER"
 SETTLED_AT_ONCE: Final = 64
 """Queues that look for their minimum before other tasks may run."""
 AHEAD_UNITS: Final = 1_024
-"""How many units one read of a file brings. Consumers read a queue in order, so the next ones are wanted soon."""
+AHEAD_UNITS_MAX: Final = 8_192
+"""How many units one read of a file brings at least, and at most if few queues are read. Consumers read a queue in
+order, so the next ones are wanted soon."""
 FLUSHED_AT_ONCE: Final = 256
 """With more queues than this to write, only long tails are written."""
 LONG_AT_ONCE: Final = 64
@@ -53,7 +55,7 @@ DOUBT: Final = "~doubt"
 """A folder beside those of the topics. It says that a file was found to be wrong, so the next start looks at all of
 them. No topic has this name."""
 AHEAD_QUEUES: Final = 256
-"""For how many queues these units are kept. Together they take 5 MB at most."""
+"""For how many queues these units are kept. Together they take 17 MB at most."""
 
 
 FILE_NAME_BYTES: Final = 143
@@ -67,6 +69,23 @@ def folder_name(topic: str) -> str:
         return topic
     digest = hashlib.blake2b(topic.encode(), digest_size=16).hexdigest()
     return f"{topic[: FILE_NAME_BYTES - len(digest) - 1]}~{digest}"
+
+
+def _first_from(first_position: int, low: int, high: int, position_at: Callable[[int], int]) -> int:
+    """The first queue offset in [low, high) whose message does not lie before this position, or `high`. Looks near
+    `low` first: each trim takes only a small part of a queue."""
+    step = 1
+    while low < high and position_at(min(low + step, high) - 1) < first_position:
+        low = min(low + step, high)
+        step *= 2
+    high = max(low, min(low + step, high) - 1)
+    while low < high:
+        middle = (low + high) // 2
+        if position_at(middle) < first_position:
+            low = middle + 1
+        else:
+            high = middle
+    return low
 
 
 class LogReader(Log, Protocol):
@@ -99,7 +118,7 @@ class QueueTable:
         files: Files,
         data_dir: str,
         *,
-        flush_bytes: int = 4_096,
+        flush_bytes: int = 32_768,
         file_units: int = 300_000,
         open_files: int = 256,
     ) -> None:
@@ -212,16 +231,33 @@ class QueueTable:
             return
         try:
             self._files.make_dirs(self._trash)
-            self._trash_count += 1
-            target = f"{self._trash}/{self._trash_count}"
-            while self._files.exists(target):
-                self._trash_count += 1
-                target = f"{self._trash}/{self._trash_count}"
-            self._files.rename(path, target)
+            self._files.rename(path, self._place_in_trash())
         except OSError as error:
             if error.errno not in DISK_FULL:
                 raise
             self._files.remove_tree(path)  # a full disk has no space for a folder, but can always remove one
+
+    def _place_in_trash(self) -> str:
+        """A path that nothing has yet."""
+        self._trash_count += 1
+        while self._files.exists(f"{self._trash}/{self._trash_count}"):
+            self._trash_count += 1
+        return f"{self._trash}/{self._trash_count}"
+
+    def throw_away_files(self, paths: Sequence[str]) -> None:
+        """As `_throw_away`, for single files of this node. Raises OSError."""
+        if not paths:
+            return
+        folder = self._place_in_trash()
+        try:
+            self._files.make_dirs(folder)
+            for number, path in enumerate(paths):
+                self._files.rename(path, f"{folder}/{number}")
+        except OSError as error:
+            if error.errno not in DISK_FULL:
+                raise
+            for path in filter(self._files.exists, paths):
+                self._files.unlink(path)
 
     @property
     def trash(self) -> str:
@@ -311,10 +347,11 @@ class QueueTable:
             first, units = kept
             if first <= start and (end - first) * UNIT_BYTES <= len(units):
                 return units[(start - first) * UNIT_BYTES : (end - first) * UNIT_BYTES]
+        wanted = min(AHEAD_UNITS * AHEAD_QUEUES // (len(self.ahead) + 1), AHEAD_UNITS_MAX)
         # Go no further than this file, because the next one may be lost.
         file_units = self._file_bytes // UNIT_BYTES
         file_end = start - start % file_units + file_units
-        units = self._read_files(queue, start, max(end, min(start + AHEAD_UNITS, file_end, queue.tail_offset)))
+        units = self._read_files(queue, start, max(end, min(start + wanted, file_end, queue.tail_offset)))
         self.ahead[queue] = start, units
         if len(self.ahead) > AHEAD_QUEUES:
             del self.ahead[next(iter(self.ahead))]
@@ -534,7 +571,7 @@ class QueueTable:
                 # Use a separate descriptor, because the one in the LRU may be closed while this waits.
                 file = self._files.open(path)
                 try:
-                    await file.sync()
+                    await sync_for_good(file)
                 finally:
                     file.close()
             except FileNotFoundError:
@@ -705,44 +742,67 @@ class QueueTable:
 
     def _settle(self, queue: QueueState) -> None:
         """Raise the minimum to the first unit after the trimmed part. This is postponed if units are being rebuilt
-        now."""
+        now, or no descriptor is left."""
         first_position = self.trimmed_to
         low, high = queue.min_offset, queue.max_offset
         try:
-            if low < high and self.unit(queue, low)[0] < first_position:
-                while low < high:
-                    middle = (low + high) // 2
-                    if self.unit(queue, middle)[0] < first_position:
-                        low = middle + 1
-                    else:
-                        high = middle
-                queue.min_offset = low
-                self._shrunk[queue] = None
-        except UnitsLost:
+            low = _first_from(first_position, low, high, lambda offset: self.unit(queue, offset)[0])
+        except OSError as error:
+            if not isinstance(error, UnitsLost) and error.errno not in PASSING:
+                raise
             return
+        if low > queue.min_offset:
+            queue.min_offset = low
+            self._shrunk[queue] = None
         queue.settled_to = first_position
 
-    async def settle(self) -> None:
+    async def settle(self, run_in_thread: Callable[..., Awaitable[Any]]) -> None:
         """Make every queue look now, while other tasks may run in between, and rebuild what could not be read.
 
         Checkpoint (trio). Raises OSError.
         """
         await trio.lowlevel.checkpoint()
         if self.all_settled_to < self.trimmed_to:
-            self.all_settled_to = await self._settle_all(self.trimmed_to)
+            self.all_settled_to = await self._settle_all(self.trimmed_to, run_in_thread)
         if self._lost and self._log is not None:
             await self._lost.mend(self.unit, self._log)
 
-    async def _settle_all(self, first_position: int) -> int:
+    async def _settle_all(self, first_position: int, run_in_thread: Callable[..., Awaitable[Any]]) -> int:
         """Returns `first_position`, or 0 if some queue has to look again later."""
         is_whole = True
-        for number, queue in enumerate([queue for queues in self._topics.values() for queue in queues.values()], 1):
-            if queue.settled_to < self.trimmed_to and not queue.gone:
-                self._settle(queue)
-                is_whole &= queue.settled_to >= first_position
-            if number % SETTLED_AT_ONCE == 0:
-                await trio.lowlevel.checkpoint()
+        late = [
+            queue for queues in self._topics.values() for queue in queues.values() if queue.settled_to < self.trimmed_to
+        ]
+        for start in range(0, len(late), SETTLED_AT_ONCE):
+            some = late[start : start + SETTLED_AT_ONCE]
+            await run_in_thread(self._warm_up, some, first_position)
+            for queue in some:
+                if queue.settled_to < self.trimmed_to and not queue.gone:
+                    self._settle(queue)
+                    is_whole &= queue.settled_to >= first_position
         return first_position if is_whole else 0
+
+    def _warm_up(self, queues: Sequence[QueueState], first_position: int) -> None:
+        """Bring what `_settle` reads into the page cache. For a thread, since a busy disk takes long."""
+        for queue in queues:
+            with suppress(OSError):  # `_settle` will meet it, too
+                self._warm_up_one(queue, first_position)
+
+    def _warm_up_one(self, queue: QueueState, first_position: int) -> None:
+        opened: dict[int, File] = {}  # of its own, since the event loop may delete or replace these files meanwhile
+
+        def position_at(offset: int) -> int:
+            at = offset * UNIT_BYTES
+            first = at - at % self._file_bytes
+            if first not in opened:
+                opened[first] = self._files.open(self._path(queue, first))
+            return int.from_bytes(opened[first].pread(UNIT_BYTES, at - first)[:8])
+
+        try:
+            _first_from(first_position, queue.min_offset, queue.tail_offset, position_at)
+        finally:
+            for file in opened.values():
+                file.close()
 
     def collect_shrunk(self) -> list[tuple[QueueState, int]]:
         """For a checkpoint: queues with their minimum. Their files before it are removed once the checkpoint is
@@ -761,11 +821,15 @@ class QueueTable:
             if queue.gone:
                 continue  # the files in its folder now belong to a new topic of that name
             folder = self._folder_of(queue)
-            for name in self._files.listdir(folder):
-                if name.isdecimal() and int(name) + self._file_bytes <= minimum * UNIT_BYTES:
-                    self._open.drop(f"{folder}/{name}")
-                    self._unsynced.pop(f"{folder}/{name}", None)
-                    self._files.unlink(f"{folder}/{name}")
+            unused = [
+                f"{folder}/{name}"
+                for name in self._files.listdir(folder)
+                if name.isdecimal() and int(name) + self._file_bytes <= minimum * UNIT_BYTES
+            ]
+            for path in unused:
+                self._open.drop(path)
+                self._unsynced.pop(path, None)
+            self.throw_away_files(unused)
 
     def remove_all(self) -> None:
         """Forget everything and delete the files. They will be rebuilt from the log."""

@@ -59,6 +59,8 @@ class BrokerContext:
         self._memory_reach = env.ids.memory_bytes * 2 // 5
         self.pull_offsets: dict[tuple[str, str, int], int] = {}
         """Offset of the newest pull by (group, topic, queue id). Only people look at it, so it may be cleared."""
+        self.earliest_ms = -1
+        """Store time of the oldest message, as last looked up for people."""
         self.remade = RemadeTopics(state, self.clients, self.pull_offsets)
         self.failures = state.failures
         self.jobs = Jobs(self.failures)
@@ -75,6 +77,20 @@ class BrokerContext:
         self.cluster_topics = ClusterTopics(state)
         self.replies = Replies(state, self.clients)
         self.on_thin_out.append(self.replies.requesters.forget_closed)
+        state.on_topics_changed.append(self._topics_changed)
+        state.on_groups_changed.append(self._groups_changed)
+
+    def _topics_changed(self, names: list[str]) -> None:
+        for name in names:
+            if self.state.topics.get(name) is None:
+                self.stats.forget_topic(name)
+                self.resets.forget(topic=name)
+
+    def _groups_changed(self, names: list[str]) -> None:
+        for name in names:
+            if self.state.groups.get(name) is None:
+                self.stats.forget_group(name)
+                self.resets.forget(group=name)
 
     # ------------------------------------------------------------------------------------------------------- groups
 

@@ -329,12 +329,10 @@ class DedupFiles:
         finally:
             file.close()
 
-    def keep_only(self, saved: list[SavedGeneration]) -> None:
-        """Remove the files of generations that a saved checkpoint no longer names. Raises OSError."""
+    def unused(self, saved: list[SavedGeneration]) -> list[str]:
+        """The files of generations that a saved checkpoint no longer names."""
         wanted = {f"{one.start_index:020d}" for one in saved}
-        for name in self._files.listdir(self.folder):
-            if name not in wanted:
-                self._files.unlink(f"{self.folder}/{name}")
+        return [f"{self.folder}/{name}" for name in self._files.listdir(self.folder) if name not in wanted]
 
     def remove_all(self) -> None:
         """Start again without files. Raises OSError."""

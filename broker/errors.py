@@ -8,6 +8,8 @@ from __future__ import annotations
 from errno import EDQUOT, EMFILE, ENFILE, ENOSPC
 from typing import Final
 
+from quorate.runtime.model import File
+
 DISK_FULL: Final = frozenset({ENOSPC, EDQUOT})
 """Errors of a full disk. Queues, index and checkpoints follow the log, and wait in memory until there is space
 again."""
@@ -22,3 +24,12 @@ class StartupError(OSError):
 
 class NodeStopped(OSError):
     """The node had to stop, because it might have served or stored something wrong. The text says what was found."""
+
+
+async def sync_for_good(file: File) -> None:
+    """As `File.sync`, but no error is a passing one: the lost pages count as clean, so the next sync would succeed
+    without them. The next start makes them again from the log. Checkpoint. Raises NodeStopped."""
+    try:
+        await file.sync()
+    except OSError as error:
+        raise NodeStopped(f"sync of {file.path} failed: {error}") from error

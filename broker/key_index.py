@@ -25,7 +25,7 @@ from typing import Any, Final
 import trio
 from attrs import frozen
 
-from broker.errors import PASSING
+from broker.errors import PASSING, sync_for_good
 from broker.tables import InvariantBroken
 from quorate.runtime.files import sync_dirs
 from quorate.runtime.model import File, Files
@@ -228,15 +228,19 @@ class KeyIndex:
     async def sync(self, run_in_thread: Callable[..., Awaitable[Any]]) -> None:
         """Make the segment files written so far durable. Checkpoint (trio). Raises OSError."""
         unsynced, self._unsynced = self._unsynced, []
-        for path in unsynced:
-            if self._files.exists(path):
-                file = self._files.open(path)
-                try:
-                    await file.sync()
-                finally:
-                    file.close()
-        if unsynced:
-            await run_in_thread(sync_dirs, self._files, [self.folder, self._data_dir])
+        try:
+            for path in unsynced:
+                if self._files.exists(path):
+                    file = self._files.open(path)
+                    try:
+                        await sync_for_good(file)
+                    finally:
+                        file.close()
+            if unsynced:
+                await run_in_thread(sync_dirs, self._files, [self.folder, self._data_dir])
+        except OSError:
+            self._unsynced = unsynced + self._unsynced  # the next checkpoint relies on them too
+            raise
 
     @staticmethod
     def _describe(path: str, data: bytes) -> KeySegment:
@@ -394,7 +398,8 @@ class KeyIndex:
         return self._describe(path, head)
 
     def trim(self, first_position: int) -> None:
-        """Drop segments whose messages all lie before the log's first position. Their files stay until `remove`."""
+        """Drop segments whose messages all lie before the log's first position. Their files stay until a checkpoint is
+        saved without them."""
         while self._segments and self._segments[0].last_position < first_position:
             self._dropped.append(self._segments.pop(0).path)
 
@@ -406,9 +411,3 @@ class KeyIndex:
     def give_back_dropped(self, dropped: list[str]) -> None:
         """The checkpoint was not completed, so these files wait for the next one."""
         self._dropped = dropped + self._dropped
-
-    def remove(self, dropped: list[str]) -> None:
-        """Remove the files of dropped segments, once a checkpoint without them is saved. Raises OSError."""
-        for path in dropped:
-            if self._files.exists(path):
-                self._files.unlink(path)

@@ -144,18 +144,23 @@ class BrokerNode:
                 started = True
                 task_status.started()
 
+            reason: OSError | None = None  # the first versions of Python 3.11 put what `except*` raises into a group
             try:
                 await self._run_services(listener, running)
             except* InvariantBroken as errors:
-                raise NodeStopped(f"invariant broken, the node stops: {_first(errors)}") from errors
+                reason = NodeStopped(f"invariant broken, the node stops: {_first(errors)}")
+                reason.__cause__ = errors
             except* (LedgerError, OSError) as errors:
-                if started:
-                    raise NodeStopped(str(_first(errors))) from errors
-                raise StartupError(self._why_not_started(_first(errors))) from errors
+                if reason is None:
+                    first = _first(errors)
+                    reason = NodeStopped(str(first)) if started else StartupError(self._why_not_started(first))
+                    reason.__cause__ = errors
             finally:
                 self._stopped.set()
                 with trio.CancelScope(shield=True):
                     await listener.aclose()
+            if reason is not None:
+                raise reason
 
     def _why_not_started(self, error: BaseException) -> str:
         if not isinstance(error, OSError) or error.errno not in DISK_FULL:
@@ -273,6 +278,7 @@ class BrokerNode:
             limits=limits,
             further=further,
             cut_frames=hot.cut_frames if hot is not None else None,
+            short_cut=self.pull.short_cut,
             task_status=task_status,
         )
 

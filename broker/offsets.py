@@ -121,13 +121,20 @@ class OffsetTable:
         return offset if offset >= 0 else None
 
     def topics_of(self, group: str) -> list[str]:
-        return sorted(topic for (owner, topic), _queues in self.rows() if owner == group)
+        return sorted(key[1] for key in self._committed if key[0] == group and self._has_any(key))
 
     def groups_of(self, topic: str) -> list[str]:
-        return sorted(group for (group, name), _queues in self.rows() if name == topic)
+        return sorted(key[0] for key in self._committed if key[1] == topic and self._has_any(key))
 
-    def groups(self) -> list[str]:
-        return sorted({group for (group, _topic), _queues in self.rows()})
+    def topics_by_group(self) -> dict[str, list[str]]:
+        """Of every group with offsets. To ask for them group by group takes minutes if there are thousands."""
+        found: dict[str, list[str]] = {}
+        for group, topic in sorted(filter(self._has_any, self._committed)):
+            found.setdefault(group, []).append(topic)
+        return found
+
+    def _has_any(self, key: tuple[str, str]) -> bool:
+        return any(offset >= 0 for offset in self._committed[key].values())
 
     def of_topic(self, group: str, topic: str) -> dict[int, int]:
         return dict(sorted(_offsets_in(self._committed.get((group, topic), {})).items()))
@@ -144,8 +151,15 @@ class OffsetTable:
     # -------------------------------------------------------------------------------------------------- leader's side
 
     def update(self, group: str, topic: str, queue_id: int, offset: int) -> None:
-        """A one-way update on the leader. It is in the log within `offsets_interval_ms`."""
-        self._delta[group, topic, queue_id] = offset
+        """A one-way update on the leader. It is in the log within `offsets_interval_ms`.
+
+        Clients repeat all their offsets every few seconds. What is committed already needs no entry.
+        """
+        key = group, topic, queue_id
+        if key not in self._in_flight and self.query(*key) == offset:
+            self._delta.pop(key, None)
+        else:
+            self._delta[key] = offset
 
     def begin(self, group: str, topic: str, queue_id: int) -> None:
         """As `update`, for a group that has asked where to begin."""

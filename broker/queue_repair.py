@@ -173,7 +173,10 @@ class LostFiles:
             units = await self._units_of(facts, log, queue, range(wanted[0], wanted[-1] + 1), start, stop)
             if units is None or queue.gone:
                 return queue.gone
-            for offset in wanted:
+            # The queue may not have looked for its minimum since the log was trimmed. Zeros lie before any position.
+            is_trimmed = 0 < start == log.first_position
+            first_kept = min(units, default=wanted[-1] + 1) if is_trimmed else wanted[0]
+            for offset in [offset for offset in wanted if offset >= first_kept]:
                 if offset not in units:
                     raise InvariantBroken(f"{queue!r} lost the unit at {offset}, and the log has no such message")
                 at = (offset - first) * UNIT_BYTES

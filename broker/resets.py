@@ -38,6 +38,11 @@ class PendingResets:
         """The offset for the answer to the next pull. It is removed from the table."""
         return self._offsets.pop((group, topic, queue_id), None)
 
+    def forget(self, *, group: str | None = None, topic: str | None = None) -> None:
+        """This group or topic was deleted. The next one of that name begins anew."""
+        for key in [key for key in self._offsets if group == key[0] or topic == key[1]]:
+            del self._offsets[key]
+
     def clear(self) -> None:
         """This node no longer leads."""
         self._offsets.clear()

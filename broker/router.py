@@ -14,7 +14,6 @@ from broker.forward import ForwardedConnection, Forwarder
 from broker.known_offsets import answer_known_offset, known_offset_answer
 from broker.overload import Overload
 from broker.peer_messages import first_request_id
-from broker.processors.pull_runs import KNOWN, PULLED_AT_ONCE_BYTES
 from broker.processors.send_runs import TakeRun
 from broker.routes import ANY, ASSUMED, HOLDER, LEADER, LOG, READS, WITH_OFFSETS, HotHandler, HotRoute, Route, Routes
 from dledger.errors import NotLeader, Overloaded, TooLarge
@@ -29,6 +28,8 @@ if TYPE_CHECKING:
 
 BAD_INPUT: Final = (HeaderError, BodyError)
 """The request cannot be read: it is answered with 1 and the reason."""
+PULLED_AT_ONCE_BYTES: Final = 65_536
+"""When more than this waits for a client, its next pull has to wait until the socket has taken it."""
 
 
 class _NotItsTurn(Exception):
@@ -64,7 +65,6 @@ class Router:
         self._overload = Overload(broker.env.clock.monotonic, self._answers)
         self._hot_in_overload = {**self._hot_on_others, **dict.fromkeys(self._sends, self._overload.refuse)}
         self._take_runs = {code: route.take_run for code, route in hot.items() if route.take_run is not None}
-        self._take_pulls = self._take_runs.get(int(RequestCode.PULL_MESSAGE))
         self._runs: dict[int, TakeRun] = {}
         self._choose_sends()
         broker.quotas.on_changed.append(self._choose_sends)
@@ -104,15 +104,6 @@ class Router:
 
         Raises RemoteProtocolError for an unreadable header, which ends the connection.
         """
-        if KNOWN in conn.attributes and self._take_pulls is not None and self._group.is_ready_leader:
-            # Mostly this is all, and nothing goes into the log.
-            try:
-                taken = self._take_pulls(frames, 0, conn)
-            except UNEXPECTED:
-                taken = 0  # `_take` will meet it again, and answer
-            if taken == len(frames):
-                return None
-            frames = frames[taken:]
         self._group.gather()
         try:
             return self._take(conn, frames)

@@ -143,8 +143,8 @@ def _messages(send: SendProcessor, pull: PullProcessor, send_back: SendBacks) ->
         RequestCode.SEND_BATCH_MESSAGE: HotRoute(send.handle_send, LEADER, ASSUMED, LOG, CHANGES, send.take_run),
         RequestCode.CONSUMER_SEND_MSG_BACK: Route(send_back.handle, LEADER, ASSUMED, LOG, CHANGES),
         # Without the log a pull is refused, not passed on. The client then asks another node.
-        RequestCode.PULL_MESSAGE: HotRoute(pull.handle, ANY, ASSUMED, NO_LOG, READS, pull.take_run),
-        RequestCode.LITE_PULL_MESSAGE: HotRoute(pull.handle, ANY, ASSUMED, NO_LOG, READS, pull.take_run),
+        RequestCode.PULL_MESSAGE: HotRoute(pull.handle, ANY, ASSUMED, NO_LOG, READS),
+        RequestCode.LITE_PULL_MESSAGE: HotRoute(pull.handle, ANY, ASSUMED, NO_LOG, READS),
     }
 
 

@@ -6,7 +6,6 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from broker.records import UNIT
 from broker.topics import TIMER_TOPIC
 from quorate.remoting.codes import SCHEDULE_TOPIC, VERSION, version_name
 
@@ -84,15 +83,21 @@ def _storage(broker: BrokerContext) -> dict[str, str]:
 
 def _earliest_ms(broker: BrokerContext) -> int:
     """Store time of the oldest message; -1 if there is none. With thousands of topics, only some are looked at, because
-    each look may open a file."""
+    each look may open a file.
+
+    After a trim, a thread looks first where the queues begin now (`Upkeep`). Until then the answer stays the same.
+    """
     queues = broker.state.queues
+    if queues.all_settled_to < queues.trimmed_to and broker.earliest_ms >= 0:
+        return broker.earliest_ms
     oldest: tuple[int, str, int] | None = None
     for queue in queues.some(TOPICS_LOOKED_AT):
         if queue.min_offset < queue.max_offset:
-            position = UNIT.unpack_from(queues.units(queue.topic, queue.queue_id, queue.min_offset, 1))[0]
+            position = queues.unit(queue, queue.min_offset)[0]
             if oldest is None or position < oldest[0]:
                 oldest = (position, queue.topic, queue.queue_id)
-    return -1 if oldest is None else queues.earliest_store_time(oldest[1], oldest[2])
+    broker.earliest_ms = -1 if oldest is None else queues.earliest_store_time(oldest[1], oldest[2])
+    return broker.earliest_ms
 
 
 def _queues_of_work() -> dict[str, str]:

@@ -126,6 +126,7 @@ class BrokerState:
         self.on_topic_outdated = self.topics.on_outdated
         """Also called when the permission has changed."""
         self.on_topics_changed.append(self._tell_unread)
+        self.on_topics_changed.append(self._forget_files)
 
     def attach(self, group: RaftGroup) -> None:
         """Set the group whose state machine this is, before it runs."""
@@ -430,6 +431,12 @@ class BrokerState:
                     read_queues=config.read_queue_nums,
                     messages=unread,
                 )
+
+    def _forget_files(self, topics: list[str]) -> None:
+        """A deleted topic has taken its queues' files with it. A start from a checkpoint that still names them would
+        make the queues of all topics again, from the whole log."""
+        if any(self.topics.get(topic) is None for topic in topics):
+            self.checkpoint_soon()
 
     def _propose_locks(self, rows: list[LockRow], done: Done) -> None:
         self.propose_op(("locks", rows), done)

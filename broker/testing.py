@@ -121,11 +121,14 @@ class MemoryGroup:
             if used + record_bytes <= BATCH_BYTES and self._count < self.batch_records:
                 return self._batch_end
             self.seal()
+        self._begin(record_bytes)
+        return self._batch_end
+
+    def _begin(self, record_bytes: int) -> None:
         self._check(record_bytes)
         self._batch_position = len(self._log)
         self._batch_end = self._batch_position + HEADER_BYTES
         self._staged = None
-        return self._batch_end
 
     def _check(self, nbytes: int) -> None:
         if not self.is_ready_leader:
@@ -148,7 +151,7 @@ class MemoryGroup:
         if first_bytes:
             self.reserve(first_bytes)
         elif not self._parts:
-            return 0, 0, 0
+            self._begin(0)
         used = self._batch_end - self._batch_position
         return self._batch_end, max(first_bytes, BATCH_BYTES - used), self.batch_records - self._count
 
@@ -330,6 +333,11 @@ class MemoryConnection:
         self.attributes: dict[str, Any] = {}
         self.written: list[bytes] = []
         self.flushes = 0
+        self.told: Any = None
+        """What the server's short cut knows of this client."""
+
+    def tell_short_cut(self, known: Any) -> None:
+        self.told = known
 
     @property
     def peer_text(self) -> str:

@@ -59,7 +59,7 @@ class Upkeep:
             state.dedup.forget_old(clock.wall_ms(), clock.monotonic(), state.staging.last_store_ms)
         if state.group.is_serving:
             state.trim(state.group.first_position)
-            await state.queues.settle()
+            await state.queues.settle(state.env.run_in_thread)
 
     def _note_time(self) -> None:
         state = self._state

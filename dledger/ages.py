@@ -27,8 +27,8 @@ class LogAges:
         self._wall_ms = 0
         """The time of the last look; 0 before the first."""
         self._monotonic = 0.0
-        self._seen_ms: dict[int, int] = {}
-        """When a segment was first seen closed, by the position where it begins."""
+        self._seen_s: dict[int, float] = {}
+        """When a segment was first seen closed, in monotonic seconds, by the position where it begins."""
         self._is_newest_seen = False
         self._doubtful_until = 0.0
 
@@ -43,14 +43,15 @@ class LogAges:
         return wall_ms - self._ahead_ms
 
     def closed_ms(self, base: int, stored_ms: int | None) -> int | None:
-        """When the segment that begins there was closed. `stored_ms` is the store time of the first message after
-        it."""
-        seen_ms = self._seen_ms.setdefault(base, self._wall_ms - self._ahead_ms)
+        """When the segment that begins there was closed, on the scale of `look`. `stored_ms` is the store time of the
+        first message after it."""
+        seen_for_s = self._monotonic - self._seen_s.setdefault(base, self._monotonic)
+        seen_ms = self._wall_ms - self._ahead_ms - round(seen_for_s * 1000)
         return None if stored_ms is None else min(stored_ms, seen_ms)
 
     def forget_before(self, base: int) -> None:
         """Forget segments that have been removed."""
-        self._seen_ms = {each: seen_ms for each, seen_ms in self._seen_ms.items() if each >= base}
+        self._seen_s = {each: seen_s for each, seen_s in self._seen_s.items() if each >= base}
 
     def are_certain(self, newest_ms: int | None, retention_ms: float) -> bool:
         """Whether anything may be deleted by age. `newest_ms` is the store time of one of the last messages."""

@@ -55,7 +55,8 @@ class GroupConfig:
     cluster_uuid: str | None = None
     """Identity of the cluster. If None, it is derived from the name and the peers."""
     flush_interval_ms: int = 500
-    """With flush = "async", how often acknowledged entries are synced in the background."""
+    """With flush = "async", how often acknowledged entries are synced in the background; many of them are synced
+    sooner."""
     uncommitted_bytes_max: int = 64 * 1024 * 1024
     waiting_records_max: int = 10_000
     busy_after_ms: int = 1000

@@ -205,6 +205,7 @@ class Driver:
             self.measures,
             run_turn_now=self.run_turn_now,
             run_turn_soon=self.run_turn_soon,
+            is_leader=lambda: self.role is Role.LEADER,
             is_cut_due=lambda: self._cut is not None,
             segment_closed=self.retention.segment_closed,
         )
@@ -236,6 +237,7 @@ class Driver:
             measures=self.measures,
             segment_bytes=segment_bytes,
             perform=self._perform,
+            write=self._flusher.write,
             run_turn_soon=self.run_turn_soon,
             end_turn=self._end_turn,
         )
@@ -447,7 +449,7 @@ class Driver:
         reads = self._reads
         if reads.asked:
             self._perform(step(ReadIndex(now, reads.begin_round())))
-        leadership.propose(now)
+        leadership.propose(now, is_sampled=is_sampled)
         self._flusher.write(is_sampled=is_sampled)
         if not self._report_marks(now):
             return
@@ -491,7 +493,7 @@ class Driver:
         if applier.applied_index >= applier.commit_index:
             return
         if self.role is Role.LEADER and self.leadership.must_wait(now):
-            return  # the next reply of that follower brings another turn
+            return  # the next reply of any follower brings another turn
         if applier.apply(now, is_sampled=is_sampled):
             self.run_turn_soon()
         self.leadership.applied(applier.applied_index)

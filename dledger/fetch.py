@@ -26,7 +26,8 @@ from attrs import define, frozen
 from dledger.core.types import Buffer
 from dledger.errors import LogDamaged
 from dledger.feed import read_entries
-from dledger.peers import BULK_PIECE_BYTES_MAX, Link, Peers
+from dledger.link import BULK_PIECE_BYTES_MAX, Link
+from dledger.peers import Peers
 from dledger.store.checkpoint import pack_checkpoint, read_checkpoint
 from dledger.store.faults import FaultyRange
 from dledger.store.incoming import encode_manifest
@@ -456,7 +457,7 @@ class FetchClient:
 
 
 class Exchange:
-    """Both sides, as the connections see them (`dledger.peers.Fetching`)."""
+    """Both sides, as the connections see them (`dledger.link_reader.Fetching`)."""
 
     def __init__(self, server: FetchServer, client: FetchClient) -> None:
         self.server = server

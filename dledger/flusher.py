@@ -18,6 +18,12 @@ from quorate.runtime.logs import Logger
 from quorate.runtime.model import Env
 
 DISK_FULL_RETRY_SECONDS = 1.0
+SYNCED_AT_ONCE = 8 * 1024 * 1024
+"""With flush = "async", so many new bytes are synced without waiting for the interval. Long syncs make a failover slow:
+the votes have to reach the same disk, and a killed process keeps its connections until its last sync has ended."""
+KEPT_BYTES = 256 * 1024 * 1024
+FORGOTTEN_AT_ONCE = 32 * 1024 * 1024
+"""How much of a follower's log stays in the page cache at least, and in which steps the rest leaves it."""
 
 
 class LogFlusher:
@@ -34,6 +40,7 @@ class LogFlusher:
         *,
         run_turn_now: Callable[[], None],
         run_turn_soon: Callable[[], None],
+        is_leader: Callable[[], bool],
         is_cut_due: Callable[[], bool],
         segment_closed: Callable[[], None],
     ) -> None:
@@ -48,18 +55,32 @@ class LogFlusher:
         self._measures = measures
         self._run_turn_now = run_turn_now
         self._run_turn_soon = run_turn_soon
+        self._is_leader = is_leader
         self._is_cut_due = is_cut_due
         self._segment_closed = segment_closed
         self._sync_wake_up = WakeUp()
+        self._early_sync_wake_up = WakeUp()
+        self._synced_position = store.position_end
+        """Where the log ended when the last sync began."""
         self._spare_wake_up = WakeUp()
         self._write_wake_up = WakeUp()
         self._is_writing = False
         self._watched_index = -1
+        self._old_pages_wake_up = WakeUp()
+        self._kept_from = store.position_end
+        """What was written after this position, while this node did not lead, is still in the page cache."""
 
     @property
     def services(self) -> tuple[Callable[[], Awaitable[None]], ...]:
         """Each runs in a task of its own. They raise LogDamaged, StoreFailed or OSError."""
-        return self._keep_synced, self._keep_written, self._keep_spare, self._keep_scrubbed, self._store.watch_files
+        return (
+            self._keep_synced,
+            self._keep_cache_small,
+            self._keep_written,
+            self._keep_spare,
+            self._keep_scrubbed,
+            self._store.watch_files,
+        )
 
     def write(self, *, is_sampled: bool) -> None:
         """Write accepted entries to the page cache, or leave that to a thread while the disk is slow."""
@@ -74,8 +95,10 @@ class LogFlusher:
             if store.needs_spare or store.disk_full:
                 self._spare_wake_up.give()
             self._sync_wake_up.give()
-            if store.unwritten:
-                self._watch_write()
+            if store.position_end - self._synced_position >= SYNCED_AT_ONCE:
+                self._early_sync_wake_up.give()
+        if store.unwritten:
+            self._watch_write()
         elif self._watched_index >= 0:
             self._watched_index = -1
             self._disk.end(LOG_WRITE)
@@ -102,10 +125,13 @@ class LogFlusher:
         while True:
             await self._sync_wake_up.wait()
             if not is_sync:
-                await self._clock.sleep(interval)
+                with self._clock.move_on_after(interval):
+                    await self._early_sync_wake_up.wait()
+                self._early_sync_wake_up.clear()
                 self._sync_wake_up.clear()
             if not store.unsynced:
                 continue
+            self._synced_position = store.position_end
             self._disk.begin(LOG_SYNC)
             started = self._monotonic()
             await store.sync()
@@ -115,6 +141,20 @@ class LogFlusher:
             if store.unsynced:
                 self._sync_wake_up.give()
             self._run_turn_now()
+            if self._is_leader():
+                self._kept_from = store.position_end
+            elif store.position_end - self._kept_from >= KEPT_BYTES + FORGOTTEN_AT_ONCE:
+                self._old_pages_wake_up.give()
+
+    async def _keep_cache_small(self) -> None:
+        """Consumers read from the leader, so what is old in a follower's page cache only takes memory from others. And
+        fresh memory for each new page costs much CPU, above all in a virtual machine."""
+        while True:
+            await self._old_pages_wake_up.wait()
+            start, stop = self._kept_from, self._store.position_end - KEPT_BYTES
+            if start < stop:
+                self._kept_from = stop
+                await self._store.forget_pages(start, stop)
 
     async def _keep_written(self) -> None:
         """While the disk is slow, the turns leave the log's writes to this task."""

@@ -308,7 +308,8 @@ class RaftGroup:
 
     def is_hot(self, physical_offset: int) -> bool:
         """Whether `read` will certainly find the bytes there in memory."""
-        return self.end_position - physical_offset <= self._hot_bytes
+        cached_from = self._driver.store.cached_from if self._driver is not None else 0
+        return physical_offset >= max(cached_from, self.end_position - self._hot_bytes)
 
     # Other duties.
 

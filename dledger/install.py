@@ -92,9 +92,12 @@ class Installer:
         own: LogStore | None = None,
         *,
         misfits: int = 0,
+        needs_room: Callable[[int], None] = lambda _position: None,
     ) -> None:
         """`own` is this node's log, if it can be read. `misfits` is how many transfers in a row have brought segments
-        that did not fit together. Each of them begins with another source, and from the second on nothing is reused."""
+        that did not fit together. Each of them begins with another source, and from the second on nothing is reused.
+        `needs_room` is called if the disk is full, with the position where the segments begin that are being fetched:
+        the others have nothing before it any more."""
         self._env = env
         self._folder = folder
         self._segment_bytes = segment_bytes
@@ -102,6 +105,8 @@ class Installer:
         self._log = log
         self._own = own
         self._misfits = misfits
+        self._needs_room = needs_room
+        self._first_position = 0
         self.total_bytes = 0
         self.missing_bytes = 0
         """What is still missing of the present transfer."""
@@ -131,6 +136,7 @@ class Installer:
                         raise
                     self.waits_for = f"the disk has no room for segments: {error}"
                     self._log.warning("no room for segments", error=str(error))
+                    self._needs_room(self._first_position)
                 except _Outdated as error:
                     self._log.info("beginning a new transfer of segments", reason=str(error))
                     await self._env.run_in_thread(self._discard)
@@ -151,6 +157,7 @@ class Installer:
         self._lenders.add(source)
         offered = _checked(await self._client.ask(source, FetchKind.MANIFEST), self._segment_bytes)
         pulled = begun if begun is not None else self._judge(Pulled(offered, fresh), wanted_index)
+        self._first_position = pulled.manifest.segments[0].base
         incoming = await env.run_in_thread(self._open_incoming, pulled, begun is None)
         try:
             missing = incoming.missing()

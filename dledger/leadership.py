@@ -20,6 +20,7 @@ from dledger.core.transitions import PeerState
 from dledger.core.types import HEADER_BYTES, Entry, EntryType
 from dledger.disk_watch import DiskWatch
 from dledger.errors import CoreStopped, DiskFull, NotLeader, Overloaded
+from dledger.link import FROM_FILE_BYTES
 from dledger.machine import StateMachine
 from dledger.measures import Measures
 from dledger.open_batch import OpenBatch, Proposal
@@ -66,11 +67,12 @@ class Leadership:
         measures: Measures,
         segment_bytes: int,
         perform: Callable[[Sequence[fx.Effect]], bool],
+        write: Callable[..., None],
         run_turn_soon: Callable[[], None],
         end_turn: Callable[[], None],
     ) -> None:
-        """`perform` performs the effects of a step and returns False at a cut. `end_turn` does only the last step of a
-        turn: the leader sends what its followers lack."""
+        """`perform` performs the effects of a step and returns False at a cut. `write` writes what the log has
+        accepted. `end_turn` does only the last step of a turn: the leader sends what its followers lack."""
         self._clock = env.clock
         self._config = config
         self._machine = machine
@@ -84,6 +86,7 @@ class Leadership:
         self._disk = disk
         self._measures = measures
         self._perform = perform
+        self._write = write
         self._run_turn_soon = run_turn_soon
         self._end_turn = end_turn
         self._own = OwnEntries(store, core, segment_bytes)
@@ -137,13 +140,16 @@ class Leadership:
             self._open_batch()
         return True
 
-    def propose(self, now: float) -> None:
+    def propose(self, now: float, *, is_sampled: bool) -> None:
         """Log everything that waits, or refuse it."""
         batch = self._batch
         if batch.leading:
             if not batch.is_empty:
-                self._propose_batch(batch.take_sealed(), now)
-                self._perform(self._core.step(TurnEnd(now)))  # the peers write while we do
+                proposals = batch.take_sealed()
+                self._propose_batch(proposals, now)
+                if any(len(proposal.entry.frame) >= FROM_FILE_BYTES for proposal in proposals):
+                    self._write(is_sampled=is_sampled)  # first, so that the peers get it from the log's file
+                self._perform(self._core.step(TurnEnd(now)))  # the peers write small ones while we do
             if self._own.asked:
                 self._propose_own(now)
             if self._transfers.wanted:
@@ -261,9 +267,10 @@ class Leadership:
         return None
 
     def _open_batch(self) -> None:
-        """Take proposals if the core does: as a leader after its no-op, but not while handing over."""
+        """Take proposals if the core does: as a leader after its no-op, but not while handing over. What waits already
+        continues the log."""
         core, store = self._core, self._store
-        if core.accepts_proposals and core.noop_index:
+        if core.accepts_proposals and core.noop_index and self._batch.is_empty:
             self._batch.lead(core.term, store.last_index + 1, store.position_end, store.last_head_crc)
 
     def _discard_batch(self, leader_id: str | None) -> None:

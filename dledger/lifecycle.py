@@ -376,18 +376,29 @@ class LifeCycle:
         self._state = "installing"
         # This node may have acknowledged entries that the segments do not hold.
         await log.meta.save_recovering(True)
-        self._installer = Installer(
+        self._installer = self._new_installer(log, client)
+        self._pulled = await self._installer.pull(lambda: 1, lambda: not phase.is_loss_accepted)
+        self._installer = None
+        self._state = "repairing"
+        return self._pulled is not None
+
+    def _new_installer(
+        self,
+        log: OpenLog,
+        client: FetchClient,
+        own: LogStore | None = None,
+        needs_room: Callable[[int], None] = lambda _position: None,
+    ) -> Installer:
+        return Installer(
             self._env,
             self._config.data_dir,
             log.identity.segment_bytes,
             client,
             self._log,
+            own,
             misfits=self._misfits,
+            needs_room=needs_room,
         )
-        self._pulled = await self._installer.pull(lambda: 1, lambda: not phase.is_loss_accepted)
-        self._installer = None
-        self._state = "repairing"
-        return self._pulled is not None
 
     async def _cancel_when_stopping(self, scope: trio.CancelScope) -> None:
         await self._stop_wanted.wait()
@@ -419,7 +430,7 @@ class LifeCycle:
         server = FetchServer(env, source, config.fetch_bytes_per_second, lambda peer: driver.core.is_waiting_for(peer))
         catch_up = SegmentCatchUp(
             store,
-            lambda: Installer(env, config.data_dir, segment_bytes, client, self._log, store, misfits=self._misfits),
+            lambda: self._new_installer(log, client, store, driver.retention.make_room_for_segments),
             lambda: driver.core.verified_index,
         )
         driver = Driver(
@@ -450,6 +461,7 @@ class LifeCycle:
             note_last=self._witness.note,
         )
         client.peers = driver.peers
+        driver.peers.place_of = driver.store.place_of
         server.on_damage = driver.damaged
         listener = await self._listen()
         self._catch_up = catch_up

@@ -12,9 +12,9 @@ from typing import Any
 from dledger.core.types import HEADER_BYTES, Entry, EntryType, frame_entry, next_position
 from dledger.errors import NotLeader, Overloaded, TooLarge
 
-BATCH_BYTES_MAX = 512 * 1024
-"""Room for all messages of one read of a connection, so that they cost one entry."""
-BATCH_RECORDS_MAX = 1024
+BATCH_BYTES_MAX = 1536 * 1024
+"""Room for what several connections bring in one pass of the event loop, so that it costs one entry."""
+BATCH_RECORDS_MAX = 2048
 
 
 class Proposal:
@@ -122,18 +122,19 @@ class OpenBatch:
                 self._reserved = record_bytes
                 return end
             self.seal()
-        return self._open(record_bytes)
+        self._begin(record_bytes)
+        self._reserved = record_bytes
+        self._run_turn_soon()
+        return self._end
 
-    def _open(self, record_bytes: int) -> int:
+    def _begin(self, record_bytes: int) -> None:
+        """A new batch, whose first record has at least this size. Without records it is none."""
         position = self._next_position(record_bytes)
         self._position = position
         self._end = position + HEADER_BYTES
         segment_end = position - position % self._segment_bytes + self._segment_bytes
         self._limit = min(self._end + max(BATCH_BYTES_MAX, record_bytes), segment_end)
-        self._reserved = record_bytes
         self.staged = None
-        self._run_turn_soon()
-        return self._end
 
     def _next_position(self, body_bytes: int) -> int:
         if not self.leading:
@@ -169,19 +170,22 @@ class OpenBatch:
     def room_for_run(self, first_bytes: int) -> tuple[int, int, int]:
         """Physical offset that the next record will get, and how many bytes and records the open batch still takes.
 
-        The record has `first_bytes`. With 0, what is open stays open, and if there is nothing, there is no room.
-        `add_run` must follow before any await. Raises as `reserve`.
+        The record has `first_bytes`. With 0, its size is not known yet: what is open stays open, and if nothing is, the
+        room is that of a new batch for small records. If `add_run` follows, it does so before any await. Raises as
+        `reserve`.
         """
         if first_bytes:
             self.reserve(first_bytes)
         elif not self._parts:
-            return 0, 0, 0
+            self._begin(0)
         return self._end, self._limit - self._end, BATCH_RECORDS_MAX - self._count
 
     def add_run(self, records: bytes, count: int) -> None:
         """Add records that stand back to back, within the room of `room_for_run`."""
         if len(records) > self._limit - self._end:
             raise ValueError(f"{len(records)} bytes of records where there is room for {self._limit - self._end}")
+        if not self._parts:
+            self._run_turn_soon()
         self._reserved = -1
         self._parts.append(records)
         self._count += count

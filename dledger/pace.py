@@ -16,10 +16,11 @@ from dledger.core.raft_log import RaftLog
 from dledger.core.transitions import PeerState
 
 BEHIND_BYTES_MAX: Final = 32 * 1024 * 1024
-SILENT_SECONDS_MAX: Final = 0.2
-"""Who says nothing for so long may be gone, and then nobody waits."""
+SILENT_SECONDS_MAX: Final = 1.0
+"""Who says nothing for so long may be gone, and then nobody waits. A busy disk can silence a follower for 0.8 s, and
+under full load it would lack 100 MB by then."""
 STALLED_SECONDS_MAX: Final = 0.5
-"""Whose log has not grown for so long has a disk that is full or stalled, and waiting does not help it."""
+"""Who answers for so long without any new entry has a disk that is full or stalled, and waiting does not help it."""
 PATIENCE_SECONDS: Final = 10.0
 """Who has been behind for so long is too slow to wait for, until it has caught up."""
 HELD_SECONDS_MAX: Final = 1.0
@@ -55,7 +56,7 @@ class Pace:
             elif (
                 progress.state is PeerState.REPLICATE
                 and now - progress.last_reply_at < SILENT_SECONDS_MAX
-                and now - self._grown[peer][1] < STALLED_SECONDS_MAX
+                and progress.last_reply_at - self._grown[peer][1] < STALLED_SECONDS_MAX
                 and now - self._near_at.get(peer, -PATIENCE_SECONDS) < PATIENCE_SECONDS
             ):
                 is_late = True

@@ -1,58 +1,40 @@
 """Connections between the members of a group.
 
 Every node dials every other one. What a node asks (votes, appends, app messages, fetches) goes out on the connection
-that it dialled, and the answers come back on it, both in order. Sending is synchronous as long as the socket takes the
-bytes; the rest waits in a bounded queue for the connection's writer task. Votes overtake everything that waits.
-Appends, and so heartbeats, overtake app messages. Answers to fetches are only sent when nothing else waits, in pieces
-of at most 256 KiB.
+that it dialled, and the answers come back on it, both in order. `link.py` sends, and `link_reader.py` reads.
 """
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping
 from contextlib import suppress
-from typing import Any, Protocol
 
 import trio
 
 from dledger.config import Address, GroupConfig
-from dledger.core.messages import Append, AppendReply, Message, PreVoteReply, VoteReply
-from dledger.core.types import Buffer
+from dledger.core.messages import AppendReply, Message, PreVoteReply, VoteReply
+from dledger.link import Link, PlaceOf, nowhere
+from dledger.link_reader import Fetching, LinkReader, PeerEvents
 from dledger.store.format import Format
-from dledger.wake_up import WakeUp
 from dledger.wire import (
     APP_BYTES_MAX,
-    KIND_APP,
-    KIND_FETCH,
-    KIND_FETCHED,
     KIND_HELLO,
     KIND_PING,
     KIND_PONG,
     KIND_PROOF,
     KIND_REFUSED,
-    KIND_TRIM_WANTED,
     KIND_WELCOME,
     NONCE_BYTES,
     PROTOCOL_VERSION,
     PROTOCOL_VERSION_MIN,
     Fetch,
-    Fetched,
     Hello,
     MessageReader,
     Received,
     WireError,
     agree_version,
-    decode_fetch,
-    decode_fetched,
     decode_hello,
-    decode_raft,
-    decode_trim_wanted,
     encode,
-    encode_fetch,
-    encode_fetched,
-    encode_raft,
-    encode_trim_wanted,
     hello_fields,
     is_proof,
     prove,
@@ -72,218 +54,14 @@ SILENT_SECONDS_MAX = 5.0
 """A dialled connection that answers nothing for this long is dead, whatever TCP says."""
 UNANSWERED_SECONDS_MAX = 2.0
 """How long bytes may stay unacknowledged before the operating system gives up a connection."""
-QUEUE_BYTES_MAX = 16 * 1024 * 1024
-QUEUE_MESSAGES_MAX = 1024
-APP_QUEUE_BYTES_MAX = 64 * 1024 * 1024
-BULK_PIECE_BYTES_MAX = 256 * 1024
-"""Largest piece of an answer to a fetch. A heartbeat may have to wait for this much."""
-BULK_QUEUE_BYTES_MAX = 256 * 1024
 HARD_LOSS_ATTEMPTS = 3
 COMPLAINT_SECONDS = 60.0
 INCOMING_MAX = 64
 """Connections that may wait for their handshake at once."""
 
 
-class PeerEvents(Protocol):
-    """Gets the news: the driver. `run_turn_now` ends each delivery; the other methods only take note."""
-
-    def on_message(self, peer: str, message: Message) -> None: ...
-
-    def on_app_message(self, peer: str, payload: bytes) -> None: ...
-
-    def on_trim_wanted(self, peer: str, position: int) -> None: ...
-
-    def on_peer_up(self, peer: str) -> None: ...
-
-    def on_peer_lost(self, peer: str, hard: bool) -> None: ...
-
-    def run_turn_now(self) -> None: ...
-
-
-class Fetching(Protocol):
-    """Asks peers for parts of their logs, and answers when they ask."""
-
-    def on_fetch(self, link: Link, fetch: Fetch) -> None: ...
-
-    def on_fetched(self, peer: str, fetched: Fetched, raw: bytes) -> None: ...
-
-    def on_unreachable(self, peer: str) -> None:
-        """Questions to this peer that are under way will not be answered."""
-
-
 class Refused(Exception):
     """The other side is not the expected node, or refuses us. The message is for the log."""
-
-
-class Link:
-    """One authenticated connection to a peer."""
-
-    def __init__(
-        self, peer: str, stream: Stream, reader: MessageReader, now: float, version: int = PROTOCOL_VERSION
-    ) -> None:
-        self.peer = peer
-        self.version = version
-        """The protocol version of this connection."""
-        self.stream = stream
-        self.reader = reader
-        self.since = now
-        self.last_received = now
-        self.is_closed = False
-        self.dropped = 0
-        self._urgent: deque[list[Buffer]] = deque()
-        self._queue: deque[tuple[list[Buffer], int]] = deque()
-        self._queued_bytes = 0
-        self._app: deque[list[Buffer]] = deque()
-        self._app_bytes = 0
-        self._bulk: deque[tuple[list[Buffer], int]] = deque()
-        self._bulk_bytes = 0
-        self._bulk_room = trio.Event()
-        self._rest: list[Buffer] = []
-        self._is_writing = False
-        self._writer = WakeUp()
-
-    @property
-    def _has_backlog(self) -> bool:
-        return self._is_writing or bool(self._rest or self._queue or self._urgent or self._app or self._bulk)
-
-    def send(self, message: Message) -> None:
-        """Send now, or queue. Votes overtake what is queued. If there is too much, the oldest Append is dropped.
-        Otherwise the order is kept, because a heartbeat must not arrive before the entries that it names as
-        predecessor."""
-        parts = encode_raft(message, self.version)
-        if not self._has_backlog:
-            self._send_now(parts)
-            return
-        kind = type(message)
-        if kind is not Append and kind is not AppendReply:
-            self._send_urgent(parts)
-            return
-        nbytes = sum(map(len, parts))
-        self._queue.append((parts, nbytes))
-        self._queued_bytes += nbytes
-        while len(self._queue) > 1 and (self._queued_bytes > QUEUE_BYTES_MAX or len(self._queue) > QUEUE_MESSAGES_MAX):
-            self._queued_bytes -= self._queue.popleft()[1]
-            self.dropped += 1
-        self._writer.give()
-
-    def _send_urgent(self, parts: list[Buffer]) -> None:
-        if len(self._urgent) >= QUEUE_MESSAGES_MAX:
-            self._urgent.popleft()
-            self.dropped += 1
-        self._urgent.append(parts)
-        self._writer.give()
-
-    def send_fetch(self, fetch: Fetch) -> bool:
-        """Ask a question. Returns False if the peer's protocol version has no fetches."""
-        return self._send_of_version_2(encode_fetch(fetch))
-
-    def send_trim_wanted(self, position: int) -> bool:
-        """Returns False if the peer's protocol version has no such message. Then it knows no trims either."""
-        return self._send_of_version_2(encode_trim_wanted(position))
-
-    def _send_of_version_2(self, parts: list[Buffer]) -> bool:
-        if self.version < 2 or self.is_closed:
-            return False
-        if self._has_backlog:
-            self._send_urgent(parts)
-        else:
-            self._send_now(parts)
-        return not self.is_closed
-
-    async def send_fetched(self, fetched: Fetched, raw: Buffer = b"") -> bool:
-        """Send a piece of an answer, of at most BULK_PIECE_BYTES_MAX. Everything else overtakes it. Returns False if
-        the connection is gone. Checkpoint: waits while earlier pieces wait."""
-        await trio.lowlevel.checkpoint()
-        while self._bulk_bytes >= BULK_QUEUE_BYTES_MAX and not self.is_closed:
-            self._bulk_room = trio.Event()
-            await self._bulk_room.wait()
-        if self.is_closed:
-            return False
-        parts = encode_fetched(fetched, raw)
-        if not self._has_backlog:
-            self._send_now(parts)
-        else:
-            nbytes = sum(map(len, parts))
-            self._bulk.append((parts, nbytes))
-            self._bulk_bytes += nbytes
-            self._writer.give()
-        return not self.is_closed
-
-    def send_app(self, payload: bytes) -> bool:
-        """Returns False if the queue is full."""
-        parts = encode(KIND_APP, (), payload)
-        if not self._has_backlog:
-            self._send_now(parts)
-            return not self.is_closed
-        if self._app_bytes + len(payload) > APP_QUEUE_BYTES_MAX or self.is_closed:
-            return False
-        self._app.append(parts)
-        self._app_bytes += len(payload)
-        self._writer.give()
-        return True
-
-    def send_control(self, kind: int) -> None:
-        """A ping or pong. It is skipped if other messages are already queued."""
-        if not self._has_backlog:
-            self._send_now(encode(kind, ()))
-
-    def _send_now(self, parts: list[Buffer]) -> None:
-        if self.is_closed:
-            return
-        try:
-            taken = self.stream.send_nowait(parts)
-        except trio.BrokenResourceError:
-            self.close()
-            return
-        for number, part in enumerate(parts):
-            nbytes = len(part)
-            if taken < nbytes:
-                self._rest = [memoryview(part)[taken:] if taken else part, *parts[number + 1 :]]
-                self._writer.give()
-                return
-            taken -= nbytes
-
-    def _next(self) -> Sequence[Buffer]:
-        if self._rest:
-            parts: Sequence[Buffer] = self._rest
-            self._rest = []
-            return parts
-        if self._urgent:
-            return self._urgent.popleft()
-        if self._queue:
-            parts, nbytes = self._queue.popleft()
-            self._queued_bytes -= nbytes
-            return parts
-        if self._app:
-            parts = self._app.popleft()
-            self._app_bytes -= len(parts[-1])
-            return parts
-        parts, nbytes = self._bulk.popleft()
-        self._bulk_bytes -= nbytes
-        self._bulk_room.set()
-        return parts
-
-    async def write_queued(self) -> None:
-        """The writer task: sends what `send` had to leave in the queue. Ends when the connection breaks."""
-        while True:
-            while self._rest or self._urgent or self._queue or self._app or self._bulk:
-                self._is_writing = True
-                try:
-                    await self.stream.send_parts(self._next())
-                except trio.BrokenResourceError:
-                    self.close()
-                    return
-                finally:
-                    self._is_writing = False
-            self._writer.clear()  # the wake-ups given so far are dealt with
-            await self._writer.wait()
-
-    def close(self) -> None:
-        """Close at once. The reader then sees the end of the stream."""
-        if not self.is_closed:
-            self.is_closed = True
-            self._bulk_room.set()
-            self.stream.abort()
 
 
 class Peers:
@@ -320,8 +98,12 @@ class Peers:
         self._dialling: dict[str, trio.CancelScope] = {}
         self._calls: dict[str, trio.Event] = {}
         """Set when a peer that is not reached yet calls by itself."""
+        self._refusing: set[str] = set()
+        """Peers whose process is gone, since their addresses refuse connections."""
         self._nursery: trio.Nursery | None = None
         self._handshakes = trio.CapacityLimiter(INCOMING_MAX)
+        self.place_of: PlaceOf = nowhere
+        """The log's answer, once there is one."""
         self.set_members(dict(config.peers))
 
     def is_connected(self, peer: str) -> bool:
@@ -374,7 +156,7 @@ class Peers:
         links = self._accepted if kind in (AppendReply, VoteReply, PreVoteReply) else self._dialled
         link = links.get(peer)
         if link is not None:
-            link.send(message)
+            link.send(message, self.place_of)
 
     def send_fetch(self, peer: str, fetch: Fetch) -> bool:
         """Ask a peer for a part of its log. Returns False if it is not connected or speaks version 1."""
@@ -509,6 +291,8 @@ class Peers:
             since_loss += 1
             if not is_lost_told and (refused or since_loss >= HARD_LOSS_ATTEMPTS):
                 is_lost_told = True
+                if refused:
+                    self._refusing.add(peer)
                 self._events.on_peer_lost(peer, refused)
                 self._events.run_turn_now()
             if since_loss < HARD_LOSS_ATTEMPTS and not is_lost_told:
@@ -523,6 +307,7 @@ class Peers:
     async def _use_dialled(self, link: Link) -> None:
         peer = link.peer
         self._dialled[peer] = link
+        self._refusing.discard(peer)
         self._spoken[peer] = link.version
         self._events.on_peer_up(peer)
         self._events.run_turn_now()
@@ -600,14 +385,16 @@ class Peers:
                 if not is_proof(prove(secret, b"accept", hello, welcome, version), answer.fields[1]):
                     raise Refused("does not know our secret")
                 await stream.send_parts(encode(KIND_PROOF, (prove(secret, b"dial", hello, welcome, version),)))
-                answer = await _receive_one(stream, reader)
+                answer, *early = await _receive(stream, reader)
                 if answer.kind != KIND_PONG:
                     raise Refused(f"refused us: {_reason(answer)}")
         except BaseException:
             stream.abort()
             raise
         reader.end_handshake()
-        return Link(peer, stream, reader, self._monotonic(), version)
+        link = Link(peer, stream, reader, self._monotonic(), version)
+        link.early = early
+        return link
 
     # Accepting
 
@@ -641,11 +428,17 @@ class Peers:
         self._spoken[link.peer] = link.version
         if link.peer in self._calls:
             self._calls[link.peer].set()
+        is_latest = False
         try:
             await self._serve(link)
         finally:
             if self._accepted.get(link.peer) is link:
+                is_latest = True
                 del self._accepted[link.peer]
+        if is_latest and link.peer in self._refusing:
+            # Its loss was told before the last that it had sent was read, and that looked like a sign of life.
+            self._events.on_peer_lost(link.peer, True)
+            self._events.run_turn_now()
 
     async def _admit(self, stream: Stream) -> Link:
         """The accepting side of the handshake."""
@@ -684,47 +477,14 @@ class Peers:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(link.write_queued)
             try:
-                await self._read(link)
+                await LinkReader(link, self._events, self._fetching, self._monotonic).run()
+            except trio.BrokenResourceError as error:
+                self._log.debug("peer connection broke", peer=link.peer, reason=str(error))
+            except WireError as error:
+                self._complain(link.peer, str(error))
             finally:
                 link.close()
                 nursery.cancel_scope.cancel()
-
-    async def _read(self, link: Link) -> None:
-        """Deliver messages until the connection ends. Errors of the deliveries are not the connection's fault, so they
-        propagate."""
-        peer = link.peer
-        events = self._events
-        feed = link.reader.feed
-        receive = link.stream.receive_some
-        monotonic = self._monotonic
-        while True:
-            try:
-                data = await receive()
-                if not data:
-                    return
-                link.last_received = monotonic()
-                arrived = [(received, _decode(link, received)) for received in feed(data)]
-            except trio.BrokenResourceError as error:
-                self._log.debug("peer connection broke", peer=peer, reason=str(error))
-                return
-            except WireError as error:
-                self._complain(peer, str(error))
-                return
-            for received, decoded in arrived:
-                kind = received.kind
-                if kind < KIND_APP:
-                    events.on_message(peer, decoded)
-                elif kind == KIND_APP:
-                    events.on_app_message(peer, bytes(received.raw))
-                elif kind == KIND_PING:
-                    link.send_control(KIND_PONG)
-                elif kind == KIND_TRIM_WANTED:
-                    events.on_trim_wanted(peer, decoded)
-                elif self._fetching is not None and kind == KIND_FETCH:
-                    self._fetching.on_fetch(link, decoded)
-                elif self._fetching is not None and kind == KIND_FETCHED:
-                    self._fetching.on_fetched(peer, decoded, bytes(received.raw))
-            events.run_turn_now()
 
     async def _watch(self) -> None:
         """Ping dialled connections, and give up those that have gone silent. A host that loses its power closes
@@ -742,40 +502,25 @@ class Peers:
                     link.close()
 
 
-_DECODE_OF_VERSION_2: dict[int, Callable[[Received], Any]] = {
-    KIND_FETCH: decode_fetch,
-    KIND_FETCHED: decode_fetched,
-    KIND_TRIM_WANTED: decode_trim_wanted,
-}
-
-
-def _decode(link: Link, received: Received) -> Any:
-    """The decoded message, if it is more than plain bytes. Raises WireError."""
-    kind = received.kind
-    if kind < KIND_APP:
-        return decode_raft(received)
-    decode = _DECODE_OF_VERSION_2.get(kind)
-    if decode is None:
-        return None
-    if link.version < 2:
-        raise WireError(f"a message of kind {kind} in protocol version {link.version}")
-    return decode(received)
-
-
 def _reason(refused: Received) -> str:
     """Why the other side refuses us, in its own words; empty if it does not say."""
     return " ".join(str(field) for field in refused.fields[:1])
 
 
 async def _receive_one(stream: Stream, reader: MessageReader) -> Received:
-    """The next message of a handshake. Raises WireError, also if the stream ends or if more than one message
-    arrives."""
+    """The next message of a handshake. Raises as `_receive`, and WireError if more than one message arrives."""
+    first, *others = await _receive(stream, reader)
+    if others:
+        raise WireError("more than one message at once in a handshake")
+    return first
+
+
+async def _receive(stream: Stream, reader: MessageReader) -> list[Received]:
+    """The next messages, at least one. Raises WireError, and trio.BrokenResourceError if the stream ends."""
     while True:
         data = await stream.receive_some()
         if not data:
             raise trio.BrokenResourceError("closed during the handshake")
         received = reader.feed(data)
-        if len(received) > 1:
-            raise WireError("more than one message at once in a handshake")
         if received:
-            return received[0]
+            return received

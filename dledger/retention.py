@@ -248,6 +248,15 @@ class Retention:
             self.counters["lost_to_trim"] += max(0, base - max(self.begin_position, self._machine.trim_floor()))
         self._give_up(base)
 
+    def make_room_for_segments(self, position: int) -> None:
+        """This node was away for so long that it needs the other members' segments, which begin at `position`, and the
+        disk has no room for them beside its own old ones."""
+        end = self._store.position_end
+        base = min(position, end - end % self._segment_bytes)
+        if base > self.trimmed_position:
+            self._note_given_up(self._applied(), base)
+            self._give_up(base)
+
     def _note_given_up(self, index: int, base: int) -> None:
         known = self._given_up
         asked_for = min(*self._checkpoints, self._store.durable_index)
@@ -365,15 +374,16 @@ class Retention:
             self._propose(Plan(self._owed, True, "this node had to trim alone"))
             return
         closed = self._store.closed_segments()
-        segments = []
-        for segment, follower in zip(self._candidates(closed), closed[1:], strict=False):
-            stored_ms = await self._time_of(follower.first_index)
-            closed_ms = self._ages.closed_ms(segment.base, stored_ms)
-            segments.append(Closed(segment.base, segment.base + self._segment_bytes, closed_ms))
+        candidates = self._candidates(closed)
+        newest_ms = await self._time_of(closed[-1].last_index + 1) if candidates else None
+        times = await self._times_after(closed, newest_ms) if candidates else []
+        segments = [
+            Closed(segment.base, segment.base + self._segment_bytes, self._ages.closed_ms(segment.base, stored_ms))
+            for segment, stored_ms in zip(candidates, times, strict=False)
+        ]
         first_index = self._store.first_index
         self._times = {index: stored_ms for index, stored_ms in self._times.items() if index >= first_index}
         self._ages.forget_before(self._store.first_position)
-        newest_ms = await self._time_of(closed[-1].last_index + 1) if segments else None
         is_certain = self._ages.are_certain(newest_ms, self._config.retention_hours * _HOUR_MS)
         now = evolve(self._situation(segments, now_ms), are_ages_certain=is_certain)
         plan = decide(self._config, now, is_manual=is_manual)
@@ -422,15 +432,27 @@ class Retention:
                 self._log.info("asking the leader for a trim", position=plan.position, reason=plan.reason)
             self._tell_leader(plan.position)
 
-    async def _time_of(self, first_index: int) -> int | None:
-        """Store time of the first message at or after an entry. Each segment is read only once."""
+    async def _times_after(self, closed: Sequence[SegmentSpan], newest_ms: int | None) -> list[int | None]:
+        """For each closed segment the store time of a message soon after it. `newest_ms` is that of the last one."""
+        times = [newest_ms]
+        for follower in reversed(closed[1:]):
+            times.append(await self._time_of(follower.first_index, times[-1]))
+        return times[::-1]
+
+    async def _time_of(self, first_index: int, later_ms: int | None = None) -> int | None:
+        """Store time of the first message at or after an entry. If none is near, as where consumers have acknowledged
+        for hours what nobody sent any more, it is `later_ms`, that of a later message. Each segment is read only
+        once."""
         if first_index not in self._times:
+            found_ms = later_ms
             for entry in await read_entries(self._store, self._segment_bytes, first_index, LOOK_BYTES):
                 if entry.type == EntryType.DATA and entry.index <= self._applied():
                     stored_ms = self._machine.store_time_ms(EntryView(entry))
                     if stored_ms is not None:
-                        self._times[first_index] = stored_ms
+                        found_ms = stored_ms
                         break
+            if found_ms is not None:
+                self._times[first_index] = found_ms
         return self._times.get(first_index)
 
     async def _remove(self) -> None:

@@ -53,6 +53,7 @@ from dledger.fixed_headers import (
     read_reply_header,
     reply_header,
 )
+from native import hot
 
 PROTOCOL_VERSION = 3
 PROTOCOL_VERSION_MIN = 1
@@ -62,8 +63,11 @@ HANDSHAKE_BYTES_MAX = 4096
 APP_BYTES_MAX = BODY_BYTES_MAX + 1024 * 1024
 MESSAGE_BYTES_MAX = 8 * 1024 * 1024
 NUMBER_MAX = (1 << 63) - 1
-SMALL_BYTES = 4096
-"""Pieces below this are copied together, so that many of them need little memory."""
+READ_BYTES = 1024 * 1024
+LARGE_BYTES = 64 * 1024
+"""If so much of a message is still to come, it is read to where it belongs."""
+HEAD_BYTES = 16 * 1024
+"""After a large message, so much is read to learn the length of the next one."""
 BESIDE_MAX = 4
 """Entries are used where they were read if they are at least this part of it."""
 _HELLO_FIELDS_1 = 10
@@ -84,6 +88,7 @@ _LENGTH = struct.Struct("<I")
 _PREFIX_BYTES = _PREFIX.size
 _LENGTH_BYTES = _LENGTH.size
 _dumps = cbor2.dumps
+_unfilled = bytearray if hot is None else hot.unfilled
 
 _RAFT_KINDS: dict[type[Any], int] = {
     PreVote: 1,
@@ -256,74 +261,89 @@ class MessageReader:
         larger ones."""
         self.limit = limit
         self._loads = loads_plain if limit <= HANDSHAKE_BYTES_MAX else loads
-        self._parts: list[Buffer] = []
-        """The beginning of a message that is not complete yet."""
-        self._kept_bytes = 0
-        self._needed = _LENGTH_BYTES
+        self._begun = bytearray()
+        """A message that is not complete yet, or only its length."""
+        self._room = memoryview(b"")
+        """Where the rest of it belongs."""
+        self.read_bytes = READ_BYTES
+        """How much to read next, unless there is `large_room`."""
 
     def end_handshake(self) -> None:
         """The other side has proven who it is."""
         self.limit = MESSAGE_BYTES_MAX
         self._loads = loads
 
-    def feed(self, data: bytes) -> list[Received]:
+    @property
+    def large_room(self) -> memoryview | None:
+        """Where the rest of a large message belongs, if one has begun. Read into it, and call `filled`: that saves
+        copying."""
+        return self._room if len(self._room) >= LARGE_BYTES else None
+
+    def read_appends(self, data: bytes) -> list[Message] | None:
+        """As `feed` and `decode_raft` in one step, for a small read with only whole Appends and replies to them. None
+        for anything else, and without the compiled part: then `feed` must take these bytes."""
+        if hot is None or self._room or not len(data) < HEAD_BYTES <= self.limit:
+            return None
+        self.read_bytes = READ_BYTES
+        return hot.read_appends(data, Append, AppendReply, Entry)
+
+    def feed(self, data: Buffer) -> list[Received]:
         """Take in the next bytes. Returns the messages that are now complete. Raises WireError."""
-        if not self._parts:
-            return self._take(data)
         found: list[Received] = []
         rest = memoryview(data)
-        while self._parts:
-            missing = self._needed - self._kept_bytes
-            if len(rest) < missing:
-                self._keep(rest)
-                return found
-            begun = b"".join([*self._parts, rest[:missing]])  # a whole message, or only its length
-            rest = rest[missing:]
-            self._parts = []
-            self._kept_bytes = 0
-            found += self._take(begun)
-        return found + self._take(rest)
+        while self._room and rest:
+            taken = min(len(rest), len(self._room))
+            self._room[:taken] = rest[:taken]
+            rest = rest[taken:]
+            found += self.filled(taken)
+        return found + self._take(rest) if rest else found
 
-    def _keep(self, data: Buffer) -> None:
-        """Large pieces are only copied when their message is complete."""
-        self._kept_bytes += len(data)
-        parts = self._parts
-        if len(data) >= SMALL_BYTES:
-            parts.append(data)
-        elif parts and isinstance(parts[-1], bytearray):
-            parts[-1] += data
-        else:
-            parts.append(bytearray(data))
+    def filled(self, nbytes: int) -> list[Received]:
+        """As `feed`, for so many bytes that are already at the beginning of the room. Raises WireError."""
+        self._room = self._room[nbytes:]
+        if self._room:
+            return []
+        begun, self._begun = self._begun, bytearray()
+        found = self._take(memoryview(begun))
+        if len(begun) >= LARGE_BYTES:
+            self.read_bytes = HEAD_BYTES  # another large one is likely to follow
+        return found
 
-    def _take(self, buffer: bytes | memoryview) -> list[Received]:
-        view = memoryview(buffer)
-        total = len(buffer)
+    def _begin(self, data: memoryview, needed: int) -> None:
+        self._begun = _unfilled(needed)
+        whole = memoryview(self._begun)
+        whole[: len(data)] = data
+        self._room = whole[len(data) :]
+
+    def _take(self, view: memoryview) -> list[Received]:
+        total = len(view)
         offset = 0
         found: list[Received] = []
-        self._needed = _LENGTH_BYTES
+        needed = _LENGTH_BYTES
         while total - offset >= _LENGTH_BYTES:
-            (length,) = _LENGTH.unpack_from(buffer, offset)
+            (length,) = _LENGTH.unpack_from(view, offset)
             if length > self.limit or length < _PREFIX_BYTES - _LENGTH_BYTES:
                 raise WireError(f"a message of {length} bytes")
             if total - offset - _LENGTH_BYTES < length:
-                self._needed = _LENGTH_BYTES + length
+                needed = _LENGTH_BYTES + length
                 break
-            _, kind, header_len = _PREFIX.unpack_from(buffer, offset)
+            _, kind, header_len = _PREFIX.unpack_from(view, offset)
             header_start = offset + _PREFIX_BYTES
             end = offset + _LENGTH_BYTES + length
             if header_start + header_len > end:
                 raise WireError("a header longer than its message")
             fields: Sequence[Any] | None = None
             if kind == _KIND_APPEND and header_len == APPEND_HEADER_BYTES:
-                fields = read_append_header(buffer, header_start)
+                fields = read_append_header(view, header_start)
             elif kind == _KIND_REPLY and header_len == REPLY_HEADER_BYTES:
-                fields = read_reply_header(buffer, header_start)
+                fields = read_reply_header(view, header_start)
             if fields is None:
                 fields = self._read_header(view[header_start : header_start + header_len])
             found.append(Received(kind, fields, view[header_start + header_len : end]))
             offset = end
+        self.read_bytes = READ_BYTES
         if offset < total:
-            self._keep(view[offset:])
+            self._begin(view[offset:], needed)
         return found
 
     def _read_header(self, header: memoryview) -> list[Any]:

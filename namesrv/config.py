@@ -10,6 +10,9 @@ from attrs import field, frozen
 
 from quorate.runtime.logs import Logger, get_logger
 
+INTERVAL_MAX_MS = (1 << 31) - 1
+"""Java's largest int, as in RocketMQ."""
+
 
 @frozen
 class NamesrvConfig:
@@ -72,8 +75,8 @@ class Settings:
                 changes[attribute.name] = attribute.metadata["convert"](text)
             except ValueError as error:
                 raise ValueError(f"{attribute.metadata['key']}={text!r} is not a number") from error
-        if changes.get("scan_interval_ms", 1) < 1:
-            raise ValueError("scanNotActiveBrokerInterval must be above 0")
+        if not 0 < changes.get("scan_interval_ms", 1) <= INTERVAL_MAX_MS:
+            raise ValueError(f"scanNotActiveBrokerInterval must be above 0, and at most {INTERVAL_MAX_MS}")
         return attrs.evolve(self, **changes)
 
 

@@ -361,7 +361,8 @@ class Processors:
             remark = f"the settings cannot be saved and stay as they were: {error.strerror}"
             return encode_response(request, ResponseCode.SYSTEM_ERROR, remark=remark)
         self.settings = settings
-        self._log.warning("settings changed", peer=connection.peer_text, **properties)
+        known = {name: value for name, value in properties.items() if name in settings.properties()}
+        self._log.warning("settings changed", peer=connection.peer_text, **known)
         return encode_response(request, ResponseCode.SUCCESS)
 
 
@@ -370,7 +371,10 @@ def _registered_topics(request: Command, body: bytes) -> TopicConfigSerializeWra
         return TopicConfigSerializeWrapper()
     if request.version < VERSION_REGISTER_BODY and body[:1] == b"{" and b"topicConfigSerializeWrapper" not in body:
         return decode_body(body, TopicConfigSerializeWrapper)
-    registered: RegisterBrokerBody = decode_register_broker(body, version=request.version)
+    try:
+        registered: RegisterBrokerBody = decode_register_broker(body, version=request.version)
+    except UnicodeDecodeError as error:
+        raise BodyError(f"the registration is not UTF-8: {error}") from error
     return registered.topic_config_serialize_wrapper
 
 

@@ -21,11 +21,14 @@ def stage(
 def crc32(data: bytes | bytearray | memoryview, value: int = 0, /) -> int:
     """As `zlib.crc32`."""
 
-def cut_frames(data: bytes, limit: int) -> tuple[list[tuple[int, bytes, bytes]], int]:
+def cut_frames(data: bytes | bytearray | memoryview, limit: int) -> tuple[list[tuple[int, bytes, bytes]], int]:
     """The complete frames at the beginning, and where the first one is that is cut short or refused."""
 
 def join_frame(header: bytes, parts: list[Any], body_len: int) -> tuple[bytes, int]:
     """A header and the parts of a body as one frame, with both checksums filled in. Returns also that of the header."""
+
+def unfilled(nbytes: int, /) -> bytearray:
+    """As `bytearray(nbytes)`, but with whatever bytes were in that memory. Fill it before anybody looks."""
 
 def take_sends(
     frames: list[tuple[int, bytes, bytes]],
@@ -97,25 +100,36 @@ def cut_answer(
     `view(position, nbytes)` gives a view of the log, and where it begins. None if anything is missing.
     """
 
-def pull_key(frame: tuple[int, bytes, bytes], /) -> tuple[bytes, int, int, int] | None:
+def pull_key(serialization: int, header: bytes, /) -> tuple[bytes, int, int, int] | None:
     """The header of a pull without three numbers, and these: opaque, queue offset and commit offset. In JSON, the bytes
     1, 2 and 3 stand for them. None if stock clients do not write it so."""
 
-def take_pulls(
-    frames: list[tuple[int, bytes, bytes]],
-    at: int,
-    known: dict[bytes, Any],
+def read_appends(data: bytes, append: type[Any], reply: type[Any], entry: type[Any], /) -> list[Any] | None:
+    """The Appends and AppendReplies in bytes of the peer protocol, as objects of these classes, with every frame
+    verified. None unless the bytes are just such messages, whole and intact. The caller limits their size."""
+
+def serve_pulls(
+    epoll: int,
+    clients: dict[int, Any],
     ahead: dict[Any, tuple[int, bytes]],
-    room: int,
     bytes_max: int,
     head_end: bytes,
-    view: Callable[[int, int], tuple[memoryview, int] | None],
-) -> tuple[Mapped, list[tuple[bytes, bytes]], list[tuple[Any, int, int, int, int]]] | None:
-    """Answer the pulls from `frames[at]` on, until one is not known, or `cut_answer` cannot answer it, or more than
-    `room` bytes are found. There may be more after these.
+    stretch_around: Callable[[int, int], tuple[memoryview, int, int, int] | None],
+) -> tuple[
+    list[tuple[tuple[Any, Any], Any, int, int, int, int]],
+    list[int],
+    tuple[int, bytes | None, tuple[bytes, bytes, int] | None] | None,
+]:
+    """Read from clients that have sent something, and answer their pulls as `cut_answer` does, for a short while. Linux
+    only.
 
-    `known`: by their keys, tuples that begin with a queue and the most messages. `ahead`: see `cut_answer`, by queue.
+    `clients`: by the descriptors that `epoll` watches, pairs of a connection and what is known: by their keys, tuples
+    that begin with a queue and the most messages. `ahead`: see `cut_answer`, by queue. `stretch_around(start, end)`
+    gives a view of the log, where it begins, and from where to where it may be sent during this call.
 
-    Returns all answers in one, the head and the units of each, and for each pull: what is known, the queue offset, the
-    commit offset, and how many messages and bytes of messages it gets. None if there is no answer.
+    Returns for each answer: the pair, what is known, the queue offset, the commit offset, and how many messages and
+    bytes of messages it has. Then descriptors that can be read and are left to Python: of unknown clients, and of those
+    with a filled outbox. And where Python has to go on: a descriptor, what was read from it and not answered (b"" at
+    the end of the stream, None if everything was), and the last answer if the socket did not take all of it: its head,
+    the messages' units, and how many bytes are left.
     """

@@ -42,7 +42,8 @@ PyObject *head_of(const Pull *pull, const Choice *choice, const char *end)
     return PyBytes_FromStringAndSize(head, 8 + length);
 }
 
-PyObject *view_log(PyObject *view, uint64_t start, uint64_t end, uint64_t *base)
+/* What `view` says of a part of the log: a new reference and `base`, or NULL, with an error or not. */
+static PyObject *view_log(PyObject *view, uint64_t start, uint64_t end, uint64_t *base)
 {
     PyObject *where[] = {PyLong_FromUnsignedLongLong(start), PyLong_FromUnsignedLongLong(end - start)}, *log = NULL;
     PyObject *found = where[0] && where[1] ? PyObject_Vectorcall(view, where, 2, NULL) : NULL;
@@ -101,7 +102,7 @@ PyObject *cut_answer(PyObject *Py_UNUSED(module), PyObject *args)
         uint64_t base;
         PyObject *log = view_log(view, choice.start, choice.end, &base), *head = log ? head_of(&pull, &choice, head_end) : NULL;
         Answer whole = {head, choice.units, choice.count};
-        PyObject *mapped = head ? map_answers(log, &whole, 1, base, choice.end, head) : NULL;
+        PyObject *mapped = head ? map_answer(log, &whole, base, choice.end) : NULL;
         if (mapped && mapped != Py_None)
             answer = Py_BuildValue("(OOy#)", head, mapped, choice.units, (Py_ssize_t)(choice.count * UNIT_BYTES));
         Py_XDECREF(mapped);

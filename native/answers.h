@@ -28,9 +28,6 @@ int choose_messages(const Pull *pull, Choice *choice);
 /* What comes before the messages. Returns NULL with an error. */
 PyObject *head_of(const Pull *pull, const Choice *choice, const char *end);
 
-/* What `view` says of a part of the log: a new reference and `base`, or NULL, with an error or not. */
-PyObject *view_log(PyObject *view, uint64_t start, uint64_t end, uint64_t *base);
-
 /* Messages with their head, which may be NULL. */
 typedef struct {
     PyObject *head;
@@ -38,8 +35,11 @@ typedef struct {
     Py_ssize_t count;
 } Answer;
 
-/* In mapped.c: a `Mapped` with all of them, or None; see `map_messages` in _hot.pyi. `heads` keeps all heads. */
-PyObject *map_answers(PyObject *view, const Answer *answers, Py_ssize_t count, uint64_t base, uint64_t end, PyObject *heads);
+/* In mapped.c: a `Mapped` with all of it, or None; see `map_messages` in _hot.pyi. */
+PyObject *map_answer(PyObject *view, const Answer *answer, uint64_t base, uint64_t end);
+
+/* Returns how many bytes of a `Mapped` the socket has taken, or -1 with an error. */
+Py_ssize_t send_mapped(PyObject *mapped, int descriptor);
 
 #pragma GCC visibility pop
 

@@ -1,7 +1,9 @@
-/* The frame of an entry, as `frame_entry` of dledger/core/types.py makes it: each byte is copied and summed in one pass. */
+/* The frame of an entry, as dledger/core/types.py makes and reads it. To make it, each byte is copied and summed in one pass. */
 
-#include "records.h"
+#include "entries.h"
 
+#define FRAME_MAGIC 0x51524C47
+#define FRAME_VERSION 1
 #define HEADER_BYTES 64
 #define HEAD_CRC_AT 4
 #define BODY_CRC_AT 8 /* the header's own sum covers what is from here on */
@@ -29,6 +31,17 @@ static int put_part(uint8_t **to, const uint8_t *end, PyObject *part, uint32_t *
     if (!fits)
         PyErr_SetString(PyExc_ValueError, "the parts are longer than the body");
     return fits ? 0 : -1;
+}
+
+PyObject *unfilled(PyObject *Py_UNUSED(module), PyObject *length)
+{
+    Py_ssize_t nbytes = PyLong_AsSsize_t(length);
+    if (nbytes < 0) {
+        if (!PyErr_Occurred())
+            PyErr_SetString(PyExc_ValueError, "no buffer has a negative length");
+        return NULL;
+    }
+    return PyByteArray_FromStringAndSize(NULL, nbytes);
 }
 
 PyObject *join_frame(PyObject *Py_UNUSED(module), PyObject *args)
@@ -63,4 +76,23 @@ PyObject *join_frame(PyObject *Py_UNUSED(module), PyObject *args)
     crc = crc32_of(start + BODY_CRC_AT, HEADER_BYTES - BODY_CRC_AT, 0);
     write_crc(start + HEAD_CRC_AT, crc);
     return Py_BuildValue("(NI)", frame, (unsigned int)crc);
+}
+
+PyObject *read_entry(const uint8_t **at, const uint8_t *end, PyObject *type)
+{
+    const uint8_t *frame = *at;
+    if (end - frame < HEADER_BYTES)
+        return NULL;
+    unsigned long long magic = read_little(frame, 4), head_crc = read_little(frame + HEAD_CRC_AT, 4),
+        body_crc = read_little(frame + BODY_CRC_AT, 4), prev_crc = read_little(frame + 12, 4), index = read_little(frame + 16, 8),
+        term = read_little(frame + 24, 8), position = read_little(frame + 32, 8), body_length = read_little(frame + 40, 4),
+        count = read_little(frame + 44, 2), kind = frame[46], commit_hint = read_little(frame + 48, 8),
+        version = read_little(frame + 56, 2), length = HEADER_BYTES + body_length;
+    if (magic != FRAME_MAGIC || version != FRAME_VERSION || length > (uint64_t)(end - frame) || position > INT64_MAX
+        || crc32_of(frame + BODY_CRC_AT, HEADER_BYTES - BODY_CRC_AT, 0) != head_crc
+        || crc32_of(frame + HEADER_BYTES, body_length, 0) != body_crc)
+        return NULL;
+    *at += length;
+    return PyObject_CallFunction(type, "KKKKKKy#KKK", index, term, position, position + length, kind, count, frame,
+        (Py_ssize_t)length, head_crc, prev_crc, commit_hint);
 }

@@ -16,15 +16,16 @@ static PyObject *cut_frame(const char *at, size_t header_length, size_t body_len
 
 PyObject *cut_frames(PyObject *Py_UNUSED(module), PyObject *args)
 {
-    const char *data;
-    Py_ssize_t length, limit, at = 0;
-    if (!PyArg_ParseTuple(args, "y#n", &data, &length, &limit))
+    Py_buffer read;
+    Py_ssize_t limit, at = 0;
+    if (!PyArg_ParseTuple(args, "y*n", &read, &limit))
         return NULL;
+    const char *data = read.buf;
     PyObject *frames = PyList_New(0);
-    while (frames && length - at >= 8) {
+    while (frames && read.len - at >= 8) {
         const uint8_t *prefix = (const uint8_t *)data + at;
         Py_ssize_t total = read_u32(prefix), header_length = read_u32(prefix + 4) & 0xFFFFFF;
-        if (total > limit || header_length + 4 > total || total + 4 > length - at)
+        if (total > limit || header_length + 4 > total || total + 4 > read.len - at)
             break;
         PyObject *frame = cut_frame(data + at, header_length, total - 4 - header_length);
         if (!frame || PyList_Append(frames, frame))
@@ -32,5 +33,6 @@ PyObject *cut_frames(PyObject *Py_UNUSED(module), PyObject *args)
         Py_XDECREF(frame);
         at += total + 4;
     }
+    PyBuffer_Release(&read);
     return frames ? Py_BuildValue("(Nn)", frames, at) : NULL;
 }

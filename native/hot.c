@@ -127,9 +127,13 @@ static PyMethodDef methods[] = {
     {"join_frame", join_frame, METH_VARARGS, "See _hot.pyi."},
     {"map_messages", map_messages, METH_VARARGS, "See _hot.pyi."},
     {"pick_units", pick_units, METH_VARARGS, "See _hot.pyi."},
-    {"pull_key", pull_key, METH_O, "See _hot.pyi."},
-    {"take_pulls", take_pulls, METH_VARARGS, "See _hot.pyi."},
+    {"pull_key", pull_key, METH_VARARGS, "See _hot.pyi."},
+    {"read_appends", (PyCFunction)(void (*)(void))read_appends, METH_FASTCALL, "See _hot.pyi."},
+#ifdef __linux__
+    {"serve_pulls", serve_pulls, METH_VARARGS, "See _hot.pyi."},
+#endif
     {"take_sends", take_sends, METH_VARARGS, "See _hot.pyi."},
+    {"unfilled", unfilled, METH_O, "See _hot.pyi."},
     {NULL, NULL, 0, NULL},
 };
 
@@ -138,7 +142,7 @@ static struct PyModuleDef module = {.m_base = PyModuleDef_HEAD_INIT, .m_name = "
 PyMODINIT_FUNC PyInit__quorate_hot(void)
 {
     name_is_schedule = PyUnicode_InternFromString("is_schedule");
-    if (!name_is_schedule || prepare_records() || prepare_sends() || prepare_answers())
+    if (!name_is_schedule || prepare_records() || prepare_sends() || prepare_answers() || prepare_pulls())
         return NULL;
     PyObject *created = PyModule_Create(&module);
     if (created

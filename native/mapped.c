@@ -23,7 +23,7 @@
 typedef struct {
     PyObject_VAR_HEAD
     Py_buffer map;
-    PyObject *heads; /* keeps them, or is NULL */
+    PyObject *head; /* keeps it, or is NULL */
     size_t nbytes;
     struct iovec parts[];
 } Mapped;
@@ -35,7 +35,7 @@ static void free_mapped(Mapped *mapped)
 {
     if (mapped->map.obj)
         PyBuffer_Release(&mapped->map);
-    Py_XDECREF(mapped->heads);
+    Py_XDECREF(mapped->head);
     PyObject_Free(mapped);
 }
 
@@ -101,6 +101,26 @@ static PyObject *is_cached(Mapped *mapped, PyObject *Py_UNUSED(nothing))
     Py_RETURN_TRUE;
 }
 
+/* Returns how many bytes the socket has taken, or -1 with an error. */
+static Py_ssize_t send_vector(int descriptor, struct iovec *parts, size_t count)
+{
+    struct msghdr message = {.msg_iov = parts, .msg_iovlen = count};
+    ssize_t taken;
+    int problem;
+    Py_BEGIN_ALLOW_THREADS
+    taken = sendmsg(descriptor, &message, MSG_DONTWAIT | MSG_NOSIGNAL);
+    problem = errno;
+    Py_END_ALLOW_THREADS
+    if (taken >= 0)
+        return taken;
+    /* Whoever reads the messages one by one finds out what is wrong with them. */
+    if (problem == EAGAIN || problem == EWOULDBLOCK || problem == EINTR || problem == EFAULT)
+        return 0;
+    errno = problem;
+    PyErr_SetFromErrno(PyExc_OSError);
+    return -1;
+}
+
 static PyObject *send_items(PyObject *Py_UNUSED(self), PyObject *args)
 {
     int descriptor;
@@ -115,27 +135,16 @@ static PyObject *send_items(PyObject *Py_UNUSED(self), PyObject *args)
             break;
         kept_count++;
     }
-    ssize_t taken = 0;
-    int problem = 0;
-    if (added >= 0 && vector.count) {
-        struct msghdr message = {.msg_iov = vector.parts, .msg_iovlen = vector.count};
-        Py_BEGIN_ALLOW_THREADS
-        taken = sendmsg(descriptor, &message, MSG_DONTWAIT | MSG_NOSIGNAL);
-        problem = taken < 0 ? errno : 0;
-        Py_END_ALLOW_THREADS
-    }
+    Py_ssize_t taken = added < 0 ? -1 : vector.count ? send_vector(descriptor, vector.parts, vector.count) : 0;
     for (int number = 0; number < kept_count; number++)
         Py_DECREF(kept[number]);
-    if (added < 0)
-        return NULL;
-    /* Whoever reads the messages one by one finds out what is wrong with them. */
-    if (problem == EAGAIN || problem == EWOULDBLOCK || problem == EINTR || problem == EFAULT)
-        taken = 0;
-    else if (problem) {
-        errno = problem;
-        return PyErr_SetFromErrno(PyExc_OSError);
-    }
-    return PyLong_FromSsize_t(taken);
+    return taken < 0 ? NULL : PyLong_FromSsize_t(taken);
+}
+
+Py_ssize_t send_mapped(PyObject *found, int descriptor)
+{
+    Mapped *mapped = (Mapped *)found;
+    return send_vector(descriptor, mapped->parts, Py_SIZE(mapped));
 }
 
 static PySequenceMethods mapped_as_sequence = {.sq_length = (lenfunc)length_of};
@@ -176,21 +185,16 @@ static int add_messages(Mapped *mapped, Py_ssize_t *found, const Answer *answer,
     return 1;
 }
 
-PyObject *map_answers(PyObject *view, const Answer *answers, Py_ssize_t count, uint64_t base, uint64_t end, PyObject *heads)
+PyObject *map_answer(PyObject *view, const Answer *answer, uint64_t base, uint64_t end)
 {
-    Py_ssize_t parts = 0, found = 0;
-    for (Py_ssize_t number = 0; number < count; number++) {
-        if (answers[number].count < 1 || answers[number].count > IOV_MAX)
-            Py_RETURN_NONE;
-        parts += answers[number].count + (answers[number].head != NULL);
-    }
-    if (!parts || parts > IOV_MAX)
+    Py_ssize_t found = 0, parts = answer->count + (answer->head != NULL);
+    if (answer->count < 1 || parts > IOV_MAX)
         Py_RETURN_NONE;
     Mapped *mapped = PyObject_NewVar(Mapped, &mapped_type, parts);
     if (!mapped)
         return NULL;
     mapped->map.obj = NULL;
-    mapped->heads = Py_XNewRef(heads);
+    mapped->head = Py_XNewRef(answer->head);
     mapped->nbytes = 0;
     if (PyObject_GetBuffer(view, &mapped->map, PyBUF_SIMPLE)) {
         Py_DECREF(mapped);
@@ -198,16 +202,13 @@ PyObject *map_answers(PyObject *view, const Answer *answers, Py_ssize_t count, u
     }
     if (end > base + mapped->map.len)
         end = base + mapped->map.len;
-    for (const Answer *answer = answers; answer < answers + count; answer++) {
-        if (answer->head) {
-            size_t length = PyBytes_GET_SIZE(answer->head);
-            mapped->parts[found++] = (struct iovec){PyBytes_AS_STRING(answer->head), length};
-            mapped->nbytes += length;
-        }
-        if (!add_messages(mapped, &found, answer, base, end)) {
-            Py_DECREF(mapped);
-            Py_RETURN_NONE;
-        }
+    if (answer->head) {
+        mapped->nbytes = PyBytes_GET_SIZE(answer->head);
+        mapped->parts[found++] = (struct iovec){PyBytes_AS_STRING(answer->head), mapped->nbytes};
+    }
+    if (!add_messages(mapped, &found, answer, base, end)) {
+        Py_DECREF(mapped);
+        Py_RETURN_NONE;
     }
     Py_SET_SIZE(mapped, found);
     return (PyObject *)mapped;
@@ -222,7 +223,7 @@ PyObject *map_messages(PyObject *Py_UNUSED(module), PyObject *args)
     if (!PyArg_ParseTuple(args, "Oy#KK", &view, &units, &length, &base, &end))
         return NULL;
     Answer answer = {NULL, (const uint8_t *)units, length / UNIT_BYTES};
-    return map_answers(view, &answer, 1, base, end, NULL);
+    return map_answer(view, &answer, base, end);
 }
 
 int add_mapped(PyObject *module)

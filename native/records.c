@@ -1,98 +1,5 @@
 #include "records.h"
 
-static uint32_t crc_table[8][256];
-
-static void fill_crc_table(void)
-{
-    for (uint32_t number = 0; number < 256; number++) {
-        uint32_t crc = number;
-        for (int bit = 0; bit < 8; bit++)
-            crc = crc & 1 ? crc >> 1 ^ 0xEDB88320u : crc >> 1;
-        crc_table[0][number] = crc;
-    }
-    for (uint32_t number = 0; number < 256; number++)
-        for (int slice = 1; slice < 8; slice++)
-            crc_table[slice][number] = crc_table[slice - 1][number] >> 8 ^ crc_table[0][crc_table[slice - 1][number] & 0xFF];
-}
-
-static uint32_t add_to_crc(uint32_t crc, const uint8_t *data, size_t length)
-{
-    while (length >= 8) {
-        uint32_t low, high;
-        memcpy(&low, data, 4);
-        memcpy(&high, data + 4, 4);
-        low ^= crc;
-        crc = crc_table[7][low & 0xFF] ^ crc_table[6][low >> 8 & 0xFF] ^ crc_table[5][low >> 16 & 0xFF]
-            ^ crc_table[4][low >> 24] ^ crc_table[3][high & 0xFF] ^ crc_table[2][high >> 8 & 0xFF]
-            ^ crc_table[1][high >> 16 & 0xFF] ^ crc_table[0][high >> 24];
-        data += 8;
-        length -= 8;
-    }
-    while (length--)
-        crc = crc >> 8 ^ crc_table[0][(crc ^ *data++) & 0xFF];
-    return crc;
-}
-
-#ifdef __x86_64__
-#include <immintrin.h>
-
-static int can_fold;
-
-#define FOLDED __attribute__((target("pclmul"))) static
-
-/* Moves 16 bytes ahead, to where `next` is. */
-FOLDED inline __m128i fold(__m128i part, __m128i factors, __m128i next)
-{
-    __m128i low = _mm_clmulepi64_si128(part, factors, 0x00), high = _mm_clmulepi64_si128(part, factors, 0x11);
-    return _mm_xor_si128(_mm_xor_si128(low, high), next);
-}
-
-/* For whole pieces of 64 bytes: reduces them to 16 bytes with the same remainder. The factors are those of "Fast CRC Computation
-   for Generic Polynomials Using PCLMULQDQ Instruction" (Intel, 2009). */
-FOLDED uint32_t fold_to_crc(uint32_t crc, const uint8_t *data, size_t length)
-{
-    const __m128i *next = (const __m128i *)data, *end = (const __m128i *)(data + length);
-    const __m128i by_64 = _mm_set_epi64x(0x1C6E41596, 0x154442BD4), by_16 = _mm_set_epi64x(0x0CCAA009E, 0x1751997D0);
-    __m128i parts[4];
-    for (int i = 0; i < 4; i++)
-        parts[i] = _mm_loadu_si128(next + i);
-    parts[0] = _mm_xor_si128(parts[0], _mm_cvtsi32_si128((int)crc));
-    for (next += 4; next < end; next += 4)
-        for (int i = 0; i < 4; i++)
-            parts[i] = fold(parts[i], by_64, _mm_loadu_si128(next + i));
-    for (int i = 1; i < 4; i++)
-        parts[i] = fold(parts[i - 1], by_16, parts[i]);
-    uint8_t rest[16];
-    _mm_storeu_si128((__m128i *)rest, parts[3]);
-    return add_to_crc(0, rest, sizeof rest);
-}
-#endif
-
-uint32_t crc32_of(const uint8_t *data, size_t length, uint32_t seed)
-{
-    uint32_t crc = ~seed;
-#ifdef __x86_64__
-    size_t folded = length & ~(size_t)63;
-    if (can_fold && folded) {
-        crc = fold_to_crc(crc, data, folded);
-        data += folded;
-        length -= folded;
-    }
-#endif
-    return ~add_to_crc(crc, data, length);
-}
-
-PyObject *crc32_of_buffer(PyObject *Py_UNUSED(module), PyObject *args)
-{
-    Py_buffer data;
-    unsigned int seed = 0;
-    if (!PyArg_ParseTuple(args, "y*|I", &data, &seed))
-        return NULL;
-    uint32_t crc = crc32_of(data.buf, data.len, seed);
-    PyBuffer_Release(&data);
-    return PyLong_FromUnsignedLong(crc);
-}
-
 static int is_named(const uint8_t *piece, size_t length, const char *name, size_t name_length)
 {
     return length > name_length && piece[name_length] == 1 && !memcmp(piece, name, name_length);
@@ -287,11 +194,7 @@ int append_words(Rows *rows, Text keys, uint32_t seed, uint64_t position)
 
 int prepare_records(void)
 {
-    fill_crc_table();
-#ifdef __x86_64__
-    __builtin_cpu_init();
-    can_fold = __builtin_cpu_supports("pclmul");
-#endif
+    prepare_crc();
     name_next_offset = PyUnicode_InternFromString("next_offset");
     name_index_seed = PyUnicode_InternFromString("index_seed");
     return name_next_offset && name_index_seed ? 0 : -1;

@@ -39,6 +39,7 @@ static inline void write_u64(uint8_t *at, uint64_t value)
 
 /* As zlib.crc32(data, seed). */
 uint32_t crc32_of(const uint8_t *data, size_t length, uint32_t seed);
+void prepare_crc(void);
 
 /* A part of a record or of a header. */
 typedef struct {
@@ -147,9 +148,12 @@ int add_mapped(PyObject *module);
 int add_key_table(PyObject *module);
 int prepare_answers(void);
 PyObject *pick_units(PyObject *module, PyObject *args);
-PyObject *pull_key(PyObject *module, PyObject *frame);
-PyObject *take_pulls(PyObject *module, PyObject *args);
+PyObject *pull_key(PyObject *module, PyObject *args);
+PyObject *read_appends(PyObject *module, PyObject *const *args, Py_ssize_t count);
+PyObject *serve_pulls(PyObject *module, PyObject *args);
+int prepare_pulls(void);
 PyObject *take_sends(PyObject *module, PyObject *args);
+PyObject *unfilled(PyObject *module, PyObject *length);
 int prepare_sends(void);
 
 #pragma GCC visibility pop

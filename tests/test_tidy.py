@@ -16,6 +16,7 @@ WIDE = frozenset({"Exception", "BaseException"})
 # Functions that catch everything on purpose, by name, with the reason.
 WIDE_ON_PURPOSE = {
     "_call_listener": "calls the user's code, and has the broker ask again",
+    "_call_readers": "raises it in the task whose reader has failed",
     "_call_selector": "calls the user's code, and tells whoever waits for the message",
     "_run_program": "raises it later, outside the simulation",
     "_send_part": "tells whoever waits for the messages",

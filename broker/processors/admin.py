@@ -5,15 +5,18 @@ A change of a replicated table is logged, and answered after its commit. The rou
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
+from broker.cluster_topics import ages_in
 from broker.groups import why_not_yet
 from broker.late_answers import answer_when_logged
+from broker.processors.long_answers import answer_in_steps
 from broker.runtime_info import runtime_info
 from broker.settings import RefusedChange
-from broker.topics import is_system_topic, why_not_attributes
+from broker.topics import is_system_topic, retry_topic, why_not_attributes
 from quorate.remoting.bodies import (
     BrokerStatsData,
     ConnectionInfo,
@@ -43,7 +46,7 @@ from quorate.remoting.bodies import (
     encode_body,
     encode_properties_text,
 )
-from quorate.remoting.codes import PERM_INHERIT, SYSTEM_TOPIC_TEMPLATE, ResponseCode
+from quorate.remoting.codes import PERM_INHERIT, RETRY_TOPIC_PREFIX, SYSTEM_TOPIC_TEMPLATE, ResponseCode
 from quorate.remoting.command import Command, encode_response
 from quorate.remoting.headers import optional, require
 from quorate.remoting.message import MessageQueue, java_hash
@@ -146,13 +149,13 @@ class AdminProcessor:
             remark = f"more than {CHANGES_PER_REQUEST_MAX} topics in one request"
             return self._refuse(request, ResponseCode.INVALID_PARAMETER, remark)
         new: dict[str, TopicConfig] = {}
-        for config in configs:
+        for config, age_ms in zip(configs, ages_in(request, len(configs)), strict=True):
             name = config.topic_name
             refusal = self._check_topic_name(request, name)
             if refusal is not None:
                 return refusal
             is_known = topics.get(name) is not None or topics.get_pending(name) is not None
-            if not is_known and not self._broker.cluster_topics.is_just_deleted(name):
+            if not is_known and not self._broker.cluster_topics.is_outdated(name, age_ms):
                 new[name] = config
         return self._put_topics(request, conn, list(new.values()))
 
@@ -193,20 +196,26 @@ class AdminProcessor:
         if self._state.topics.get_pending(name) is None:
             return self._propose_all(request, conn, [])
 
-        def logged() -> bytes:
-            self._broker.stats.forget_topic(name)
-            return encode_response(request, ResponseCode.SUCCESS)
-
-        # What came back from POP consumers would be handed out by the next topic of this name.
-        retries = [
-            retry
-            for group in self._state.offsets.groups_of(name)
-            for kind in (RETRY, RETRY_V2)
-            if self._state.topics.get_pending(retry := pop_retry_topic(group, name, kind)) is not None
-        ]
+        retries = self._pop_retries((group, name) for group in self._state.offsets.groups_of(name))
         ops = [("topic_del", topic) for topic in (name, *retries)]
-        self._state.propose_ops(ops, answer_when_logged(self._state, request, conn, logged))
+        self._state.propose_ops(ops, answer_when_logged(self._state, request, conn))
         return None
+
+    def _pop_retries(self, consumed: Iterable[tuple[str, str]]) -> list[str]:
+        """The topics of what came back from POP consumers, by group and topic. The next topic or group of that name
+        would hand it out.
+
+        That of `order` and `service` is called like the retry topic of a group `order_service`. If there is such a
+        group, it stays.
+        """
+        topics, groups = self._state.topics, self._state.groups
+        names = (pop_retry_topic(group, topic, kind) for group, topic in consumed for kind in (RETRY, RETRY_V2))
+        return [
+            name
+            for name in names
+            if topics.get_pending(name) is not None
+            and groups.get_pending(name.removeprefix(RETRY_TOPIC_PREFIX)) is None
+        ]
 
     def all_topic_configs(self, request: Command, conn: Any) -> bytes:
         topics = self._state.topics
@@ -221,13 +230,17 @@ class AdminProcessor:
             return self._refuse(request, ResponseCode.TOPIC_NOT_EXIST, remark)
         return encode_response(request, ResponseCode.SUCCESS, body=encode_body(config))
 
-    def topic_stats(self, request: Command, conn: Any) -> bytes:
+    def topic_stats(self, request: Command, conn: Any) -> bytes | None:
         """GET_TOPIC_STATS_INFO: bounds and last store time of every queue."""
         name = require(request.ext, "topic", str)
         config = self._state.topics.get(name)
         if config is None:
             return self._refuse(request, ResponseCode.TOPIC_NOT_EXIST, f"topic[{name}] not exist")
         body = TopicStatsTable(topic_put_tps=self._broker.stats.minute_rate("TOPIC_PUT_NUMS", name))
+        return answer_in_steps(self._broker, request, conn, body, self._add_queues(body, config))
+
+    def _add_queues(self, body: TopicStatsTable, config: TopicConfig) -> Iterator[None]:
+        name = config.topic_name
         for queue_id in range(max(config.read_queue_nums, config.write_queue_nums)):
             high = self._queues.max_offset(name, queue_id)
             last_ms = self._queues.store_time_at(name, queue_id, high - 1) if high else 0
@@ -237,7 +250,7 @@ class AdminProcessor:
                 max_offset=high,
                 last_update_timestamp=max(0, last_ms),
             )
-        return encode_response(request, ResponseCode.SUCCESS, body=encode_body(body))
+            yield
 
     def system_topics(self, request: Command, conn: Any) -> bytes:
         config = self._broker.config
@@ -295,22 +308,23 @@ class AdminProcessor:
         ext = request.ext
         name = require(ext, "groupName", str)
         clean = optional(ext, "cleanOffset", bool, False) or optional(ext, "removeOffset", bool, False)
-        if self._state.groups.get_pending(name) is None and not (clean and self._state.offsets.topics_of(name)):
+        topics = self._state.offsets.topics_of(name) if clean else []
+        if self._state.groups.get_pending(name) is None and not topics:
             return self._propose_all(request, conn, [])
 
-        def logged() -> bytes:
-            self._broker.stats.forget_group(name)
-            return encode_response(request, ResponseCode.SUCCESS)
-
-        self._state.propose_op(("group_del", name, clean), answer_when_logged(self._state, request, conn, logged))
+        retries = self._pop_retries((name, topic) for topic in topics)
+        if clean and self._state.topics.get_pending(retry_topic(name)) is not None:
+            retries.append(retry_topic(name))  # without an offset, the next group would begin at its start
+        ops = [("group_del", name, clean), *(("topic_del", retry) for retry in retries)]
+        self._state.propose_ops(ops, answer_when_logged(self._state, request, conn))
         return None
 
-    def all_group_configs(self, request: Command, conn: Any) -> bytes:
+    def all_group_configs(self, request: Command, conn: Any) -> bytes | None:
         groups = self._state.groups
         body = SubscriptionGroupWrapper(
             subscription_group_table=groups.all(), data_version=groups.data_version, forbidden_table={}
         )
-        return encode_response(request, ResponseCode.SUCCESS, body=encode_body(body))
+        return answer_in_steps(self._broker, request, conn, body, (None for _ in body.subscription_group_table))
 
     def group_config(self, request: Command, conn: Any) -> bytes:
         name = require(request.ext, "group", str)
@@ -393,7 +407,8 @@ class AdminProcessor:
             except OSError as error:
                 remark = f"changed until the next start only: it cannot be written down: {error}"
                 return self._refuse(request, ResponseCode.SYSTEM_ERROR, remark)
-            broker.log.info("settings changed", **{key: wanted[key] for key in sorted(wanted)[:32]})
+            overrides = broker.settings.overrides
+            broker.log.info("settings changed", **{key: wanted[key] for key in sorted(wanted) if key in overrides})
         return encode_response(request, ResponseCode.SUCCESS)
 
     def get_config(self, request: Command, conn: Any) -> bytes:

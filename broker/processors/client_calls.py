@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
+import trio
+
 from quorate.remoting.bodies import GetConsumerStatusBody, decode_consumer_status, encode_body
 from quorate.remoting.codes import (
     VERSION_RESET_OFFSET_PUSH,
@@ -22,7 +24,8 @@ if TYPE_CHECKING:
     from broker.context import BrokerContext
 
 CLIENT_TIMEOUT_S: Final = 10.0
-STATUS_TIMEOUT_S: Final = 5.0
+STATUS_TIMEOUT_S: Final = 3.0
+"""Tools wait 5 s for the answer about all members."""
 
 
 class ClientCallProcessor:
@@ -117,7 +120,8 @@ class ClientCallProcessor:
 
     async def _ask_all(self, request: Command, conn: Any, members: list[Member], ext: dict[str, str]) -> bytes:
         body = GetConsumerStatusBody()
-        for member in members:
+
+        async def ask(member: Member) -> None:
             command = Command(code=RequestCode.GET_CONSUMER_STATUS_FROM_CLIENT, opaque=0, ext=dict(ext))
             try:
                 answer = await member.conn.request(command, STATUS_TIMEOUT_S)
@@ -125,4 +129,8 @@ class ClientCallProcessor:
                     body.consumer_table[member.client_id] = decode_consumer_status(answer.body).message_queue_table
             except (RequestTimeout, ConnectionLost, BodyError) as error:
                 self._broker.log.info("consumer status is missing", client=member.client_id, reason=str(error))
+
+        async with trio.open_nursery() as nursery:
+            for member in members:
+                nursery.start_soon(ask, member)
         return encode_response(request, ResponseCode.SUCCESS, body=encode_body(body))

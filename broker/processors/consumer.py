@@ -140,7 +140,9 @@ class ConsumerProcessor:
         data = self._lock_body(request)
         wanted: list[MessageQueue] = []
         refusals: list[str] = []
-        for queue in data.mq_set:
+        if self._state.groups.find(data.consumer_group) is None:
+            refusals.append(f"Group {data.consumer_group} not exist!")
+        for queue in data.mq_set if not refusals else ():
             refusal = self._broker.refusal_of_queue(queue.topic, queue.queue_id)
             if refusal is None:
                 wanted.append(queue)

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
 from broker.consume_queue import LOWER, NotAtHand
 from broker.late_answers import answer_when_logged
-from broker.processors.query import search_with_disk
+from broker.offsets import OffsetRow
+from broker.processors.long_answers import answer_in_steps
+from broker.processors.query import in_job, search_with_disk
 from broker.stats import GROUP_GET_NUMS
 from quorate.remoting.bodies import (
     ConsumerOffsetTable,
@@ -42,17 +45,21 @@ class ProgressProcessor:
 
     # ----------------------------------------------------------------------------------------------------- looking
 
-    def consume_stats(self, request: Command, conn: Any) -> bytes:
+    def consume_stats(self, request: Command, conn: Any) -> bytes | None:
         """GET_CONSUME_STATS: how far a group is behind, per queue."""
         ext = request.ext
         group = require(ext, "consumerGroup", str)
         topics = [name for name in [ext.get("topic"), *(ext.get("topicList") or "").split(";")] if name]
         body = ConsumeStats()
-        for topic in topics or self._state.offsets.topics_of(group):
-            self._add_topic(body, group, topic)
-        return encode_response(request, ResponseCode.SUCCESS, body=encode_body(body))
+        steps = (
+            step
+            for topic in topics or self._state.offsets.topics_of(group)
+            for step in self._add_topic(body, group, topic)
+        )
+        return answer_in_steps(self._broker, request, conn, body, steps)
 
-    def _add_topic(self, body: ConsumeStats, group: str, topic: str) -> None:
+    def _add_topic(self, body: ConsumeStats, group: str, topic: str) -> Iterator[None]:
+        """Fills `body`, one queue in each step."""
         config = self._state.topics.get(topic)
         if config is None:
             return
@@ -72,20 +79,25 @@ class ProgressProcessor:
                 last_timestamp=max(0, last_ms),
                 pull_offset=max(pulled, consumed),
             )
+            yield
         body.consume_tps += self._broker.stats.minute_rate(GROUP_GET_NUMS, f"{topic}@{group}")
 
-    def broker_consume_stats(self, request: Command, conn: Any) -> bytes:
+    def broker_consume_stats(self, request: Command, conn: Any) -> bytes | None:
         """GET_BROKER_CONSUME_STATS: every group with offsets, one entry per topic."""
-        only_ordered = optional(request.ext, "isOrder", bool, False)
         body = ConsumeStatsList(broker_addr=self._broker.address)
-        for group in self._state.offsets.groups():
+        steps = self._add_groups(body, only_ordered=optional(request.ext, "isOrder", bool, False))
+        return answer_in_steps(self._broker, request, conn, body, steps)
+
+    def _add_groups(self, body: ConsumeStatsList, *, only_ordered: bool) -> Iterator[None]:
+        """As `_add_topic`, for all groups."""
+        for group, topics in self._state.offsets.topics_by_group().items():
             rows: list[ConsumeStats] = []
-            for topic in self._state.offsets.topics_of(group):
+            for topic in topics:
                 config = self._state.topics.get(topic)
                 if config is None or (only_ordered and not config.order):
                     continue
                 stats = ConsumeStats()
-                self._add_topic(stats, group, topic)
+                yield from self._add_topic(stats, group, topic)
                 if not stats.offset_table:
                     continue
                 for wrapper in stats.offset_table.values():
@@ -93,17 +105,20 @@ class ProgressProcessor:
                     body.total_inflight_diff += (wrapper.pull_offset or 0) - wrapper.consumer_offset
                 rows.append(stats)
             body.consume_stats_list.append({group: rows})
-        return encode_response(request, ResponseCode.SUCCESS, body=encode_body(body))
 
-    def consume_time_span(self, request: Command, conn: Any) -> bytes:
+    def consume_time_span(self, request: Command, conn: Any) -> bytes | None:
         """QUERY_CONSUME_TIME_SPAN: store times at the start, at the end, and where the group is."""
         topic = require(request.ext, "topic", str)
         group = require(request.ext, "group", str)
         config = self._state.topics.get(topic)
         if config is None:
             return encode_response(request, ResponseCode.TOPIC_NOT_EXIST, remark=f"topic[{topic}] not exist")
-        now_ms = self._clock.wall_ms()
         body = QueryConsumeTimeSpanBody()
+        return answer_in_steps(self._broker, request, conn, body, self._add_time_spans(body, group, config))
+
+    def _add_time_spans(self, body: QueryConsumeTimeSpanBody, group: str, config: TopicConfig) -> Iterator[None]:
+        topic = config.topic_name
+        now_ms = self._clock.wall_ms()
         for queue_id in range(config.write_queue_nums):
             low = self._queues.min_offset(topic, queue_id)
             high = self._queues.max_offset(topic, queue_id)
@@ -121,12 +136,12 @@ class ProgressProcessor:
                     delay_time=max(0, now_ms - waiting_ms),
                 )
             )
-        return encode_response(request, ResponseCode.SUCCESS, body=encode_body(body))
+            yield
 
-    def all_consumer_offsets(self, request: Command, conn: Any) -> bytes:
+    def all_consumer_offsets(self, request: Command, conn: Any) -> bytes | None:
         """GET_ALL_CONSUMER_OFFSET, as consumerOffset.json."""
         body = ConsumerOffsetTable(offset_table=self._state.offsets.all(), data_version=DataVersion())
-        return encode_response(request, ResponseCode.SUCCESS, body=encode_body(body))
+        return answer_in_steps(self._broker, request, conn, body, (None for _ in body.offset_table))
 
     def all_delay_offsets(self, request: Command, conn: Any) -> bytes:
         """GET_ALL_DELAY_OFFSET, as delayOffset.json."""
@@ -142,18 +157,18 @@ class ProgressProcessor:
         works for a group that is not connected. With useServerSideResetOffset=false the members are told, as in 4.9.
         """
         try:
-            return self._reset(request, conn, {})
+            return self._reset(request, conn, {}, {})
         except NotAtHand as missing:
-            if self._broker.jobs.start(self._reset_cold, request, conn, missing):
-                return None
-            remark = "[OVERLOAD]too many queries wait for the disk"
-            return encode_response(request, ResponseCode.SYSTEM_BUSY, remark=remark)
+            return in_job(self._broker, self._reset_cold, request, conn, missing)
 
     async def _reset_cold(self, request: Command, conn: Any, missing: NotAtHand) -> bytes | None:
         group = self._broker.group
-        return await search_with_disk(group, request, missing, lambda known: self._reset(request, conn, known))
+        found: dict[int, int] = {}
+        return await search_with_disk(group, request, missing, lambda known: self._reset(request, conn, known, found))
 
-    def _reset(self, request: Command, conn: Any, known: dict[int, int]) -> bytes | None:
+    def _reset(self, request: Command, conn: Any, known: dict[int, int], found: dict[int, int]) -> bytes | None:
+        """`known` are store times that were read from the disk, `found` the offsets of queues for which that was
+        enough. With hundreds of queues, to search them all again after each read would take minutes."""
         ext = request.ext
         topic = require(ext, "topic", str)
         group = require(ext, "group", str)
@@ -171,14 +186,14 @@ class ProgressProcessor:
             remark = f"queueId[{queue_id}] is illegal, topic:[{topic}] readQueueNums:[{config.read_queue_nums}]"
             return encode_response(request, ResponseCode.INVALID_PARAMETER, remark=remark)
         if not self._broker.settings.server_side_reset:
-            return self._reset_by_clients(request, config, group, timestamp, forced, known)
+            return self._reset_by_clients(request, config, group, timestamp, forced, known, found)
         table: dict[int, int] = {}
         for number in range(config.read_queue_nums) if queue_id < 0 else (queue_id,):
             if wanted >= 0:
                 high = self._queues.max_offset(topic, number)
                 table[number] = min(max(wanted, self._queues.min_offset(topic, number)), high)
             else:
-                table[number] = self._reset_target(group, topic, number, timestamp, forced, known)
+                table[number] = self._reset_target(group, topic, number, timestamp, forced, known, found)
         rows = [[group, topic, number, offset] for number, offset in table.items()]
         resets = self._broker.resets
         # From now on, what the members report is refused, and what they have just reported must not follow the reset.
@@ -203,14 +218,23 @@ class ProgressProcessor:
         return None
 
     def _reset_target(
-        self, group: str, topic: str, queue_id: int, timestamp: int, forced: bool, known: dict[int, int]
+        self,
+        group: str,
+        topic: str,
+        queue_id: int,
+        timestamp: int,
+        forced: bool,
+        known: dict[int, int],
+        found: dict[int, int],
     ) -> int:
         if timestamp == -1:
             offset = self._queues.max_offset(topic, queue_id)
         elif timestamp < 0:
             offset = 0
         else:
-            offset = self._queues.search_by_time(topic, queue_id, timestamp, LOWER, known)
+            if queue_id not in found:
+                found[queue_id] = self._queues.search_by_time(topic, queue_id, timestamp, LOWER, known)
+            offset = found[queue_id]
         consumed = self._state.offsets.query(group, topic, queue_id)
         if not forced and consumed is not None and offset >= consumed:
             return consumed
@@ -224,13 +248,14 @@ class ProgressProcessor:
         timestamp: int,
         forced: bool,
         known: dict[int, int],
+        found: dict[int, int],
     ) -> bytes:
         topic = config.topic_name
         body = ResetOffsetBody()
         for queue_id in range(config.write_queue_nums):
             if self._state.offsets.query(group_name, topic, queue_id) is None:
                 continue
-            target = self._reset_target(group_name, topic, queue_id, timestamp, forced, known)
+            target = self._reset_target(group_name, topic, queue_id, timestamp, forced, known, found)
             body.offset_table[self._queue(topic, queue_id)] = target
         if not body.offset_table:
             # RocketMQ writes it so.
@@ -279,7 +304,7 @@ class ProgressProcessor:
         if refusal is not None:
             return encode_response(request, ResponseCode.INVALID_PARAMETER, remark=refusal)
         topic = ext.get("topic") or ""
-        rows = [
+        rows: list[OffsetRow] = [
             [destination, name, queue_id, offset]
             for name in ([topic] if topic else self._state.offsets.topics_of(source))
             if self._state.topics.get(name) is not None and not self._state.topics.is_going(name)
@@ -287,7 +312,13 @@ class ProgressProcessor:
         ]
         if not rows:
             return encode_response(request, ResponseCode.SUCCESS)
-        self._state.propose_op(("offsets", rows), answer_when_logged(self._state, request, conn))
+
+        def cloned() -> bytes:
+            for row in rows:
+                self._broker.resets.take(*row[:3])  # an earlier reset no longer counts
+            return encode_response(request, ResponseCode.SUCCESS)
+
+        self._state.propose_op(("offsets", rows), answer_when_logged(self._state, request, conn, cloned))
         return None
 
     def _queue(self, topic: str, queue_id: int) -> MessageQueue:

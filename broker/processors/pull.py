@@ -72,8 +72,7 @@ class PullProcessor:
         self._filters = PullFilters(broker)
         self._monotonic = broker.env.clock.monotonic
         self._runs = PullRuns(broker, self._view_hot)
-        self.take_run = self._runs.take
-        """Takes pulls that repeat themselves, if the compiled part is there. `handle` has to take the others."""
+        self.short_cut = self._runs.short_cut
         self._cold_send, self._cold_receive = trio.open_memory_channel[_ColdJob | _ColdScan](COLD_JOBS_MAX)
 
     def handle(self, frame: Frame, conn: Any) -> None:

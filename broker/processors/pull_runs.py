@@ -1,4 +1,4 @@
-"""Pulls that repeat themselves, many at a time: the compiled part answers them out of the mapped log.
+"""Pulls that repeat themselves: the compiled part answers them out of the mapped log.
 
 A consumer's pulls differ only in their opaque and two offsets. If Python has judged one of them, and it gets every
 message of its queue, the compiled part recognises the next ones by the rest of their header. They cost neither decoding
@@ -10,21 +10,21 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from broker.processors.messages_in_log import MessagesInLog
+from broker.records import bytes_of_messages
 from native import hot
 from quorate.remoting.codes import PULL_COMMIT_OFFSET, SERIALIZE_JSON
 from quorate.remoting.errors import HeaderError, RemoteProtocolError
 from quorate.remoting.frames import Frame
 from quorate.remoting.hot_answers import PULL_FOUND_END
 from quorate.remoting.hot_headers import PullHeader, decode_pull
+from quorate.remoting.outbox import read_all
+from quorate.remoting.shared_reader import ShortCut
 
 if TYPE_CHECKING:
     from broker.context import BrokerContext
-    from broker.processors.send_runs import TakeRun
     from broker.queue_state import QueueState
     from broker.stats import Item
 
-PULLED_AT_ONCE_BYTES: Final = 65_536
-"""When more than this waits for a client, its next pull has to wait until the socket has taken it."""
 KNOWN_MAX: Final = 256
 """Pulls that are known of one connection. A client has one for each of its queues."""
 KNOWN: Final = "known pulls"
@@ -64,7 +64,10 @@ class PullRuns:
         self._tables = state.topics, state.groups, broker.settings, broker.clients, broker.resets, state.queues
         self._topics = self._groups = self._settings = self._basis = object()
         self._clients = self._resets = self._trimmed_to = -1
-        self.take: TakeRun | None = None if hot is None else self._take
+        self._served = self._basis
+        self._now = broker.env.clock.monotonic
+        self.short_cut: ShortCut | None = None if hot is None else self._serve
+        """For the node's server. `PullProcessor.handle` answers whatever is left."""
 
     def _current_basis(self) -> object:
         """What the judgements of now rest on: another object whenever something has changed that they look at."""
@@ -87,24 +90,19 @@ class PullRuns:
             self._basis = object()
         return self._basis
 
-    def _take(self, frames: list[Frame], at: int, conn: Any) -> int:
-        """Answer pulls from `frames[at]` on. Returns where the first one is that is left. That may be `at`."""
+    def _serve(self, epoll: int, clients: dict[int, Any]) -> tuple[list[int], tuple[int, bytes | None] | None] | None:
         broker = self._broker
-        known: KnownPulls | None = conn.attributes.get(KNOWN)
-        if known is None or conn.outbox_bytes > PULLED_AT_ONCE_BYTES or not conn.has_turn:
-            return at
-        if known.basis is not self._current_basis():
-            del conn.attributes[KNOWN]
-            return at
+        basis = self._current_basis()
+        if basis is not self._served or not broker.group.is_ready_leader:
+            self._served = basis
+            clients.clear()
+            return None
         ahead, bytes_max = self._queues.ahead, broker.config.pull_max_bytes
-        room = PULLED_AT_ONCE_BYTES - conn.outbox_bytes
-        found = hot.take_pulls(frames, at, known, ahead, room, bytes_max, PULL_FOUND_END, self._view)
-        if found is None:
-            return at
-        mapped, answers, pulls = found
-        conn.write_stored(MessagesInLog(broker.group, answers, len(mapped), mapped))
+        answered, others, rest = hot.serve_pulls(epoll, clients, ahead, bytes_max, PULL_FOUND_END, self._stretch_around)
+        now = self._now()
         messages = 0
-        for (_queue, _messages_max, asked, gets, commits), offset, commit_offset, count, nbytes in pulls:
+        for (conn, _known), (_queue, _max, asked, gets, commits), offset, commit_offset, count, nbytes in answered:
+            conn.last_activity = now
             broker.pull_offsets[asked] = offset
             if commits:
                 group, topic, queue_id = asked
@@ -113,8 +111,37 @@ class PullRuns:
             gets.nbytes += nbytes
             gets.times += 1
             messages += count
-        broker.stats.count_found(len(pulls), messages)
-        return at + len(pulls)
+        broker.stats.count_found(len(answered), messages)
+        if rest is None:
+            return others, None
+        descriptor, data, unsent = rest
+        if unsent is not None:
+            self._keep(clients[descriptor][0], *unsent)
+        return others, (descriptor, data)
+
+    def _stretch_around(self, start: int, end: int) -> tuple[memoryview, int, int, int] | None:
+        """See `native.hot.serve_pulls`. If possible it is all that is committed of a segment, so that the next answers
+        need not ask."""
+        group, segment_bytes = self._broker.group, self._broker.config.group.segment_bytes
+        first = start - start % segment_bytes
+        last = min(first + segment_bytes, group.committed_position)
+        found = group.view(first, last - first, can_verify=False) if end <= last and group.is_hot(first) else None
+        if found is not None:
+            return *found, first, last
+        found = self._view(start, end - start)
+        return None if found is None else (*found, start, end)
+
+    def _keep(self, conn: Any, head: bytes, units: bytes, left: int) -> None:
+        """What the socket has not taken of an answer is sent later."""
+        whole = len(head) + bytes_of_messages(units)
+        stored = MessagesInLog(self._broker.group, [(head, units)], whole)
+        stored.skip(whole - left)
+        # What is in memory can be sent later whatever becomes of the log.
+        for part in read_all([stored]) if conn.has_memory else [stored]:
+            if isinstance(part, MessagesInLog):
+                conn.write_stored(part)
+            else:
+                conn.write(part)
 
     def learn(self, frame: Frame, header: PullHeader, conn: Any, messages_max: int) -> None:
         """This pull was judged, and got every message of its queue."""
@@ -123,23 +150,22 @@ class PullRuns:
         # A new group has yet to be logged, and consumers of a topic that was deleted once are looked at each time.
         if hot is None or group not in state.groups.committed or state.offsets.is_remade(topic):
             return
-        found = hot.pull_key(frame)
+        found = hot.pull_key(frame[0], frame[1])
+        if found is None:
+            return
         basis = self._current_basis()
         known = conn.attributes.get(KNOWN)
         if known is None or known.basis is not basis or len(known) >= KNOWN_MAX:
             known = KnownPulls(basis)
-        if found is None or found[0] in known or not is_key_of(found, frame):
-            return
-        queue, _ahead = self._queues.in_memory(topic, queue_id)
-        if queue is not None:
-            known[found[0]] = KnownPull(
-                queue,
-                messages_max,
-                asked,
-                self._broker.stats.gets_of(topic, group),
-                bool(header.sys_flag & PULL_COMMIT_OFFSET),
-            )
+        if found[0] not in known:
+            queue, _ahead = self._queues.in_memory(topic, queue_id)
+            if queue is None or not is_key_of(found, frame):
+                return
+            gets = self._broker.stats.gets_of(topic, group)
+            commits = bool(header.sys_flag & PULL_COMMIT_OFFSET)
+            known[found[0]] = KnownPull(queue, messages_max, asked, gets, commits)
             conn.attributes[KNOWN] = known
+        conn.tell_short_cut(known)
 
 
 def is_key_of(found: tuple[bytes, int, int, int], frame: Frame) -> bool:

@@ -63,6 +63,14 @@ async def search_with_disk(
             missing = another
 
 
+def in_job(broker: BrokerContext, job: Any, request: Command, conn: Any, what: Any) -> bytes | None:
+    """Let `job` answer later, since it has to read from the disk. Returns the refusal if too many are at work."""
+    if broker.jobs.start(job, request, conn, what):
+        return None
+    remark = "[OVERLOAD]too many queries wait for the disk"
+    return encode_response(request, ResponseCode.SYSTEM_BUSY, remark=remark)
+
+
 class QueryProcessor:
     def __init__(self, broker: BrokerContext) -> None:
         self._broker = broker
@@ -76,7 +84,7 @@ class QueryProcessor:
         """VIEW_MESSAGE_BY_ID: the message at a physical offset."""
         offset = require(request.ext, "offset", int)
         if self._state.is_cold(offset):
-            return self._in_job(self._view_cold, request, conn, offset)
+            return in_job(self._broker, self._view_cold, request, conn, offset)
         record = self._state.read_message(offset)
         return self._view_answer(request, offset, None if record is None else bytes(record))
 
@@ -102,10 +110,10 @@ class QueryProcessor:
             wanted = UNIQUE_KEYS_PER_QUERY
         wanted = max(1, min(wanted, KEYS_PER_QUERY_MAX))
         if self._state.index.is_long:
-            return self._in_job(self._query_long, request, conn, (topic, key, wanted, begin_ms, end_ms))
+            return in_job(self._broker, self._query_long, request, conn, (topic, key, wanted, begin_ms, end_ms))
         positions = sorted(self._state.index.lookup(topic, key, wanted, begin_ms, end_ms), reverse=True)
         if any(self._state.is_cold(position) for position in positions):
-            return self._in_job(self._query_cold, request, conn, positions)
+            return in_job(self._broker, self._query_cold, request, conn, positions)
         records = (self._state.read_message(position) for position in positions)
         return self._query_answer(request, _as_many_as_fit(records))
 
@@ -114,8 +122,12 @@ class QueryProcessor:
         return await self._query_cold(request, conn, sorted(positions, reverse=True))
 
     async def _query_cold(self, request: Command, conn: Any, positions: list[int]) -> bytes:
-        records = [await self._state.read_message_cold(position) for position in positions]
-        return self._query_answer(request, _as_many_as_fit(records))
+        records: list[bytes] = []
+        for position in positions:
+            records.append(await self._state.read_message_cold(position) or b"")
+            if sum(map(len, records)) > QUERY_BODY_BYTES_MAX:
+                break  # large messages would fill the memory, only to be left out
+        return self._query_answer(request, _as_many_as_fit(filter(None, records)))
 
     def _query_answer(self, request: Command, found: list[bytes]) -> bytes:
         index = self._state.index
@@ -127,12 +139,6 @@ class QueryProcessor:
             remark = "can not find message, maybe time range not correct"
             return encode_response(request, ResponseCode.QUERY_NOT_FOUND, ext, remark=remark)
         return encode_response(request, ResponseCode.SUCCESS, ext, body=b"".join(found))
-
-    def _in_job(self, job: Any, request: Command, conn: Any, what: Any) -> bytes | None:
-        if self._broker.jobs.start(job, request, conn, what):
-            return None
-        remark = "[OVERLOAD]too many queries wait for the disk"
-        return encode_response(request, ResponseCode.SYSTEM_BUSY, remark=remark)
 
     # ------------------------------------------------------------------------------------------------------ offsets
 
@@ -154,7 +160,7 @@ class QueryProcessor:
         try:
             return self._search(request, {})
         except NotAtHand as missing:
-            return self._in_job(self._search_cold, request, conn, missing)
+            return in_job(self._broker, self._search_cold, request, conn, missing)
 
     def _search(self, request: Command, known: dict[int, int]) -> bytes:
         topic, queue_id = self._queue_of(request)

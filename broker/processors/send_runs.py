@@ -37,8 +37,8 @@ def run_taker(state: BrokerState, topics: dict[str, SendTopic], suffix: bytes) -
     group = state.group
     dedup = state.dedup
     config = state.config
+    next_store_ms = state.staging.next_store_ms
     fixed = topics, config.max_message_bytes, config.group.entry_bytes_max, state.store_host, suffix, answer_end
-    nothing = Staged(0)
 
     def take(frames: list[Frame], at: int, conn: Any) -> int:
         """Store ordinary sends from `frames[at]` on. Returns where the first one is that is left. That may be `at`."""
@@ -51,14 +51,18 @@ def run_taker(state: BrokerState, topics: dict[str, SendTopic], suffix: bytes) -
                 room = group.room_for_run(needed)
             except (NotLeader, Overloaded, TooLarge):
                 return at
-            staged = state.open_staged(room[0]) if needed else group.staged_of_open_batch() or nothing
+            staged: Staged | None = group.staged_of_open_batch()
+            store_ms = next_store_ms() if staged is None else staged.store_ms
             generations = (dedup.current, dedup.previous) if dedup.enabled else (KeyTable(), KeyTable())
             taken, count, needed, by_queue, columns = take_sends(
-                frames, at, fixed, born_host, room, staged.store_ms, *generations
+                frames, at, fixed, born_host, room, store_ms, *generations
             )
             if taken:
                 at += taken
                 records, answers, opaques, hashes, positions, dedup_rows = columns
+                if staged is None:
+                    staged = state.open_staged(room[0])
+                    staged.store_ms = store_ms
                 group.add_run(records, count)
                 staged.count += count
                 staged.add_rows(by_queue, hashes, positions)

@@ -305,14 +305,9 @@ class TimerService:
             return
         ops: list[tuple[object, ...]] = [("timer_delivered", last[2], last[0])]
         # If the log was trimmed up to there, it is logged with a later delivery.
-        if self._begin >= timers.begin[0] + _BEGIN_UNITS and self._units(self._begin - 1, 1):
-            ops.append(self._begin_op(self._begin))
+        if self._begin >= timers.begin[0] + _BEGIN_UNITS and (before := self._units(self._begin - 1, 1)):
+            ops.append(("timer_begin", self._begin, UNIT.unpack(before)[0] + 1))
         self._log(messages, ops)
-
-    def _begin_op(self, offset: int) -> tuple[object, ...]:
-        """Says that the queue begins at this offset."""
-        unit = self._units(offset - 1, 1)
-        return ("timer_begin", offset, UNIT.unpack(unit)[0] + 1)
 
     def _log(self, messages: list[StoredAgain], ops: list[tuple[object, ...]]) -> None:
         state = self._state
@@ -371,4 +366,5 @@ class TimerService:
                 messages.append(as_sent(record, record.topic, record.queue_id))
             elif not self._is_gone(position):
                 return  # damaged, or the log is not served; later
-        self._log(messages, [self._begin_op(begin + len(units))])
+        # A full disk may have taken these units from the queue meanwhile.
+        self._log(messages, [("timer_begin", begin + len(units), units[-1][0] + 1)])

@@ -10,7 +10,7 @@ from chaos.selftest.planted import Patch, Planted, reword
 from dledger import identity, install, lifecycle, replay
 from dledger.disk_watch import DiskWatch
 from dledger.install import Installer
-from dledger.peers import Link
+from dledger.link import Link
 from dledger.repair import RepairPhase
 from dledger.store import log_store, recovery, segments
 from dledger.store.log_reader import LogReader

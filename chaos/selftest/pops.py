@@ -94,13 +94,14 @@ def _planted(plant: Patch, first: int, broken: str, *kinds: str, **changes: Any)
 PLANTED = (
     _planted(
         acknowledged_too_soon,
-        10,
+        1,
         "although it was acknowledged in time",
         "partition",
         "kill",
         fault_seconds=12.0,
-        fault_interval=0.15,
-        latency=0.03,
+        fault_interval=0.3,
+        latency=0.1,
+        rate=150.0,
     ),
     _planted(returns_dropped, 0, "was not acknowledged and does not come back", "kill"),
     _planted(invisible_by_date, 0, "before its time is over", "all clocks"),

@@ -97,7 +97,7 @@ DUE_TIMES = {"workloads": ("due times",), "rate": 100.0}
 PLANTED = (
     Planted(halves_delivered, 0, "before anybody had committed it", {"kinds": ("kill",), **TRANSACTIONS}),
     Planted(rollbacks_delivered, 0, "was rolled back, and is delivered", {"kinds": ("kill",), **TRANSACTIONS}),
-    Planted(ends_forgotten, 3, "is there twice", {"kinds": ("kill", "reset"), **TRANSACTIONS}),
+    Planted(ends_forgotten, 0, "is there twice", {"kinds": ("reset",), "fault_interval": 0.03, **TRANSACTIONS}),
     Planted(commits_in_two_steps, 5, "transactions", {"kinds": ("kill",), "fault_interval": 0.2, **TRANSACTIONS}),
     Planted(nobody_asked, 0, "nobody was asked about", {"kinds": ("kill",), **TRANSACTIONS}),
     Planted(due_by_date, 0, "was to wait for", {"kinds": ("all clocks",), **DUE_TIMES}),

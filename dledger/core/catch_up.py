@@ -35,8 +35,12 @@ def first_to_send(log: LogView, commit_index: int, position_end: int, config: Ra
 
 
 def is_far_behind(log: LogView, index: int, commit_index: int, position_end: int, config: RaftConfig) -> bool:
-    """Whether a peer that ends at `index` should get segments. Only if they take it further."""
+    """Whether a peer that ends at `index` should get segments. Only if they take it further, and if it lacks more than
+    half of the log: with segments it writes all of the log again, and makes its indexes from all of it."""
     behind = bytes_behind(log, index, position_end)
     if behind is None or behind <= config.segments_behind_bytes:
+        return False
+    kept = bytes_behind(log, log.first_index - 1, position_end)
+    if kept is not None and behind <= kept // 2:
         return False
     return index + 1 < first_to_send(log, commit_index, position_end, config)

@@ -641,6 +641,8 @@ class Raft:
             if self.vote is None:
                 self.vote = peer
                 self._outbox.want_save()
+                if self.role is Role.PRE_CANDIDATE:
+                    self._follow(now, Cause.YIELDED, self.term, self.leader)
             self._timer.arm(now)
         self._outbox.send(peer, msg.VoteReply(self.term, granted, self.recovering))
 
@@ -911,6 +913,7 @@ class Raft:
         if self.role is Role.LEADER:
             self._succession.undisturbed_since = self._now
             self._track_members()
+            self._reads.begin_again()
         elif self.role is not Role.FOLLOWER:
             self._follow(self._now, Cause.MEMBERS_CHANGED, self.term, self.leader)
 

@@ -37,6 +37,11 @@ class ReadRounds:
         self._index = commit_index
         self._sent = sent
 
+    def begin_again(self) -> None:
+        """The voters have changed, and there may be no quorum without one that the round under way did not ask."""
+        self._gathering = self._confirming + self._gathering
+        self._confirming = []
+
     def finish(self, node: str, voters: Iterable[str], answered: Mapping[str, int]) -> tuple[int, list[int]]:
         """The index and the tokens of the round, once a quorum of the `voters` in force has answered it.
 

@@ -97,8 +97,10 @@ class Replication:
         return progress.is_connected and progress.state is PeerState.REPLICATE and self.is_near(progress)
 
     def is_alive(self, peer: str, now: float) -> bool:
+        """Whether it has answered this leader, and lately."""
         progress = self.progress[peer]
-        return progress.is_connected and now - progress.last_reply_at < self._config.election_timeout_min
+        is_recent = now - progress.last_reply_at < self._config.election_timeout_min
+        return progress.is_connected and progress.reply_seq > 0 and is_recent
 
     def quorum_contact(self, now: float, voting_peers: Iterable[str], *, is_voter: bool) -> float:
         """The last moment at which a quorum of the voters was known to follow us. We count ourselves if we are a
@@ -234,10 +236,12 @@ class Replication:
         return served
 
     def send_heartbeats(self, now: float) -> None:
-        """Send one to every peer that has had no message lately."""
+        """Send one to every peer that has had no message lately, or has answered none. Entries are only answered when
+        they are on the peer's disk, but a heartbeat at once."""
         recent = now - self._config.heartbeat / 2
+        silent = now - self._config.heartbeat
         for progress in self.progress.values():
-            if progress.last_sent_at <= recent:
+            if progress.last_sent_at <= recent or progress.last_reply_at < silent:
                 self.send_heartbeat(now, progress)
 
     def send_heartbeat(self, now: float, progress: Progress) -> None:

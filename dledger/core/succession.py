@@ -44,8 +44,17 @@ class TransferInProgress:
 
 
 def best_successor(voters: Iterable[Progress]) -> str | None:
-    """The voter with the most entries among those that are connected and have a working disk; None if there is none."""
-    best = max(voters, key=lambda each: (each.is_connected, each.disk_ok, each.written), default=None)
+    """The voter with the most entries among those that are connected and have a working disk; None if there is none.
+
+    Entries under way count, because they arrive before anything else that is sent. A peer that alone has the last entry
+    would not vote for another one.
+    """
+
+    def fitness(voter: Progress) -> tuple[bool, bool, int, int]:
+        last = voter.next_index - 1 if voter.state is PeerState.REPLICATE else voter.written
+        return voter.is_connected, voter.disk_ok, last, voter.written
+
+    best = max(voters, key=fitness, default=None)
     return None if best is None else best.peer
 
 

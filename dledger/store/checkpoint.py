@@ -135,6 +135,10 @@ def take_stock(files: Files, folder: str, *, last_index: int) -> Stock:
         newest = newest or found
     if dropped:
         files.sync_dir(folder)
+    elif not files.exists(f"{folder}/{CHECKPOINT_FILE}"):
+        # The disk had no room for the next one. If the one that is left did not count for both, no segment could go,
+        # and there would never be room again.
+        covered[0] = covered[1]
     return Stock(newest, (covered[1], covered[0]), dropped)
 
 

@@ -48,6 +48,8 @@ class LogReader:
         self.scrubbed_chunks = 0
         self._base = recovered.base
         self._segments = recovered.segments
+        self.cached_from = 0
+        """What lies before this position may have to come from the disk, however young it is."""
         self._spare: Segment | None = None
         if len(self._segments) > 1 and not self._segments[-1].first_index:
             self._spare = self._segments.pop()
@@ -355,6 +357,8 @@ class LogReader:
                 await self._verify_in_thread(segment, *chunks_of(offset, span))
             data = await read()
             if len(data) < nbytes:
+                if self._is_gone(segment):
+                    return None
                 raise self._truncated(segment)
             return data
         except OSError as error:
@@ -364,6 +368,21 @@ class LogReader:
             raise
         finally:
             segment.leave()
+
+    async def forget_pages(self, start: int, stop: int) -> None:
+        """Tell the system that it need not keep this part of the log in memory. Checkpoint."""
+        if self._options.advise:
+            self.cached_from = stop
+            for segment in [each for each in self._segments if each.base < stop and each.end > start]:
+                first, last = max(start, segment.base), min(stop, segment.end)
+                segment.enter()
+                try:
+                    with suppress(OSError):  # only a hint; `check_files` notices a file that is gone
+                        await self._env.run_in_thread(
+                            segment.file.advise, "dontneed", first - segment.base, last - first
+                        )
+                finally:
+                    segment.leave()
 
     async def scrub(self, bytes_per_second: int) -> None:
         """Verify the closed segments and their names, again and again, once a day. Runs until cancelled. Raises

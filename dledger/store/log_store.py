@@ -24,12 +24,14 @@ from dledger.store.options import StoreOptions
 from dledger.store.recovery import RecoveredLog, recover_log
 from dledger.store.rows import DISK_FULL, ROW_BYTES, row_of, suppress_disk_full
 from dledger.store.segments import Segment, create_segment, remove_segments, retire_all, segment_bases
-from quorate.runtime.model import Env, Files
+from quorate.runtime.model import Env, File, Files
 from quorate.runtime.open_files import SharingFiles
 
 SLOW_WRITE_SECONDS = 0.050
 FAST_WRITES_TO_TRUST = 1000
-RECENT_BYTES_MAX = 16 * 1024 * 1024
+RECENT_BYTES_MAX = 40 * 1024 * 1024
+"""More than a follower may lack before producers wait for it (`dledger.pace`), and what is under way to it. So a busy
+leader need not read what it has just written."""
 RECENT_ENTRIES_MAX = 4096
 
 
@@ -296,6 +298,16 @@ class LogStore(LogReader):
             index += 1
         self._recent_first = index
 
+    def place_of(self, entry: Entry) -> tuple[File, int] | None:
+        """The file that has an entry of the newest segment, and where. None if it is not written, or lies elsewhere.
+
+        If a peer is sent it from there, and it is cut before it has arrived, the peer finds it damaged and connects
+        again."""
+        segment = self._segments[-1]
+        if entry.index <= self.written_index and entry.position >= segment.base:
+            return segment.file, entry.position - segment.base
+        return None
+
     @property
     def unwritten(self) -> bool:
         """Whether accepted entries wait for a segment or for disk space."""
@@ -464,39 +476,52 @@ class LogStore(LogReader):
 
         The active segment stays, and so does the closed one before it, because a cut may have to go back into it. The
         last entry before the new start is recorded on stable storage first, so that the chain can still be compared
-        there.
+        there. Entries are written all the while, since a disk may need long for a deletion.
         """
-        async with self._creating, self._writing, self._disk:
+        async with self._creating:
             count = sum(1 for segment in self._segments[:-2] if segment.end <= position)
             if not count:
                 return
             last = self._segments[count].first_index - 1
-            removed: list[Segment] = []
             try:
                 base = await self._env.run_in_thread(self._base_at, last)
                 await self._write_base(base)
-                removed, self._segments[:count] = self._segments[:count], []
-                self._base = base
-                self.first_index = last + 1
-                self.first_position = self._segments[0].base
-                for segment in removed:
-                    del self._by_base[segment.base]
-                for index in [index for index in self._configs if index <= last]:
-                    del self._configs[index]
-                while self._recent_first <= last and self._recent_first in self._recent:
-                    self._recent_bytes -= len(self._recent.pop(self._recent_first).frame)
-                    self._recent_first += 1
-                self._dirty = [segment for segment in self._dirty if segment not in removed]
-                for index in [index for index in self._rows if index <= last]:
-                    del self._rows[index]
-                bases = [segment.base for segment in removed]
-                await self._env.run_in_thread(remove_segments, self._env.files, self._folder, bases)
             except OSError as error:
-                if error.errno in DISK_FULL and self._segments[0].first_index <= last:
+                if error.errno in DISK_FULL:
                     return  # not even its record fits; nothing has changed, and a later trim may succeed
-                raise StoreFailed(f"trimming the log in {self._folder} failed: {error}") from error
-            finally:
-                retire_all(removed)  # also if this is cancelled: the next recovery removes the files
+                raise self._trim_failed(error) from error
+            async with self._disk:
+                removed = self._forget_before(count, base)
+        try:
+            # If this is cancelled, the next recovery removes the files.
+            await self._env.run_in_thread(
+                remove_segments, self._env.files, self._folder, [segment.base for segment in removed]
+            )
+        except OSError as error:
+            raise self._trim_failed(error) from error
+
+    def _forget_before(self, count: int, base: BaseRecord) -> list[Segment]:
+        """The log begins after `base` from now on, without its first `count` segments. Returns these, closed."""
+        last = base.index
+        removed, self._segments[:count] = self._segments[:count], []
+        self._base = base
+        self.first_index = last + 1
+        self.first_position = self._segments[0].base
+        for segment in removed:
+            del self._by_base[segment.base]
+        for index in [index for index in self._configs if index <= last]:
+            del self._configs[index]
+        while self._recent_first <= last and self._recent_first in self._recent:
+            self._recent_bytes -= len(self._recent.pop(self._recent_first).frame)
+            self._recent_first += 1
+        self._dirty = [segment for segment in self._dirty if segment not in removed]
+        for index in [index for index in self._rows if index <= last]:
+            del self._rows[index]
+        retire_all(removed)
+        return removed
+
+    def _trim_failed(self, error: OSError) -> StoreFailed:
+        return StoreFailed(f"trimming the log in {self._folder} failed: {error}")
 
     async def _write_base(self, base: BaseRecord) -> None:
         """If the disk is full, delete the spare segment to make space: the trim frees more than that."""

@@ -203,10 +203,16 @@ class Segment:
     def displacement(self, folder: str) -> str:
         """What has happened to the files since they were opened; empty if both are in place and whole. Blocks."""
         name = segment_name(self.base)
+        gone = f"segment {name} was removed or replaced"
         if not self.file.is_at(f"{folder}/{LOG_FOLDER}/{name}"):
-            return f"segment {name} was removed or replaced"
-        if not self.is_whole:
-            return f"segment {name} was truncated"
+            return gone
+        try:
+            if not self.is_whole:
+                return f"segment {name} was truncated"
+        except OSError as error:
+            if error.errno not in UNREADABLE:
+                raise
+            return gone  # a moment ago: perhaps the log is being trimmed
         if not self.rows.is_at(f"{folder}/{ROWS_FOLDER}/{name}"):
             return f"the side rows of segment {name} were removed or replaced"
         return ""
@@ -234,8 +240,12 @@ class Segment:
         Raises OSError.
         """
         name = segment_name(self.base)
+        shared = self.file, self.rows
         file = files.open(f"{folder}/{LOG_FOLDER}/{name}")
         self.file, self.rows = file, files.open(f"{folder}/{ROWS_FOLDER}/{name}")
+        for each in shared:
+            if isinstance(each, SharingFile):
+                each.rest()
 
     def enter(self) -> None:
         """A thread reads from now on: the files stay open until `leave`."""

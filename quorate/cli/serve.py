@@ -22,6 +22,7 @@ from quorate.runtime.model import Env
 from quorate.runtime.net import numeric_host
 from quorate.runtime.processes import EventWriter, absolute_path, die_with_parent, exit_now, is_orphan
 from quorate.runtime.real import fault_plan, real_env
+from quorate.runtime.switchboard import open_switchboard
 from quorate.runtime.watchdog import Watchdog
 
 if TYPE_CHECKING:
@@ -203,6 +204,7 @@ def _first_sentence(group: BaseExceptionGroup[BaseException]) -> str:
 async def _run(env: Env, assignment: Assignment) -> None:
     service = _service(env, assignment)
     watchdog = Watchdog(get_logger("loop", node=assignment.node.name))
+    open_switchboard(watchdog.count_pass)
     with watchdog.watch():
         await _run_all(env, assignment, service)
 
@@ -294,7 +296,10 @@ class _NamesrvService:
 
     async def run(self, *, task_status: trio.TaskStatus[object] = trio.TASK_STATUS_IGNORED) -> None:
         with self._stopped:
-            await self._server.run(task_status=task_status)
+            try:
+                await self._server.run(task_status=task_status)
+            except ValueError as error:  # of its settings, or of its part of the configuration
+                raise ConfigError(str(error)) from None
 
     async def stop(self, drain_s: float) -> None:
         """Routes are soft state: nothing to hand over."""

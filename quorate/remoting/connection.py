@@ -24,7 +24,7 @@ from quorate.remoting.outbox import (
 )
 from quorate.remoting.turns import AT_MOST_S, Turns
 from quorate.runtime.model import Buffer, Env, Stream
-from quorate.runtime.net import send_by
+from quorate.runtime.net import TcpStream, send_by
 
 _JOIN_BELOW_BYTES: Final = 65_536
 _STEP_BYTES: Final = 262_144
@@ -55,7 +55,7 @@ class Limits:
     for the longest time."""
     unsent_bytes: int = 65_536
     """What the system may hold for a peer that does not read, besides the outbox."""
-    read_bytes: int = 262_144
+    read_bytes: int = 1_048_576
     idle_s: float = 120.0
     connections: int = 10_000
     connections_per_address: int | None = None
@@ -363,6 +363,11 @@ class Connection:
             await self._drained.wait()
 
     # ---------------------------------------------------------------------------------------------------- requests
+
+    def tell_short_cut(self, known: Any) -> None:
+        """What the server's short cut has to know to serve this client, until the client has to wait."""
+        if isinstance(self._stream, TcpStream) and self._stream.watched_by is not None:
+            self._stream.watched_by.known[self._stream.descriptor] = self, known
 
     def next_opaque(self) -> int:
         """A request id not in use on this connection."""

@@ -18,7 +18,8 @@ from quorate.remoting.strangers import describe_stranger
 
 Frame: TypeAlias = tuple[int, bytes, bytes]
 """(serialize type, header, body)."""
-CutFrames: TypeAlias = Callable[[bytes, int], tuple[list[Frame], int]]
+Buffer: TypeAlias = bytes | bytearray | memoryview
+CutFrames: TypeAlias = Callable[[Buffer, int], tuple[list[Frame], int]]
 """f(data, limit) cuts complete frames from the beginning, and returns them and their bytes. It may leave any."""
 
 _PREFIX = struct.Struct(">II")
@@ -58,44 +59,56 @@ class FrameReader:
         self._ready = []
         return ready
 
-    def cut(self, data: bytes) -> list[Frame]:
-        """`feed` and `take` in one: the frames completed by the bytes of one read, in order.
+    def cut(self, data: Buffer) -> list[Frame]:
+        """`feed` and `take` in one: the frames completed by the bytes of one read, in order. `data` is not kept.
 
         Raises RemoteProtocolError on a length over the limit or a header length that does not fit; the reader must
         not be used afterwards. Frames cut before the bad one in the same read are in the error's `frames`.
         """
-        pending = self._pending
-        if pending:
-            if len(pending) + len(data) < self._needed:
-                pending += data
-                if self._needed == _PREFIX_BYTES:
-                    self._judge_start(bytes(pending))
-                return []
-            data = b"".join((pending, data))
-            self._pending = bytearray()
-        limit = self._limit
+        if not self._pending:
+            return self._cut_after([], data)
         frames: list[Frame] = []
+        rest = memoryview(data)
+        while self._pending:
+            begun = self._pending
+            missing = self._needed - len(begun)
+            begun += rest[:missing]
+            if len(rest) < missing:
+                if self._needed == _PREFIX_BYTES:
+                    self._judge_start(bytes(begun), frames)
+                return frames
+            rest = rest[missing:]
+            self._pending = bytearray()
+            frames = self._cut_after(frames, begun)  # a whole frame, or only its prefix
+        return self._cut_after(frames, rest)
+
+    def _cut_after(self, frames: list[Frame], data: Buffer) -> list[Frame]:
+        """These frames, and those that are complete in `data`. What remains is pending."""
+        limit = self._limit
         position = 0
         if self._cut_frames is not None:
-            frames, position = self._cut_frames(data, limit)
+            found, position = self._cut_frames(data, limit)
+            frames = frames + found if frames else found
+        elif not isinstance(data, bytes):
+            data = bytes(data)  # in Python, bytes are cut faster than a view
         append = frames.append
         available = len(data)
-        while available - position >= 8:
+        while available - position >= _PREFIX_BYTES:
             total, mixed = _unpack_prefix(data, position)
             header_length = mixed & 0xFFFFFF
             if total > limit or header_length + 4 > total:
-                raise self._refusal(data[position : position + 16], total, header_length, frames)
+                raise self._refusal(bytes(data[position : position + 16]), total, header_length, frames)
             end = position + 4 + total
             if end > available:
                 self._needed = end - position
                 break
-            header_end = position + 8 + header_length
-            append((mixed >> 24, data[position + 8 : header_end], data[header_end:end]))
+            header_end = position + _PREFIX_BYTES + header_length
+            append((mixed >> 24, bytes(data[position + _PREFIX_BYTES : header_end]), bytes(data[header_end:end])))
             position = end
         else:
             self._needed = _PREFIX_BYTES
             if position < available:
-                self._judge_start(data[position:], frames)
+                self._judge_start(bytes(data[position:]), frames)
         if frames:
             self._seen_frame = True
         if position < available:
@@ -103,10 +116,10 @@ class FrameReader:
             self._pending = bytearray(memoryview(data)[position:])
         return frames
 
-    def _judge_start(self, start: bytes, frames: list[Frame] | None = None) -> None:
+    def _judge_start(self, start: bytes, frames: list[Frame]) -> None:
         """Refuse garbage by the first bytes of its length, without waiting for a whole prefix."""
         if int.from_bytes(start[:4].ljust(4, b"\0")) > self._limit:
-            raise self._refusal(start, int.from_bytes(start[:4].ljust(4, b"\0")), 0, frames or [])
+            raise self._refusal(start, int.from_bytes(start[:4].ljust(4, b"\0")), 0, frames)
 
     def _refusal(self, start: bytes, total: int, header_length: int, frames: list[Frame]) -> RemoteProtocolError:
         if not self._seen_frame and not frames and start[:1] > b"\x01":

@@ -3,41 +3,22 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, Protocol
+from typing import Any
 
 import trio
 
 from quorate.remoting.backlog import Backlog
 from quorate.remoting.connection import Connection, Limits, Log
-from quorate.remoting.errors import RemoteProtocolError
-from quorate.remoting.frames import CutFrames, Frame, FrameReader, RefusedFrame
+from quorate.remoting.frames import CutFrames, FrameReader
+from quorate.remoting.requests import FrameHandler, Requests
+from quorate.remoting.shared_reader import SharedReader, ShortCut
 from quorate.remoting.turns import AT_MOST_S, Turns
 from quorate.runtime.descriptors import clients_max
 from quorate.runtime.model import Env, Listener, Stream
+from quorate.runtime.net import TcpStream
+from quorate.runtime.readable import CAN_WATCH
 
 REFUSALS_TOLD_EVERY_S = 60.0
-
-
-class FrameHandler(Protocol):
-    """What a server does with frames. All calls are synchronous and must not block.
-
-    For each read of a connection: `on_frames`, `on_read_done`, and then the server sends what was written to it.
-    """
-
-    def on_open(self, connection: Connection) -> None: ...
-
-    def on_frames(self, connection: Connection, frames: list[Frame]) -> list[Frame] | None:
-        """Requests of one read, in order. Answers go to `connection.write`. Returns those that come again once the
-        client has taken these answers and others have had their turn (`Connection.has_turn`).
-
-        RemoteProtocolError raised here closes the connection with one log line.
-        """
-
-    def on_read_done(self) -> None:
-        """Submit what the requests of this read have gathered, and flush other connections."""
-
-    def on_close(self, connection: Connection) -> None:
-        """Called exactly once per opened connection; `connection.closed_reason` says why."""
 
 
 async def serve(
@@ -49,18 +30,21 @@ async def serve(
     limits: Limits | None = None,
     further: Sequence[Listener] = (),
     cut_frames: CutFrames | None = None,
+    short_cut: ShortCut | None = None,
     task_status: Any = trio.TASK_STATUS_IGNORED,
 ) -> None:
     """Serve `listener` until cancelled; every connection ends with it. `task_status.started()` gives its address.
 
     `further` listeners lead to the same handler, and their connections count for the same limit. `cut_frames` is a
-    faster way to cut frames (see `FrameReader`).
+    faster way to cut frames (see `FrameReader`), and `short_cut` one to answer requests of TCP clients.
     Checkpoint. What `handler` raises beyond RemoteProtocolError ends the server: it is a bug of the node.
     """
-    server = _Server(env, handler, log, limits or Limits(), cut_frames)
+    server = _Server(env, handler, log, limits or Limits(), cut_frames, short_cut)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(server.close_idle)
         nursery.start_soon(server.turns.run)
+        if server.reader is not None:
+            nursery.start_soon(server.reader.run)
         for each in further:
             nursery.start_soon(server.accept_from, each, nursery)
         task_status.started(listener.address)
@@ -68,7 +52,15 @@ async def serve(
 
 
 class _Server:
-    def __init__(self, env: Env, handler: FrameHandler, log: Log, limits: Limits, cut_frames: CutFrames | None) -> None:
+    def __init__(
+        self,
+        env: Env,
+        handler: FrameHandler,
+        log: Log,
+        limits: Limits,
+        cut_frames: CutFrames | None,
+        short_cut: ShortCut | None,
+    ) -> None:
         self._env = env
         self._handler = handler
         self._log = log
@@ -81,6 +73,11 @@ class _Server:
         self._per_address_max = limits.connections_per_address or self._connections_max
         self._backlog = Backlog(limits.backlog_bytes)
         self.turns = Turns()
+        self.reader = (
+            SharedReader(self.turns, env.clock, limits.read_bytes, handler.on_read_done, short_cut)
+            if CAN_WATCH
+            else None
+        )
         self._refused = _Refusals(env, log, "connections refused: too many")
         self._refused_of_one = _Refusals(env, log, "connections refused: too many from one address")
 
@@ -114,11 +111,17 @@ class _Server:
         self._connections[id(connection)] = connection
         self._by_address[address] = of_address + 1
         self._handler.on_open(connection)
+        frames = FrameReader(self._limits.frame_bytes, self._cut_frames)
+        requests = Requests(connection, frames, self._handler, self.turns, self._env.clock, self._log)
         try:
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(connection.run_writer)
-                await self._read(connection)
-                nursery.cancel_scope.cancel()
+            if self.reader is not None and isinstance(stream, TcpStream):
+                self.reader.add(stream, requests)
+                await connection.run_writer()
+            else:
+                async with trio.open_nursery() as nursery:
+                    nursery.start_soon(connection.run_writer)
+                    await self._read(requests)
+                    nursery.cancel_scope.cancel()
         finally:
             connection.close("server stopped")
             del self._connections[id(connection)]
@@ -132,56 +135,24 @@ class _Server:
         else:
             del self._by_address[address]
 
-    async def _read(self, connection: Connection) -> None:
-        cut = FrameReader(self._limits.frame_bytes, self._cut_frames).cut
-        on_frames = self._handler.on_frames
-        on_read_done = self._handler.on_read_done
-        receive = connection.receive
+    async def _read(self, requests: Requests) -> None:
+        """The way of streams that the shared reader cannot watch."""
+        connection = requests.connection
         monotonic = self._env.clock.monotonic
         turns = self.turns
-        while True:
-            data = await receive()
-            if not data:
-                connection.close("closed by peer")
-                return
+        while not connection.is_closed:
+            data = await connection.receive()
             began = connection.last_activity = monotonic()
             turns.begin(began)
             if turns.spent > AT_MOST_S:
                 await turns.wait()
                 began = monotonic()
-            refused: RemoteProtocolError | None = None
-            try:
-                try:
-                    frames = cut(data)
-                except RefusedFrame as error:
-                    refused = error
-                    frames = error.frames
-                if connection.has_asked:
-                    frames = connection.take_answers(frames)
-                if frames:
-                    rest = on_frames(connection, frames)
-                    on_read_done()
-                    while rest and not connection.is_closed:
-                        connection.flush()
-                        turns.spent += monotonic() - began
-                        await connection.wait_taken()
-                        if not turns.have_room:
-                            await turns.wait()
-                        began = monotonic()
-                        connection.is_next = True
-                        rest = on_frames(connection, rest)
-                        connection.is_next = False
-                        on_read_done()
-            except RemoteProtocolError as error:
-                refused = error
+            if requests.take(data):
+                self._handler.on_read_done()
             connection.flush()
             turns.spent += monotonic() - began
-            if refused is not None:
-                self._log.warning("connection closed: bad bytes", peer=connection.peer_text, reason=str(refused))
-                connection.close(str(refused))
-                return
-            if connection.outbox_bytes and connection.is_behind:
-                await connection.wait_writable()
+            if requests.must_wait:
+                await requests.catch_up()
 
     async def close_idle(self) -> None:
         """One in each pass of the event loop. The end of a thousand connections at once would hold up everything."""

@@ -45,6 +45,10 @@ class Turns:
         self._joined.set()
         await self._line.park()
 
+    def others_went_on(self) -> None:
+        """Every other task has had its turn, so the count begins anew."""
+        self.spent = 0.0
+
     async def run(self) -> None:
         """Let clients go on, those that came first. Runs until cancelled."""
         while True:
@@ -52,5 +56,5 @@ class Turns:
             self._joined = trio.Event()
             while self._line:
                 await trio.lowlevel.checkpoint()
-                self.spent = 0.0
+                self.others_went_on()
                 self._line.unpark(count=IN_A_PASS)

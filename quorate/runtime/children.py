@@ -6,6 +6,7 @@ import os
 import subprocess
 import sys
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 
 import trio
 from attrs import define
@@ -21,6 +22,7 @@ class Child:
     id: ProcessId
     events: trio.lowlevel.FdStream
     _pidfd: int | None = None
+    """None where the system or Python has no such thing. Then `wait` polls."""
 
     @property
     def pid(self) -> int:
@@ -88,11 +90,9 @@ def spawn(
     finally:
         os.close(writing)
     pidfd: int | None = None
-    if sys.platform == "linux":
-        try:
+    if sys.platform == "linux" and hasattr(os, "pidfd_open"):  # conda's Python does not have it
+        with suppress(OSError):  # a kernel before 5.3
             pidfd = os.pidfd_open(popen.pid)
-        except OSError:
-            pidfd = None  # a kernel before 5.3: `wait` polls
     return Child(popen, process_id(popen.pid), trio.lowlevel.FdStream(reading), pidfd)
 
 

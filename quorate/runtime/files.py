@@ -24,6 +24,7 @@ _PARTS_PER_CALL = 1024  # IOV_MAX on Linux and macOS
 _PARTS_WORTH_A_MAP = 4  # below this, separate reads are cheaper
 _GATHERED_BYTES_MAX = 1 << 20
 _ZEROS = 1 << 20
+_FREED_AT_ONCE = 8 << 20
 _RWF_NOWAIT: int | None = getattr(os, "RWF_NOWAIT", None)
 _NOT_SUPPORTED = frozenset({errno.EOPNOTSUPP, errno.ENOSYS, errno.EINVAL})
 _MAP_FAILED = ctypes.c_void_p(-1).value
@@ -251,6 +252,12 @@ class RealFile:
                 self.pwrite(b"".join(group)[written:], offset + written)
             offset += total
 
+    def send_to(self, connection: int, offset: int, nbytes: int) -> int:
+        """Pass a part of the file on to a socket, as much as it takes right now. Returns the number of bytes.
+
+        The system shares its pages and copies nothing, so what is under way changes if the file does."""
+        return os.sendfile(connection, self._descriptor, offset, nbytes)
+
     async def sync(self) -> None:
         """fdatasync in a thread. An OSError is final. Checkpoint; a cancellation waits for the sync to end."""
         await trio.to_thread.run_sync(_data_sync, self._descriptor, limiter=self._sync_limiter)
@@ -397,6 +404,8 @@ class RealFiles:
         os.replace(old, new)  # noqa: PTH105
 
     def unlink(self, path: str) -> None:
+        """Waits for the disk if the file is large. Whoever still reads such a file finds it cut short."""
+        _empty(path)
         os.unlink(path)  # noqa: PTH108
 
     def remove_tree(self, path: str) -> None:
@@ -441,6 +450,28 @@ class RealFiles:
             os.pwrite(descriptor, pid, 0)  # overwrite in place, because a full disk has no other block
             os.ftruncate(descriptor, len(pid))
         return _held(descriptor)
+
+
+def _empty(path: str) -> None:
+    """Free a large file piece by piece, before its name goes.
+
+    To free it at once may keep the system busy for a tenth of a second or more, and that falls on whoever closes the
+    file last. A process that is killed meanwhile keeps its connections for so long, and nobody takes over its work.
+    """
+    try:
+        found = os.lstat(path)
+        if found.st_size <= _FREED_AT_ONCE or found.st_nlink != 1:
+            return  # under its other name, a file stays whole
+        descriptor = os.open(path, os.O_WRONLY | os.O_CLOEXEC)
+    except OSError:
+        return  # `unlink` tells what is wrong
+    try:
+        for nbytes in reversed(range(0, found.st_size, _FREED_AT_ONCE)):
+            os.ftruncate(descriptor, nbytes)
+    except OSError:
+        return  # a full disk that copies on write, for example: then the rest goes at once
+    finally:
+        os.close(descriptor)
 
 
 def replace_atomically(files: Files, path: str, data: bytes) -> None:

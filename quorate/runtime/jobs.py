@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import multiprocessing
 import os
+import signal
 from collections.abc import Callable, Iterable, Iterator
 from typing import TypeVar
 
@@ -20,5 +21,11 @@ def side_by_side(work: Callable[[Item], Result], items: Iterable[Item], jobs: in
 
 def in_processes(work: Callable[[Item], Result], items: Iterable[Item], count: int) -> Iterator[Result]:
     """As `side_by_side`, but never in this process. Others have their own hash seeds."""
-    with multiprocessing.get_context("spawn").Pool(count, die_with_parent, (os.getpid(),)) as pool:
+    with multiprocessing.get_context("spawn").Pool(count, _begin, (os.getpid(),)) as pool:
         yield from pool.imap(work, items, chunksize=1)
+
+
+def _begin(parent: int) -> None:
+    """A terminal sends Ctrl-C to these processes too, but it is their parent that ends them."""
+    signal.signal(signal.SIGINT, signal.SIG_IGN)
+    die_with_parent(parent)

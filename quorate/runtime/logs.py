@@ -61,11 +61,10 @@ class RotatingFile:
             self._is_line_cut = written < len(data)  # only a part of it fitted on the disk
 
     def _rotate(self) -> None:
-        for number in range(self._keep - 1, 0, -1):
-            older = f"{self._path}.{number}"
-            if os.path.exists(older):  # noqa: PTH110
+        for number in range(self._keep - 1, -1, -1):
+            older = f"{self._path}.{number}" if number else self._path
+            if os.path.exists(older):  # noqa: PTH110 - anybody may have removed it
                 os.replace(older, f"{self._path}.{number + 1}")  # noqa: PTH105
-        os.replace(self._path, f"{self._path}.1")  # noqa: PTH105
         # Open the new file before closing the old one: a data file could otherwise get the old descriptor's number.
         old, self._descriptor = self._descriptor, self._open()
         os.close(old)

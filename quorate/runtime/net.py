@@ -13,16 +13,21 @@ import os
 import socket
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import Any, TypeAlias
+from typing import Any, Protocol, TypeAlias
 
 import trio
 
+from quorate.runtime.files import RealFile
 from quorate.runtime.logs import get_logger
-from quorate.runtime.model import Buffer, Listener, Stream
+from quorate.runtime.model import Buffer, File, Listener, Stream
+from quorate.runtime.switchboard import notify_closing, read_while
 
 _PARTS_PER_CALL = 1024  # IOV_MAX on Linux and macOS
 _BACKLOG = 1024
-_RECEIVE_BUFFER = 262_144
+_RECEIVE_BUFFER = 1_048_576
+_AWAITED_BYTES_MAX = 524_288
+"""Over a slow network, somebody may look whether anything arrives at all."""
+_MORE_FOLLOWS: int = getattr(socket, "MSG_MORE", 0)
 _SMALL_READ = 4096
 """After so few bytes, nothing more is there yet."""
 _GONE_AGAIN = frozenset({errno.ECONNABORTED, errno.EPROTO, errno.EINTR})
@@ -35,6 +40,9 @@ _ACCEPTED_AT_ONCE = 64
 SendItems: TypeAlias = Callable[[int, list[Any]], int]
 """f(descriptor, items) passes on what the socket takes right now, and returns the number of bytes. Raises OSError."""
 
+SocketAddress: TypeAlias = tuple[Any, ...]
+"""Host and port; for IPv6 perhaps also the network interface, without which a link-local address leads nowhere."""
+
 _log = get_logger("net")
 _checkpoint = trio.lowlevel.checkpoint
 _checkpoint_if_cancelled = trio.lowlevel.checkpoint_if_cancelled
@@ -43,10 +51,20 @@ _wait_readable = trio.lowlevel.wait_readable
 _wait_writable = trio.lowlevel.wait_writable
 
 
+class Watcher(Protocol):
+    """Waits for many streams at once."""
+
+    known: dict[int, Any]
+    """By descriptor, what somebody knows of a stream for as long as it is watched."""
+
+    def remove(self, stream: TcpStream) -> None:
+        """It ends, and the system may soon give its descriptor to another one."""
+
+
 class TcpStream:
     """`quorate.runtime.model.Stream` over one connected socket. One task may send while another receives."""
 
-    __slots__ = ("_buffer", "_is_drained", "_local", "_peer", "_socket")
+    __slots__ = ("_buffer", "_is_drained", "_local", "_peer", "_socket", "watched_by")
 
     def __init__(self, connected: socket.socket, buffer: memoryview) -> None:
         connected.setblocking(False)
@@ -56,6 +74,7 @@ class TcpStream:
         self._is_drained = False
         self._peer = _pair(connected.getpeername())
         self._local = _pair(connected.getsockname())
+        self.watched_by: Watcher | None = None
 
     @property
     def peer(self) -> tuple[str, int]:
@@ -64,6 +83,11 @@ class TcpStream:
     @property
     def local(self) -> tuple[str, int]:
         return self._local
+
+    @property
+    def descriptor(self) -> int:
+        """-1 after the end."""
+        return self._socket.fileno()
 
     def send_nowait(self, parts: Sequence[Buffer]) -> int:
         """Pass on what the socket takes right now. Returns the number of bytes taken, which may be 0.
@@ -85,6 +109,20 @@ class TcpStream:
             return send(self._socket.fileno(), items)
         except OSError as error:
             raise trio.BrokenResourceError(f"{_text(self._peer)}: {error.strerror}") from error
+
+    def send_file(self, head: Buffer, file: RealFile, offset: int, nbytes: int) -> int:
+        """As `send_nowait`, for `head` and a part of a file after it."""
+        try:
+            taken = self._socket.send(head, _MORE_FOLLOWS)
+        except BlockingIOError:
+            return 0
+        except OSError as error:
+            raise trio.BrokenResourceError(f"{_text(self._peer)}: {error.strerror}") from error
+        if taken == len(head):
+            # Not every file system can do this. Whoever sends the rest from memory finds out if it was the connection.
+            with suppress(OSError):
+                taken += file.send_to(self._socket.fileno(), offset, nbytes)
+        return taken
 
     def limit_unsent(self, nbytes: int) -> None:
         option = getattr(socket, "TCP_NOTSENT_LOWAT", None)
@@ -127,8 +165,6 @@ class TcpStream:
         is_waiting = self._is_drained
         if not is_waiting:
             await _checkpoint_if_cancelled()
-        buffer = self._buffer
-        receive_into = self._socket.recv_into
         waited = False
         while True:
             if is_waiting:
@@ -137,20 +173,70 @@ class TcpStream:
                     await _wait_readable(self._socket)
                 except trio.ClosedResourceError:
                     return b""
-            try:
-                taken = receive_into(buffer, min(max_bytes, _RECEIVE_BUFFER))
-            except BlockingIOError:
+            view = self.receive_nowait(max_bytes)
+            if view is None:
                 is_waiting = True
                 continue
-            except OSError as error:
-                if self._socket.fileno() < 0:
-                    return b""
-                raise trio.BrokenResourceError(f"{_text(self._peer)}: {error.strerror}") from error
-            data = buffer[:taken].tobytes()
-            self._is_drained = taken <= min(_SMALL_READ, max_bytes - 1)
+            data = view.tobytes()
+            self._is_drained = len(data) <= min(_SMALL_READ, max_bytes - 1)
             if not waited:
                 await _cancel_shielded_checkpoint()
             return data
+
+    def receive_nowait(self, max_bytes: int) -> memoryview | None:
+        """As `receive_some`, but None if nothing has arrived. The next receive on any stream of this loop overwrites
+        the bytes."""
+        try:
+            taken = self._socket.recv_into(self._buffer, min(max_bytes, _RECEIVE_BUFFER))
+        except BlockingIOError:
+            return None
+        except OSError as error:
+            if self._socket.fileno() < 0:
+                return self._buffer[:0]
+            raise trio.BrokenResourceError(f"{_text(self._peer)}: {error.strerror}") from error
+        return self._buffer[:taken]
+
+    async def receive_while(self, take: Callable[[bytes], bool], max_bytes: int) -> None:
+        """Hand over what arrives, as `receive_some` returns it, until `take` returns False or the stream ends. That
+        costs no pass of the event loop. Checkpoint; a cancellation loses nothing. Raises trio.BrokenResourceError, and
+        what `take` raises."""
+
+        def read() -> bool:
+            view = self.receive_nowait(max_bytes)
+            return view is None or (len(view) > 0 and take(view.tobytes()) and self._socket.fileno() >= 0)
+
+        if self._socket.fileno() >= 0:
+            await read_while(self._socket.fileno(), read)
+        else:
+            await _checkpoint()
+
+    async def receive_into(self, room: memoryview) -> int:
+        """As `receive_some`, but to where the bytes belong. Returns their number. A checkpoint only if nothing has
+        arrived yet."""
+        while True:
+            try:
+                return self._socket.recv_into(room)
+            except BlockingIOError:
+                pass
+            except OSError as error:
+                if self._socket.fileno() < 0:
+                    return 0
+                raise trio.BrokenResourceError(f"{_text(self._peer)}: {error.strerror}") from error
+            if not await self._wait_for(min(len(room), _AWAITED_BYTES_MAX)):
+                return 0
+
+    async def _wait_for(self, nbytes: int) -> bool:
+        """Wait until about so much has arrived, not only the first packet of it. Returns False after `abort`."""
+        with suppress(OSError):  # the peer has gone; reading shows it
+            self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, nbytes)
+        try:
+            await _wait_readable(self._socket)
+        except trio.ClosedResourceError:
+            return False
+        finally:
+            with suppress(OSError):
+                self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, 1)
+        return True
 
     async def send_eof(self) -> None:
         """Tell the peer that nothing more will come. Receiving goes on. Checkpoint."""
@@ -169,7 +255,9 @@ class TcpStream:
         """Close at once, from synchronous code. A pending receive returns b"". May be called twice."""
         self._is_drained = False
         if self._socket.fileno() >= 0:
-            trio.lowlevel.notify_closing(self._socket)
+            if self.watched_by is not None:
+                self.watched_by.remove(self)
+            notify_closing(self._socket.fileno())
             self._socket.close()
 
     def give_up_after(self, seconds: float) -> None:
@@ -192,6 +280,31 @@ class TcpStream:
 def send_by(stream: Stream, send: SendItems, items: list[Any]) -> int:
     """See the method of this name. Nothing is taken if the stream is no TCP connection."""
     return stream.send_by(send, items) if isinstance(stream, TcpStream) else 0
+
+
+def send_written(stream: Stream, head: Buffer, body: Buffer, file: File, offset: int) -> int:
+    """As `stream.send_nowait([head, body])`, for a body that has just been written to a file, too.
+
+    If it can, the system passes on the file's pages, which takes half the time of copying. So the file must not change
+    there for a while."""
+    if _MORE_FOLLOWS and isinstance(stream, TcpStream) and isinstance(file, RealFile):
+        return stream.send_file(head, file, offset, len(body))
+    return stream.send_nowait([head, body])
+
+
+async def receive_while(stream: Stream, take: Callable[[bytes], bool], max_bytes: int) -> None:
+    """See the method of this name. Returns at once if the stream cannot do that."""
+    if isinstance(stream, TcpStream):
+        await stream.receive_while(take, max_bytes)
+
+
+async def receive_into(stream: Stream, room: memoryview) -> int:
+    """See the method of this name."""
+    if isinstance(stream, TcpStream):
+        return await stream.receive_into(room)
+    data = await stream.receive_some(len(room))
+    room[: len(data)] = data
+    return len(data)
 
 
 def give_up_after(stream: Stream, seconds: float) -> None:
@@ -295,7 +408,7 @@ class TcpNet:
         # OSError chooses the matching subclass (ConnectionRefusedError ...) from the code by itself.
         raise OSError(code, f"cannot connect to {_text((host, port))}: {reason}") from problem
 
-    async def _connect(self, family: int, address: tuple[str, int]) -> Stream:
+    async def _connect(self, family: int, address: SocketAddress) -> Stream:
         connecting = socket.socket(family, socket.SOCK_STREAM)
         try:
             connecting.setblocking(False)
@@ -340,8 +453,8 @@ class TcpNet:
         return TcpListener(listening, self._buffer)
 
 
-async def _resolve(host: str, port: int) -> list[tuple[int, tuple[str, int]]]:
-    """(family, socket address) pairs of a host, IPv4 first. Numeric addresses need no thread."""
+async def _resolve(host: str, port: int) -> list[tuple[int, SocketAddress]]:
+    """(family, socket address) pairs of a host, IPv4 first. Numeric addresses need no thread. Raises OSError."""
     for family in (socket.AF_INET, socket.AF_INET6):
         try:
             socket.inet_pton(family, host)
@@ -349,13 +462,14 @@ async def _resolve(host: str, port: int) -> list[tuple[int, tuple[str, int]]]:
             continue
         await _checkpoint()
         return [(family, (host, port))]
-    found = await trio.to_thread.run_sync(
-        socket.getaddrinfo, host, port, socket.AF_UNSPEC, socket.SOCK_STREAM, abandon_on_cancel=True
-    )
-    wanted = [
-        (int(family), (str(address[0]), int(address[1])))
-        for family, _, _, _, address in found
-        if family in (socket.AF_INET, socket.AF_INET6)
+    try:
+        found = await trio.to_thread.run_sync(
+            socket.getaddrinfo, host, port, socket.AF_UNSPEC, socket.SOCK_STREAM, abandon_on_cancel=True
+        )
+    except UnicodeError:  # a part of it is empty or too long
+        raise socket.gaierror(socket.EAI_NONAME, "no host can have this name") from None
+    wanted: list[tuple[int, SocketAddress]] = [
+        (int(family), address) for family, _, _, _, address in found if family in (socket.AF_INET, socket.AF_INET6)
     ]
     return sorted(wanted, key=lambda pair: pair[0] != socket.AF_INET)
 

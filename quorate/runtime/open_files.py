@@ -11,7 +11,7 @@ import threading
 from collections import OrderedDict
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from typing import Generic, TypeVar
+from typing import Final, Generic, TypeVar
 
 from quorate.runtime.files import RealFile
 from quorate.runtime.model import Buffer, File, Files
@@ -209,15 +209,22 @@ class SharingFile:
     def unlock_pages(self) -> None:
         """Nothing is locked."""
 
+    def rest(self) -> None:
+        """Do without a descriptor until somebody uses the file again."""
+        self._open.drop(self)
+
     def close(self) -> None:
         """Closes it for good. A read that is running may still finish."""
         self._is_closed = True
         self._open.drop(self)
 
 
+_VIEWED: Final = (RealFile, SharingFile)
+
+
 def view_of(file: File) -> memoryview | None:
     """See `RealFile.view`. Other files have none."""
-    return file.view() if isinstance(file, RealFile | SharingFile) else None
+    return file.view() if isinstance(file, _VIEWED) else None
 
 
 class SharingFiles:

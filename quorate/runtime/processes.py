@@ -13,7 +13,8 @@ import shutil
 import signal
 import sys
 import tempfile
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, NoReturn
 
@@ -303,9 +304,14 @@ def _socket_holder(port: int, is_meant: Callable[[str], bool]) -> ProcessId | No
     if not inodes:
         return None
     for folder in sorted(Path("/proc").glob("[0-9]*")):
-        try:
-            if any(str(descriptor.readlink()) in inodes for descriptor in (folder / "fd").iterdir()):
+        with suppress(OSError):  # another user's process, or one that has just ended
+            if not inodes.isdisjoint(_open_files(folder)):
                 return process_id(int(folder.name))
-        except OSError:
-            continue  # another user's process, or one that has just ended
     return None
+
+
+def _open_files(folder: Path) -> Iterator[str]:
+    """What the descriptors of a process lead to. Raises OSError."""
+    for descriptor in (folder / "fd").iterdir():
+        with suppress(FileNotFoundError):  # closed meanwhile, like the one that this look itself needs
+            yield str(descriptor.readlink())

@@ -56,6 +56,10 @@ class Watchdog:
         self.stalls = 0
         self.last: Stall | None = None
 
+    def count_pass(self) -> None:
+        """For a task that does the loop's work for a while, and has made progress."""
+        self._passes.count += 1
+
     @contextmanager
     def watch(self) -> Iterator[None]:
         """Watch while the block runs. Enter it inside the trio loop."""

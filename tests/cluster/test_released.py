@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import tarfile
 from pathlib import Path
 
 import pytest
@@ -17,6 +16,7 @@ from quorate.runtime.real import real_env
 from tests.cluster.harness import BROKERS, Cluster, cluster
 from tests.cluster.workload import Promises, producing, same_logs
 from tests.formats.holdings import holdings, lost
+from tests.formats.unpack import unpack
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(200)]
 
@@ -52,8 +52,7 @@ async def leads(client: quorate.Client, running: Cluster, name: str) -> str:
 
 async def test_everything_is_there_whoever_leads_and_messages_go_on(tmp_path: Path) -> None:
     data = tmp_path / "data"
-    with tarfile.open(FORMATS / "cluster-killed.tar.xz") as tar:
-        tar.extractall(data, filter="data")
+    unpack(FORMATS / "cluster-killed.tar.xz", data)
     recorded = json.loads((FORMATS / "cluster-killed.json").read_text())
     promises = Promises()
     with cluster(data, config=three_name_servers()) as running:

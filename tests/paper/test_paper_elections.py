@@ -80,6 +80,17 @@ def test_5_2_one_vote_per_term_first_come_first_served() -> None:
     assert granted == {"n1": True, "n2": False}
 
 
+def test_5_2_who_gives_its_vote_gives_up_its_own_campaign() -> None:
+    """Otherwise the pre-votes still under way would have it depose the leader that it has just elected."""
+    group = Group(hard_states={"n0": HardState(1, None)})
+    group.tick("n0")
+    assert group.raft("n0").role is Role.PRE_CANDIDATE
+    group["n0"].receive("n1", msg.Vote(1, 0, 0))
+    assert replies(group["n0"], msg.VoteReply) == [msg.VoteReply(1, True)]
+    group["n0"].receive("n2", msg.PreVoteReply(1, 2, True))
+    assert group.raft("n0").role is Role.FOLLOWER and group.raft("n0").term == 1
+
+
 def test_5_2_a_repeated_vote_request_is_answered_alike() -> None:
     """The reply may have been lost. (PySyncObj then waits for another term.)"""
     group = Group()
@@ -270,6 +281,24 @@ def test_6_2_a_leader_without_a_quorum_steps_down() -> None:
     group.run(1.4)
     assert group.raft("n0").role is not Role.LEADER
     assert group.raft("n0").leader is None
+
+
+def test_6_2_followers_that_wait_for_their_disks_still_follow() -> None:
+    """They answer entries only when these are on the disk. So a leader that sends one after another asks in between."""
+    group = Group()
+    group.elect("n0")
+    for name in ("n1", "n2"):
+        group[name].writes = False
+    for _ in range(30):
+        group["n0"].propose()
+        group.run(0.05)
+    assert group.leaders() == ["n0"] and group.raft("n0").commit_index == 1
+    for name in ("n1", "n2"):
+        group[name].writes = True
+        group[name].complete_writes()
+        group[name].end_turn()
+    group.settle()
+    assert group.leaders() == ["n0"] and group.raft("n0").commit_index == 31
 
 
 def test_6_2_one_of_two_followers_is_a_quorum() -> None:

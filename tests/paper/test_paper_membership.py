@@ -265,6 +265,16 @@ def test_no_change_that_relies_on_a_peer_that_is_silent() -> None:
     assert "too few are alive" in group["n0"].refusals[-1]
 
 
+def test_no_change_that_relies_on_a_peer_that_a_new_leader_has_not_heard() -> None:
+    """The former leader's host has vanished, and nobody has noticed that its connections are dead."""
+    group = led()
+    group.isolate("n0")
+    group.run(0.5)
+    group.elect("n1")
+    group["n1"].change(Remove("n2"))
+    assert "too few are alive" in group["n1"].refusals[-1]
+
+
 # Learners
 
 

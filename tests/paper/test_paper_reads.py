@@ -219,6 +219,19 @@ def test_6_4_the_quorum_is_one_of_the_voters_in_force_when_it_answers() -> None:
     assert group["n0"].answers == [(7, 2)]
 
 
+def test_6_4_a_read_outlives_the_replacement_of_a_dead_voter() -> None:
+    """Three of four are needed once the new node votes. The round under way had asked the dead one, but not the new."""
+    group = led(4, voters=3)
+    group["n0"].change(AddLearner("n3", ("h", 1)))
+    group.settle()
+    group.isolate("n2")
+    group["n0"].read(7)
+    group["n0"].change(Promote("n3"))
+    group["n0"].read(8)
+    group.run(0.4)
+    assert [token for token, index in group["n0"].answers if isinstance(index, int)] == [7, 8]
+
+
 def test_6_4_waiting_reads_are_bounded() -> None:
     group = led(config=RaftConfig(reads_waiting_max=3))
     for token in range(5):

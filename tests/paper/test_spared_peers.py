@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from dledger.core.config import RaftConfig
-from dledger.core.events import PeerLost, Receive, Tick, Transfer
+from dledger.core.events import DiskState, PeerLost, Receive, Tick, Transfer
 from dledger.core.membership import AddLearner
 from dledger.core.messages import Append, AppendReply
 from dledger.core.types import Role
@@ -141,6 +141,19 @@ def test_nobody_waits_while_leadership_is_handed_over() -> None:
     assert under_way(group) == {quick: [[2]], spared: [[2]]}
     group.settle()
     assert group.raft(spared).is_leader
+
+
+@pytest.mark.parametrize("quick", ["n1", "n2"])
+def test_a_leader_that_has_to_go_names_the_peer_with_its_last_entry(quick: str) -> None:
+    group = led()
+    group.raft("n0").progress[quick].last_reply_at -= PAUSE
+    group["n0"].propose()
+    assert under_way(group) == {quick: [[2]]}, "it was the first to answer"
+    group["n0"].step(DiskState(group.now, False))
+    group.deliver(group.take())
+    group.isolate("n0")
+    group.settle()
+    assert group.leaders() == [quick]
 
 
 def test_nobody_is_spared_beside_a_learner() -> None:

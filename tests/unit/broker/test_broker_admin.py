@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import errno
 import json
+from collections.abc import ItemsView, Iterator
 from pathlib import Path
 from typing import Any
 from unittest import mock
 
 import pytest
-import trio.lowlevel
+import trio
 
 from broker.errors import StartupError
 from broker.processors.admin import merge_attributes
+from broker.processors.long_answers import STEPS_AT_ONCE
 from broker.routes import Effect, Lead, Log, Node, Route
 from broker.stats import BrokerStats
 from quorate.remoting.bodies import (
@@ -312,6 +314,61 @@ async def test_consume_stats_and_time_spans(rig: ProcessorRig) -> None:
     assert body_of(rig.ask(RequestCode.QUERY_TOPICS_BY_CONSUMER, {"group": "G"}))["topicList"] == ["T"]
 
 
+class CountedLooks(dict[Any, Any]):
+    """Counts how often somebody goes through all of it."""
+
+    looks = 0
+
+    def __iter__(self) -> Iterator[Any]:
+        self.looks += 1
+        return super().__iter__()
+
+    def items(self) -> ItemsView[Any, Any]:
+        self.looks += 1
+        return super().items()
+
+
+async def test_statistics_of_many_groups_look_at_the_offsets_once(rig: ProcessorRig) -> None:
+    rig.send("T", b"x")
+    offsets = rig.state.offsets
+    for number in range(50):
+        offsets.move(f"G{number}", "T", 0, 0)
+    offsets._committed = counted = CountedLooks(offsets._committed)
+    listed = decode_consume_stats_list(bytes(rig.ask(RequestCode.GET_BROKER_CONSUME_STATS, {"isOrder": "false"}).body))
+    assert (listed.total_diff, len(listed.consume_stats_list), counted.looks) == (50, 50, 1)
+
+
+@pytest.mark.parametrize(
+    ("code", "ext", "table"),
+    [
+        (RequestCode.GET_BROKER_CONSUME_STATS, {"isOrder": "false"}, "consumeStatsList"),
+        (RequestCode.GET_CONSUME_STATS, {"consumerGroup": "G0"}, "offsetTable"),
+        (RequestCode.QUERY_CONSUME_TIME_SPAN, {"topic": "Wide", "group": "G0"}, "consumeTimeSpanSet"),
+        (RequestCode.GET_TOPIC_STATS_INFO, {"topic": "Wide"}, "offsetTable"),
+        (RequestCode.GET_ALL_CONSUMER_OFFSET, {}, "offsetTable"),
+        (RequestCode.GET_ALL_SUBSCRIPTIONGROUP_CONFIG, {}, "subscriptionGroupTable"),
+    ],
+)
+async def test_long_answers_leave_others_their_turn(
+    rig: ProcessorRig, code: int, ext: dict[str, str], table: str
+) -> None:
+    count = 3 * STEPS_AT_ONCE
+    rig.create_topic("Wide", queues=count)
+    rig.state.offsets.move("G0", "Wide", 0, 0)
+    for number in range(count):
+        rig.state.offsets.move(f"G{number}", "T", 0, 0)
+        rig.state.groups.committed[f"G{number}"] = SubscriptionGroupConfig(group_name=f"G{number}")
+    turns = 0
+    async with trio.open_nursery() as nursery:
+        rig.broker.jobs.attach(nursery)
+        assert rig.tell(code, ext) == []
+        while not (answers := rig.conn.received()):
+            await trio.lowlevel.checkpoint()
+            turns += 1
+    assert len(body_of(answers[0])[table]) >= count
+    assert turns >= 3
+
+
 async def test_an_offset_reset_is_logged_and_answered(rig: ProcessorRig) -> None:
     for _ in range(3):
         rig.send("T", b"x")
@@ -349,6 +406,40 @@ async def test_the_progress_has_what_consumers_have_just_reported(rig: Processor
     assert max(row.consumer_offset for row in stats.offset_table.values()) == (2 if is_committed else 1)
 
 
+async def test_a_reset_to_a_time_on_the_disk_searches_each_queue_once(
+    rig: ProcessorRig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Not all of them again after each read."""
+    queues = 32
+    rig.create_topic("Wide", queues=queues)
+    for queue in range(queues):
+        rig.send("Wide", b"x", queue=queue)
+    rig.ask(RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, {}, b'{"groupName":"G"}')
+    search, searches = rig.state.queues.search_by_time, 0
+
+    def counted(*args: Any) -> int:
+        nonlocal searches
+        searches += 1
+        return search(*args)
+
+    monkeypatch.setattr(rig.state.queues, "search_by_time", counted)
+    read = rig.group.read
+
+    async def from_disk(position: int, nbytes: int) -> bytes | None:
+        await trio.lowlevel.checkpoint()
+        return bytes(read(position, nbytes) or b"")
+
+    monkeypatch.setattr(rig.group, "read", lambda _position, _nbytes: None)
+    monkeypatch.setattr(rig.group, "read_cold", from_disk)
+    async with trio.open_nursery() as nursery:
+        rig.broker.jobs.attach(nursery)
+        ext = {"topic": "Wide", "group": "G", "timestamp": 1, "isForce": "true"}
+        assert rig.tell(RequestCode.INVOKE_BROKER_TO_RESET_OFFSET, ext) == []
+    rig.group.commit()
+    assert [answer.code for answer in rig.conn.received()] == [0]
+    assert searches <= 2 * queues
+
+
 async def test_no_report_of_a_member_follows_a_reset(rig: ProcessorRig) -> None:
     rig.send("T", b"x")
     rig.ask(RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, {}, b'{"groupName":"G"}')
@@ -376,6 +467,47 @@ async def test_members_report_again_after_a_reset_that_was_not_logged(rig: Proce
     assert rig.ask(RequestCode.UPDATE_CONSUMER_OFFSET, report).remark is None
 
 
+@pytest.mark.parametrize("deleted", ["topic", "group"])
+async def test_a_reset_does_not_outlive_its_topic_or_group(rig: ProcessorRig, deleted: str) -> None:
+    """Nobody has pulled since, so the next one of that name would be sent past its first messages."""
+    rig.ask(RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, {}, b'{"groupName":"G"}')
+    reset = {"topic": "T", "group": "G", "timestamp": -1, "isForce": "true"}
+    rig.send("T", b"x")
+    assert rig.ask(RequestCode.INVOKE_BROKER_TO_RESET_OFFSET, reset).code == 0
+    if deleted == "topic":
+        assert rig.ask(RequestCode.DELETE_TOPIC_IN_BROKER, {"topic": "T"}).code == 0
+        rig.create_topic("T")
+        rig.send("T", b"y")
+    else:
+        ext = {"groupName": "G", "cleanOffset": "true"}
+        assert rig.ask(RequestCode.DELETE_SUBSCRIPTIONGROUP, ext).code == 0
+        rig.ask(RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, {}, b'{"groupName":"G"}')
+    assert rig.ask(RequestCode.PULL_MESSAGE, rig.pull_ext("T", 0, consumerGroup="G")).code == 0
+
+
+async def test_cloned_offsets_count_after_an_earlier_reset(rig: ProcessorRig) -> None:
+    for group in ("G", "H"):
+        rig.ask(RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, {}, b'{"groupName":"%s"}' % group.encode())
+    for _ in range(2):
+        rig.send("T", b"x")
+    rig.ask(RequestCode.UPDATE_CONSUMER_OFFSET, {"consumerGroup": "G", "topic": "T", "queueId": 0, "commitOffset": 1})
+    rig.ask(RequestCode.INVOKE_BROKER_TO_RESET_OFFSET, {"topic": "T", "group": "H", "offset": 0, "isForce": "true"})
+    assert rig.ask(RequestCode.CLONE_GROUP_OFFSET, {"srcGroup": "G", "destGroup": "H", "topic": "T"}).code == 0
+    assert rig.ask(RequestCode.PULL_MESSAGE, rig.pull_ext("T", 1, consumerGroup="H")).code == 0
+
+
+async def test_every_node_forgets_the_statistics_of_what_is_deleted(rig: ProcessorRig) -> None:
+    """Not only the one that was asked to delete it. Otherwise its table is full one day, and new topics have none."""
+    rig.send("T", b"x")
+    rig.broker.stats.count_get("U", "G", 1, 1)
+    assert rig.broker.stats.view("TOPIC_PUT_NUMS", "T") and rig.broker.stats.view("GROUP_GET_NUMS", "U@G")
+    for op in (("topic_del", "T"), ("group_del", "G", False)):
+        rig.state.propose_op(op, lambda _ok, _reason: None)
+    rig.group.commit()
+    assert rig.broker.stats.view("TOPIC_PUT_NUMS", "T") is None
+    assert rig.broker.stats.view("GROUP_GET_NUMS", "U@G") is None
+
+
 async def test_offsets_can_be_cloned(rig: ProcessorRig) -> None:
     rig.ask(RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, {}, b'{"groupName":"G"}')
     rig.ask(RequestCode.UPDATE_CONSUMER_OFFSET, {"consumerGroup": "G", "topic": "T", "queueId": 1, "commitOffset": 4})
@@ -388,7 +520,7 @@ async def test_offsets_can_be_cloned(rig: ProcessorRig) -> None:
 
 
 async def test_a_setting_is_changed_kept_and_shown(rig: ProcessorRig, tmp_path: Path) -> None:
-    assert rig.ask(RequestCode.UPDATE_BROKER_CONFIG, {}, b"brokerPermission=2\nnoSuchKey=1").code == 0
+    assert rig.ask(RequestCode.UPDATE_BROKER_CONFIG, {}, b"brokerPermission=2\nnoSuchKey=1\nevent=x").code == 0
     assert rig.state.broker_permission == 2
     answer = rig.ask(RequestCode.GET_BROKER_CONFIG)
     shown = decode_properties_text(answer.body)
@@ -450,6 +582,20 @@ async def test_runtime_information_has_every_key_of_apache_and_the_rafts(rig: Pr
     assert (table["raftState"], table["raftMembers"], table["raftLearners"]) == ("serving", "n0;n1;n2", "n3")
     assert json.loads(table["raftPeers"])["n3"]["learner"]
     assert int(table["earliestMessageTimeStamp"]) > 1_700_000_000_000
+
+
+async def test_runtime_information_does_not_look_for_the_new_beginning_of_trimmed_queues(rig: ProcessorRig) -> None:
+    def earliest() -> int:
+        table = decode_body(rig.ask(RequestCode.GET_BROKER_RUNTIME_INFO).body, KVTable).table
+        return int(table["earliestMessageTimeStamp"])
+
+    rig.send("T", b"12345")
+    before, queues = earliest(), rig.state.queues
+    rig.state.trim(1 << 40)
+    assert earliest() == before > 0
+    assert all(queue.settled_to == 0 for queue in queues._topics["T"].values())
+    await queues.settle(rig.state.env.run_in_thread)
+    assert earliest() == -1
 
 
 async def test_followers_stand_for_slaves(rig: ProcessorRig) -> None:
@@ -576,6 +722,53 @@ async def test_status_of_a_group_is_collected(rig: ProcessorRig) -> None:
     assert b'"cA":{{"brokerName":"broker-a","queueId":0,"topic":"T"}:3}' in bytes(answer.body)
 
 
+async def test_members_are_asked_for_their_status_together(rig: ProcessorRig, monkeypatch: pytest.MonkeyPatch) -> None:
+    """One after the other, a few that do not answer would take longer than a tool waits."""
+    asked = 0
+    all_asked = trio.Event()
+
+    async def request(_conn: RigConnection, _command: Command, _timeout: float) -> Command:
+        nonlocal asked
+        asked += 1
+        if asked == 2:
+            all_asked.set()
+        await all_asked.wait()
+        return Command(code=0, opaque=0, body=b'{"messageQueueTable":{}}')
+
+    monkeypatch.setattr(RigConnection, "request", request)
+    for number in range(2):
+        rig.tell(RequestCode.HEART_BEAT, {}, heartbeat(f"c{number}"), conn=RigConnection(("127.0.0.1", 50002 + number)))
+    with trio.fail_after(5):
+        async with trio.open_nursery() as nursery:
+            rig.broker.jobs.attach(nursery)
+            ext = {"topic": "T", "group": "CG"}
+            assert rig.tell(RequestCode.INVOKE_BROKER_TO_GET_CONSUMER_STATUS, ext) == []
+    (answer,) = rig.conn.received()
+    assert body_of(answer)["consumerTable"].keys() == {"c0", "c1"}
+
+
+async def test_large_messages_beyond_an_answer_are_not_read(rig: ProcessorRig, monkeypatch: pytest.MonkeyPatch) -> None:
+    for number in range(8):
+        rig.send("T", b"%d" % number * 1_000, key="k")
+    read = rig.state.read_message_cold
+    positions: list[int] = []
+
+    async def counted(position: int) -> bytes | None:
+        positions.append(position)
+        return await read(position)
+
+    monkeypatch.setattr(rig.state, "read_message_cold", counted)
+    monkeypatch.setattr("broker.processors.query.QUERY_BODY_BYTES_MAX", 3_000)
+    rig.group.hot = False
+    async with trio.open_nursery() as nursery:
+        rig.broker.jobs.attach(nursery)
+        ext = {"topic": "T", "key": "k", "maxNum": 32, "beginTimestamp": 0, "endTimestamp": 1 << 60}
+        assert rig.tell(RequestCode.QUERY_MESSAGE, ext) == []
+    (answer,) = rig.conn.received()
+    assert b"7" * 1_000 in bytes(answer.body) and b"6" * 1_000 in bytes(answer.body)
+    assert len(positions) == 3
+
+
 async def test_resets_by_the_clients_themselves(rig: ProcessorRig) -> None:
     rig.broker.settings.server_side_reset = False
     client = RigConnection(("127.0.0.1", 50002))
@@ -656,6 +849,44 @@ async def test_a_one_way_request_gets_no_late_answer_either(
 
 def test_a_startup_error_reads_as_its_sentence() -> None:
     assert str(StartupError("no, because")) == "no, because"
+
+
+@pytest.mark.parametrize(
+    ("code", "ext"),
+    [
+        (RequestCode.DELETE_TOPIC_IN_BROKER, {"topic": "service"}),
+        (RequestCode.DELETE_SUBSCRIPTIONGROUP, {"groupName": "order", "cleanOffset": "true"}),
+    ],
+)
+async def test_a_deletion_spares_the_retry_topic_of_another_group(
+    rig: ProcessorRig, code: int, ext: dict[str, str]
+) -> None:
+    """What comes back to `order` from `service` has a topic of that name too."""
+    rig.create_topic("service")
+    for group in ("order", "order_service"):
+        rig.tell(RequestCode.HEART_BEAT, {}, heartbeat(group=group, topic="service"))
+    rig.group.commit()
+    rig.conn.received()
+    offset = {"consumerGroup": "order", "topic": "service", "queueId": 0, "commitOffset": 1}
+    assert rig.ask(RequestCode.UPDATE_CONSUMER_OFFSET, offset).code == 0
+    assert rig.ask(code, ext).code == 0
+    assert rig.state.topics.get("%RETRY%order_service") is not None
+
+
+@pytest.mark.parametrize(("clean", "left"), [("true", 0), ("false", 1)])
+async def test_a_group_that_is_made_again_gets_nothing_that_the_old_one_sent_back(
+    rig: ProcessorRig, clean: str, left: int
+) -> None:
+    """Consumers read a retry topic from its start if their group has no offset there."""
+    rig.tell(RequestCode.HEART_BEAT, {}, heartbeat())
+    rig.group.commit()
+    rig.conn.received()
+    assert rig.send("%RETRY%CG", b"again").code == 0
+    assert rig.ask(RequestCode.DELETE_SUBSCRIPTIONGROUP, {"groupName": "CG", "cleanOffset": clean}).code == 0
+    rig.tell(RequestCode.HEART_BEAT, {}, heartbeat())
+    rig.group.commit()
+    assert rig.state.topics.get("%RETRY%CG") is not None
+    assert rig.state.queues.max_offset("%RETRY%CG", 0) == left
 
 
 async def test_a_deleted_topic_takes_its_pop_retries_along(rig: ProcessorRig) -> None:

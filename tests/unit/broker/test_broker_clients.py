@@ -331,6 +331,16 @@ async def test_queues_that_do_not_exist_are_not_locked(rig: ProcessorRig) -> Non
     assert len(rig.state.locks.snapshot()) == 1
 
 
+async def test_a_group_that_does_not_exist_locks_nothing(tmp_path: Path) -> None:
+    """Its members may go on after its deletion, and nobody would ever remove these locks."""
+    rig = ProcessorRig(tmp_path, auto_create_group=False)
+    rig.create_topic("T")
+    answer = rig.ask(RequestCode.LOCK_BATCH_MQ, {}, lock_body("c1", 0))
+    assert (answer.code, answer.remark) == (0, "Group CG not exist!")
+    assert decode_body(answer.body, LockBatchResponseBody).lock_ok_mq_set == []
+    assert rig.state.locks.snapshot() == []
+
+
 async def test_names_that_no_group_has_enter_no_table(rig: ProcessorRig) -> None:
     body = lock_body("c1", 0).replace(b'"CG"', b'"no blanks!"')
     assert rig.ask(RequestCode.LOCK_BATCH_MQ, {}, body).code == ResponseCode.SYSTEM_ERROR

@@ -17,6 +17,7 @@ from quorate.remoting.bodies import BrokerData, TopicConfig, TopicConfigList, To
 from quorate.remoting.codes import RequestCode, ResponseCode
 from quorate.remoting.command import Command
 from quorate.remoting.errors import ConnectFailed
+from quorate.runtime.clock import RealClock
 from tests.unit.broker.processor_rig import ProcessorRig
 from tests.unit.broker.state_kit import copy_entries
 
@@ -49,6 +50,12 @@ class TwoGroups:
 
     def has(self, topic: str) -> TopicConfig | None:
         return self.second.state.topics.get(topic)
+
+
+@pytest.fixture
+def hosts_dates(monkeypatch: pytest.MonkeyPatch) -> None:
+    """They go with the clock of the test."""
+    monkeypatch.setattr(RealClock, "wall_ms", lambda clock: 1_700_000_000_000 + int(clock.monotonic() * 1000))
 
 
 @pytest.fixture
@@ -162,6 +169,32 @@ async def test_a_topic_that_was_just_deleted_stays_deleted(groups: TwoGroups, au
     await trio.sleep(JUST_DELETED_S)
     assert rig.ask(RequestCode.CREATE_CLUSTER_TOPICS, body=news).code == 0
     assert groups.has("T") is not None
+
+
+@pytest.mark.parametrize("is_remade", [False, True])
+async def test_a_topic_that_one_group_has_deleted_does_not_come_back_with_another_leader(
+    hosts_dates: None, groups: TwoGroups, tmp_path: Path, autojump_clock: MockClock, is_remade: bool
+) -> None:
+    """The next leader does not know whom the last one has told."""
+    first, second = groups.first, groups.second
+    assert first.send("T", b"m").code == 0
+    await trio.sleep(1)
+    assert groups.has("T") is not None
+    assert second.ask(RequestCode.DELETE_TOPIC_IN_BROKER, {"topic": "T"}).code == 0
+    await trio.sleep(JUST_DELETED_S + 1)
+    if is_remade:
+        assert first.ask(RequestCode.DELETE_TOPIC_IN_BROKER, {"topic": "T"}).code == 0
+        assert first.send("T", b"m").code == 0
+    follower = ProcessorRig(tmp_path / "next", node=1, leading=False)
+    copy_entries(first.group, follower.group)
+    follower.group.commit()
+    first.group.follow("n1")
+    follower.group.lead()
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(follower.broker.cluster_topics.run, groups.route_of, groups.ask)
+        await trio.sleep(2 * LOOK_S)
+        nursery.cancel_scope.cancel()
+    assert (groups.has("T") is not None) is is_remade
 
 
 @pytest.mark.parametrize(

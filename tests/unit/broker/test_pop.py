@@ -233,6 +233,18 @@ async def test_a_topic_that_is_made_again_has_nothing_of_the_old_one(tmp_path: P
     assert client.bodies() == ["new"]
 
 
+async def test_a_group_that_is_made_again_gets_nothing_that_came_back_to_the_old_one(tmp_path: Path) -> None:
+    client = PopClient(tmp_path)
+    client.rig.send("T", b"m")
+    assert client.bodies(invisibleTime=1) == ["m"]
+    await client.give_back(1.0)
+    ((_message, info),) = client.take()
+    assert client.ack(info) == 0
+    ext = {"groupName": "G", "cleanOffset": "true"}
+    assert client.rig.ask(RequestCode.DELETE_SUBSCRIPTIONGROUP, ext).code == 0
+    assert client.bodies() == ["m"]
+
+
 async def test_nothing_is_handed_out_twice_while_the_quorum_is_slow(tmp_path: Path) -> None:
     """Who waits too long is told that the outcome is unknown. What was logged for him counts all the same."""
     client = PopClient(tmp_path)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import errno
 import os
-import tarfile
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -18,6 +17,7 @@ from broker.queue_repair import UnitsLost
 from broker.records import decode_record
 from broker.upkeep import Upkeep
 from quorate.runtime.testing import wait_until
+from tests.formats.unpack import unpack
 from tests.unit.broker.state_kit import Node, make_node
 from tests.unit.broker.test_state_over_raft import running
 
@@ -30,8 +30,7 @@ def node(tmp_path: Path) -> Node:
 
 
 async def test_a_log_with_names_that_no_folder_can_have_is_served(tmp_path: Path) -> None:
-    with tarfile.open(RELEASED) as tar:
-        tar.extractall(tmp_path, filter="data")
+    unpack(RELEASED, tmp_path)
     expected = {"T": 9, "%RETRY%" + "g" * 200: 2, "%RETRY%" + "h" * 249: 1, "SCHEDULE_TOPIC_XXXX": 3}
     for _ in range(2):
         async with running(tmp_path, segment_bytes=65_536, queue_flush_interval_ms=5, clean=True) as broker:
@@ -84,6 +83,21 @@ async def test_files_wait_for_descriptors(node: Node, monkeypatch: pytest.Monkey
             assert len(node.state.queues.units("T", 0, 0, 1)) == 20, "readable meanwhile"
         await pass_time_until(lambda: not any(queue.tail for queue in node.state.queues))
         nursery.cancel_scope.cancel()
+
+
+def test_a_trimmed_queue_can_be_asked_for_without_descriptors(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Tasks of the node do so all the time, and would end it."""
+    node.send_now("T", b"1")
+    node.state.queues.flush()
+    node.state.queues.close()
+    node.state.queues.trim(1)
+
+    def none_left(path: str, **_options: Any) -> Any:
+        raise OSError(errno.EMFILE, "Too many open files", path)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(node.state.env.files, "open", none_left)
+        assert node.state.queues.max_offset("T", 0) == 1
 
 
 def test_a_clock_of_the_next_century_ends_no_node(node: Node) -> None:

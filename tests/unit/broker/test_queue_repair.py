@@ -8,6 +8,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
+import trio.lowlevel
 
 from broker.key_index import KeysLost
 from broker.queue_repair import UnitsLost
@@ -105,6 +106,33 @@ async def test_after_a_kill_in_between_the_next_start_makes_them_again(
     async with running(tmp_path, **OPTIONS) as broker:  # type: ignore[arg-type]
         assert all_units(broker) == before
         assert all(name.isdecimal() for name in broker.state.env.files.listdir(f"{tmp_path}/consumequeue/T/0"))
+
+
+async def test_units_of_trimmed_messages_are_not_missed(tmp_path: Path) -> None:
+    """The file is found to be lost by whoever looks for the queue's new minimum, when the messages are gone."""
+    async with running(tmp_path, **OPTIONS) as broker:  # type: ignore[arg-type]
+        await fill(broker, 0)
+        queues, settle = broker.state.queues, broker.state.queues.settle
+        await wait_until(lambda: not any(queue.tail for queue in queues), what="files of all queues")
+        before = all_units(broker)
+        for _ in range(2):
+            await broker.state.checkpoint()
+
+        async def wait(_run_in_thread: object) -> None:
+            await trio.lowlevel.checkpoint()
+
+        queues.settle = wait  # type: ignore[method-assign]
+        queues._open.drop_all()
+        queues.ahead.clear()
+        (tmp_path / "consumequeue" / "T" / "0" / f"{0:020d}").unlink()
+        position = broker.group.trim_to(broker.group.committed_position)
+        await wait_until(lambda: broker.group.first_position == position, what="the removal of segments")
+        queues.settle = settle  # type: ignore[method-assign]
+        await wait_until(lambda: queues.min_offset("T", 0) > 0, what="the minimum")
+        low = queues.min_offset("T", 0)
+        positions = [int.from_bytes(before[at : at + 8]) for at in range(0, len(before), UNIT_BYTES)]
+        assert positions[low - 1] < position <= positions[low]
+        assert queues.units("T", 0, low, MESSAGES) == before[low * UNIT_BYTES :]
 
 
 @pytest.mark.parametrize("fault", FAULTS)

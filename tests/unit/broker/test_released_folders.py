@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import tarfile
 from pathlib import Path
 
 import pytest
@@ -12,6 +11,7 @@ from quorate.remoting.codes import RequestCode, ResponseCode
 from quorate.remoting.command import Command
 from quorate.remoting.pool import Client
 from tests.formats.holdings import MESSAGES, holdings, lost
+from tests.formats.unpack import unpack
 from tests.unit.broker.node_rig import Cluster, cluster_of
 
 FORMATS = Path(__file__).parents[2] / "formats" / "v2"
@@ -42,8 +42,7 @@ async def restart(cluster: Cluster) -> None:
 
 @pytest.mark.parametrize("name", ["node-stopped", "node-killed"])
 async def test_everything_is_there_and_goes_on(tmp_path: Path, name: str) -> None:
-    with tarfile.open(FORMATS / f"{name}.tar.xz") as tar:
-        tar.extractall(tmp_path, filter="data")
+    unpack(FORMATS / f"{name}.tar.xz", tmp_path)
     recorded = json.loads((FORMATS / f"{name}.json").read_text())
     async with cluster_of(1, tmp_path) as (cluster, client):
         await cluster.leader()

@@ -190,6 +190,24 @@ async def test_files_of_a_topic_of_the_same_name_are_not_taken_for_its_own(tmp_p
     assert state.restore(blob) == 0
 
 
+async def test_the_checkpoint_after_a_deletion_spares_the_next_start_the_whole_log(tmp_path: Path) -> None:
+    """The files of the deleted queues are gone at once."""
+    node = make_node(tmp_path)
+    for topic in ("T", "U"):
+        node.send_now(topic, b"m")
+    node.state.queues.flush()
+    await node.state.checkpoint()
+    node.state.propose_op(("topic_del", "T"), lambda ok, reason: None)
+    node.settle()
+    node.clock.advance(1_000)
+    assert node.state.checkpoints.is_due
+    await node.state.checkpoint()
+    covered, blob = node.group.checkpoints[-1]
+    state = BrokerState(make_env(node.clock), make_config(str(tmp_path)), node.log)
+    state.attach(MemoryGroup(state, leading=False))  # type: ignore[arg-type]
+    assert state.restore(blob) == covered
+
+
 def test_a_log_that_begins_behind_what_is_known_is_refused(tmp_path: Path) -> None:
     node = make_node(tmp_path)
     with pytest.raises(LogDamaged, match="begins with entry 7, and there is no checkpoint"):

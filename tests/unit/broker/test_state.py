@@ -407,6 +407,23 @@ def test_a_lower_offset_is_logged_too(node: Node) -> None:
     assert node.state.offsets.query("g", "T", 0) == 3
 
 
+def test_offsets_that_clients_repeat_are_logged_once(node: Node) -> None:
+    """Consumers without messages commit the same offsets again every few seconds, for ever."""
+    log_offset(node.state, "g", 5)
+    node.group.commit()
+    logged = len(node.group.entries)
+    log_offset(node.state, "g", 5)
+    assert len(node.group.entries) == logged
+    log_offset(node.state, "g", 6)
+    log_offset(node.state, "g", 5)
+    node.group.commit()
+    assert node.state.offsets.query("g", "T", 0) == 5, "6 was on its way"
+    node.state.offsets.update("g", "T", 0, 7)
+    log_offset(node.state, "g", 5)
+    node.group.commit()
+    assert node.state.offsets.query("g", "T", 0) == 5, "7 had yet to be logged"
+
+
 def test_unlogged_offsets_go_with_the_leadership(node: Node) -> None:
     node.state.offsets.update("g", "T", 0, 9)
     node.group.follow()

@@ -6,6 +6,7 @@ import errno
 import json
 import random
 import struct
+import threading
 from array import array
 from pathlib import Path
 from typing import Any
@@ -20,6 +21,7 @@ from hypothesis import strategies as st
 from broker.checkpoints import CheckpointUnusable, decode_checkpoint, encode_checkpoint
 from broker.consume_queue import AHEAD_QUEUES, FLUSHED_AT_ONCE, QueueFilesShort, QueueTable
 from broker.dedup import DedupFiles, DedupWindow
+from broker.errors import NodeStopped
 from broker.key_index import KeyIndex, index_key, rows_of
 from broker.processors.send import SendProcessor
 from broker.queue_repair import UnitsLost
@@ -42,6 +44,7 @@ from quorate.remoting.bodies import SubscriptionGroupConfig, TopicConfig
 from quorate.remoting.codes import SCHEDULE_TOPIC
 from quorate.remoting.message import MessageQueue, string_to_properties
 from quorate.runtime.files import RealFile, RealFiles
+from quorate.runtime.model import File
 from tests.unit.broker.state_kit import (
     Log,
     ManualClock,
@@ -183,14 +186,14 @@ class CountedReads(RealFile):
 def test_a_queue_that_is_read_in_order_takes_few_reads(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("quorate.runtime.files.RealFile", CountedReads)
     monkeypatch.setattr(CountedReads, "count", 0)
-    table, queue = filled(tmp_path, 5_000, file_units=10_000)
+    table, queue = filled(tmp_path, 20_000, file_units=30_000)
     table.flush()
-    for start in range(0, 5_000, 20):
+    for start in range(0, 20_000, 20):
         assert table.units("T", 1, start, 20) == units_from(start, 20)
-    assert CountedReads.count == 5  # 51 x 20 units fit into what one read brings
-    table.append(queue, units_from(5_000, 30))
+    assert CountedReads.count == 3  # 409 x 20 units fit into what one read brings
+    table.append(queue, units_from(20_000, 30))
     table.flush()
-    assert table.units("T", 1, 4_990, 50) == units_from(4_990, 40)  # more than was there at the last read
+    assert table.units("T", 1, 19_990, 50) == units_from(19_990, 40)  # more than was there at the last read
     assert table.units("T", 1, 5, 20) == units_from(5, 20)  # another consumer, far behind
 
 
@@ -270,10 +273,31 @@ async def test_trimming_raises_the_minimum_at_once_and_drops_files_when_told(tmp
     await table.drop_files(shrunk)
     names = [path.name for path in sorted(folder.iterdir())]
     assert names == [f"{number:020d}" for number in (400, 600, 800)]
+    thrown_away = [path for path in (tmp_path / "trash").rglob("*") if path.is_file()]
+    assert len(thrown_away) == 2, "a thread deletes them, since a busy disk takes long"
     assert table.collect_shrunk() == []
     assert table.units("T", 1, 23, 2) == b""
     assert table.search_by_time("T", 1, 0) == 24
     assert table.earliest_store_time("T", 1) == 240
+
+
+async def test_after_a_trim_a_thread_reads_the_files_first(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    table, _queue = filled(tmp_path, 4_700, file_units=1_000)
+    table.flush()
+    read: dict[int, set[tuple[str, int]]] = {}
+    there = RealFile.pread
+
+    def pread(file: RealFile, nbytes: int, offset: int) -> bytes:
+        read.setdefault(threading.get_ident(), set()).add((file.path, offset))
+        return there(file, nbytes, offset)
+
+    monkeypatch.setattr(RealFile, "pread", pread)
+    table.trim(235_000)
+    await table.settle(trio.to_thread.run_sync)
+    on_loop = read.pop(threading.get_ident())
+    (in_thread,) = read.values()
+    assert on_loop and on_loop <= in_thread
+    assert table.min_offset("T", 1) == 2_350
 
 
 def test_restoring_cuts_to_the_checkpoint(tmp_path: Path) -> None:
@@ -319,6 +343,46 @@ async def test_synced_queues_and_keys_outlast_a_power_cut() -> None:
     again = QueueTable(files, "/n0", file_units=10)
     again.restore([list(row) for row in table.bounds()])
     assert again.units("T", 1, 0, 50) == units_from(0, 47)
+    assert KeyIndex(files, "/n0", segment_keys=16).restore(keys.snapshot())
+
+
+async def test_no_checkpoint_relies_on_files_after_a_failed_sync(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The pages that could not be written count as clean: another sync would succeed without them."""
+
+    async def full(file: RealFile) -> None:
+        raise OSError(errno.ENOSPC, "No space left on device", file.path)
+
+    table, keys = QueueTable(RealFiles(), str(tmp_path)), KeyIndex(RealFiles(), str(tmp_path), segment_keys=16)
+    table.append(table.pending_queue(b"T", 1), UNIT.pack(100, 100, 0))
+    table.flush()
+    keys.extend(range(16), range(16), 1_000)
+    await keys.persist(run_inline)
+    monkeypatch.setattr(RealFile, "sync", full)
+    for files in (table, keys):
+        with pytest.raises(NodeStopped, match="No space left"):
+            await files.sync(run_inline)
+
+
+async def test_keys_that_could_not_be_synced_are_synced_with_the_next_checkpoint(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    def none_left(path: str, *, create: bool = False) -> File:
+        raise OSError(errno.EMFILE, "Too many open files", path)
+
+    files = CrashFiles()
+    files.make_dirs("/n0")
+    files.sync_dir("/")
+    keys = KeyIndex(files, "/n0", segment_keys=16)
+    for number in range(47):
+        keys.extend([number], [number * 100], 1_000)
+    await keys.persist(run_inline)
+    with monkeypatch.context() as patch, pytest.raises(OSError, match="Too many"):
+        patch.setattr(files, "open", none_left)
+        await keys.sync(run_inline)
+    await keys.sync(run_inline)
+    files.lose_power(False)
     assert KeyIndex(files, "/n0", segment_keys=16).restore(keys.snapshot())
 
 
@@ -378,7 +442,8 @@ async def test_index_restart_keeps_what_the_checkpoint_covers(tmp_path: Path) ->
     assert again.last_physical_offset == 39
     again.trim(16)
     assert len(again.snapshot()["segments"]) == 1
-    again.remove(again.collect_dropped())
+    for path in again.collect_dropped():
+        RealFiles().unlink(path)
     assert len(list((tmp_path / "index").iterdir())) == 1
     (tmp_path / "index" / snapshot["segments"][1][0]).unlink()
     assert not KeyIndex(RealFiles(), str(tmp_path)).restore(snapshot)

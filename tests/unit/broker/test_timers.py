@@ -426,6 +426,31 @@ async def test_what_a_full_disk_took_holds_nothing_up(tmp_path: Path, autojump_c
     assert bodies(node) == [b"%d" % number for number in range(10, 20)]
 
 
+async def test_a_full_disk_may_take_what_is_just_being_stored_again(
+    tmp_path: Path, autojump_clock: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node = node_of(tmp_path, HostClock())
+    state, end = node.state, 0
+
+    async def trimmed_meanwhile(_position: int, _nbytes: int) -> bytes | None:
+        node.group.first_position = end
+        state.trim(end)
+        await trio.lowlevel.checkpoint()
+        return None
+
+    async with running(node):
+        node.send_now("T", b"taken", "TIMER_DELAY_SEC\x0160\x02UNIQ_KEY\x01K\x02")
+        end = node.group.end_position
+        with monkeypatch.context() as patch:
+            patch.setattr(node.group, "read_cached", lambda _position, _nbytes: None)
+            patch.setattr(node.group, "read_cold", trimmed_meanwhile)
+            state.make_room(end)
+            await trio.sleep(1)
+        node.send_now("T", b"next", "TIMER_DELAY_SEC\x013\x02UNIQ_KEY\x01L\x02")
+        await trio.sleep(4)
+    assert bodies(node) == [b"next"]
+
+
 async def test_the_next_message_comes_after_all_delivered_ones_were_trimmed(
     tmp_path: Path, autojump_clock: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import logging
+import subprocess
+import sys
 import time
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
@@ -13,6 +16,7 @@ import trio
 from quorate.cli import serve
 from quorate.cluster.config import parse
 from quorate.cluster.layout import Layout
+from quorate.runtime.free_ports import take_ports
 from quorate.runtime.logs import get_logger
 from quorate.runtime.real import real_env
 
@@ -111,3 +115,18 @@ def test_a_node_that_joins_after_a_founder_moved_is_told_which_cluster_it_is() -
     moved = DIALLED.replace("127.0.0.1:40911", "127.0.0.1:50911")
     assert uuid_of(moved) != founded
     assert uuid_of(moved.replace('name = "broker-a"', f'name = "broker-a"\nidentity = "{founded}"')) == founded
+
+
+def test_a_name_server_names_the_setting_that_it_cannot_use(tmp_path: Path) -> None:
+    config = tmp_path / "cluster.toml"
+    config.write_text(DIALLED)
+    (tmp_path / "ns0").mkdir()
+    (tmp_path / "ns0" / "namesrv.properties").write_text("scanNotActiveBrokerInterval=5s")
+    words = ["serve", "ns0", "--config", str(config), "--data", str(tmp_path), "--port-base"]
+    with take_ports() as base:
+        ran = subprocess.run(
+            [sys.executable, "-m", "quorate", *words, str(base)], capture_output=True, text=True, check=False
+        )
+    assert ran.returncode == 1
+    said = ran.stderr.splitlines()[-1]
+    assert said == f"quorate: ns0: {tmp_path}/ns0/namesrv.properties: scanNotActiveBrokerInterval='5s' is not a number"

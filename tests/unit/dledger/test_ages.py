@@ -62,6 +62,19 @@ def test_what_was_stamped_by_a_clock_ahead_is_old_once_that_was_lived_through() 
     assert ages.closed_ms(0, began_ms + YEAR_MS) == began_ms + HOUR_MS
 
 
+def test_a_clock_that_was_behind_for_a_while_keeps_nothing_longer() -> None:
+    ages, clock = some_ages()
+    stored_ms = ages.look()
+    ages.closed_ms(0, stored_ms)
+    for ahead_ms in (-YEAR_MS, 0):
+        clock.ahead_ms = ahead_ms
+        clock.seconds += 10
+        ages.look()
+    clock.seconds += 72 * 3600
+    now_ms, closed_ms = ages.look(), ages.closed_ms(0, stored_ms)
+    assert closed_ms is not None and now_ms - closed_ms >= 72 * HOUR_MS
+
+
 def test_a_start_with_a_wrong_date_deletes_nothing_for_an_hour() -> None:
     ages, clock = some_ages()
     now_ms = ages.look()

@@ -6,7 +6,6 @@ import hashlib
 import hmac
 import json
 import lzma
-import tarfile
 from collections import Counter
 from pathlib import Path
 from typing import Any
@@ -46,6 +45,7 @@ from dledger.wire import (
 from quorate.runtime.logs import get_logger
 from quorate.runtime.model import Env, Stream
 from quorate.runtime.testing import wait_until
+from tests.formats.unpack import unpack
 from tests.unit.dledger.dledger_toy import ToyMachine, toy_cluster, toy_env
 from tests.unit.dledger.test_peers import Recorder
 
@@ -56,8 +56,7 @@ KIND_OF_TOMORROW = 30
 
 
 def unpacked(name: str, into: Path) -> tuple[Path, dict[str, Any]]:
-    with tarfile.open(V1 / f"{name}.tar.gz") as tar:
-        tar.extractall(into, filter="data")
+    unpack(V1 / f"{name}.tar.gz", into)
     return into, json.loads((V1 / f"{name}.json").read_text())
 
 

@@ -155,6 +155,7 @@ async def test_a_learner_joins_is_promoted_and_a_voter_leaves(tmp_path: Path) ->
 async def test_changes_that_make_no_sense_are_refused_with_a_reason(tmp_path: Path) -> None:
     async with cluster(tmp_path) as toy:
         await toy.put(b"one")
+        await toy.level()
         leader = await toy.leader()
         assert await change(toy, Promote("n9")) == "n9 is not a learner; a node joins as one first"
         assert await change(toy, AddLearner("n1", ("127.0.0.1", 1))) == "n1 is already a member"
@@ -175,6 +176,7 @@ async def test_who_asked_for_a_change_hears_that_leadership_was_lost(
 ) -> None:
     async with cluster(tmp_path) as toy:
         leader = await toy.leader()
+        await toy.level()
         driver = driver_of(leader)
         monkeypatch.setattr(driver.peers, "send", lambda peer, message: None)  # nobody hears of it
         answer = Answer()
@@ -185,6 +187,7 @@ async def test_who_asked_for_a_change_hears_that_leadership_was_lost(
 async def test_records_around_a_change_keep_their_positions(tmp_path: Path) -> None:
     async with cluster(tmp_path) as toy:
         await toy.put(b"one")
+        await toy.level()
         leader = await toy.leader()
         outcomes: list[str] = []
         answer = Answer()
@@ -467,6 +470,7 @@ async def test_a_disk_that_is_nearly_full_takes_no_client_messages_but_still_lea
     monkeypatch.setattr(RealFiles, "free_space", lambda self, path: (free[0], 100))
     async with cluster(tmp_path) as toy:
         await toy.put(b"one")
+        await toy.level()
         leader = await toy.leader()
         driver = driver_of(leader)
         free[0] = 9
@@ -727,3 +731,18 @@ async def test_a_vote_for_which_there_is_no_room_is_given_when_there_is(
         is_full = False
         await toy.put(b"after")
         assert toy.alive() == rest
+
+
+async def test_many_new_bytes_are_synced_before_the_interval_has_passed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(flusher, "SYNCED_AT_ONCE", 1000)
+    async with cluster(tmp_path, 1, flush_interval_ms=60_000) as toy:
+        store = driver_of(await toy.leader()).store
+        await toy.put(b"few")
+        assert store.durable_index < store.written_index
+        for _ in range(2):
+            durable_index = store.durable_index
+            for _ in range(20):
+                await toy.put(b"many")
+            await wait_until(lambda before=durable_index: store.durable_index > before, what="a sync")

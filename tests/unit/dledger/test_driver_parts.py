@@ -19,6 +19,7 @@ from dledger.core.types import HEADER_BYTES, Entry, EntryType, frame_entry, next
 from dledger.disk_watch import CUT, LOG_SYNC, LOG_WRITE, DiskWatch
 from dledger.errors import LogDamaged
 from dledger.feed import RUNS_MAX, LogFeed
+from dledger.flusher import LogFlusher
 from dledger.hard_state import HardStateKeeper
 from dledger.measures import BOUNDS, Histogram, Measures
 from dledger.own_entries import OLD_PEER, WAITING_MAX, OwnEntries
@@ -271,6 +272,47 @@ def test_what_begins_anew_is_no_stall() -> None:
     assert disk.stalled == LOG_WRITE
     disk.begin(LOG_WRITE)
     assert disk.stalled is None
+
+
+def test_writes_that_all_succeed_are_no_stall() -> None:
+    """Under load, every turn finds new entries to write. A write that had to wait once is over with the next one."""
+    disk, world = watch()
+
+    class Busy:
+        """A log that gets an entry before each turn. Its first write lacks the next segment."""
+
+        needs_spare = disk_full = is_slow = False
+        written_index = position_end = 0
+        unwritten = 1
+
+        def write(self) -> None:
+            self.needs_spare = self.unwritten == 1 and not self.written_index
+            if not self.needs_spare:
+                self.written_index, self.unwritten = self.written_index + self.unwritten, 0
+
+    store = Busy()
+
+    def nothing() -> None:
+        return
+
+    flusher = LogFlusher(
+        cast(Env, world),
+        lone_config(),
+        get_logger("test"),
+        cast(LogStore, store),
+        disk,
+        Measures(),
+        run_turn_now=nothing,
+        run_turn_soon=nothing,
+        is_leader=lambda: True,
+        is_cut_due=lambda: False,
+        segment_closed=nothing,
+    )
+    for _ in range(20):
+        flusher.write(is_sampled=False)
+        store.unwritten += 1
+        world.clock.now += 0.2
+    assert store.written_index == 20 and disk.stalled is None
 
 
 def test_a_full_disk_and_a_node_that_trimmed_alone_are_not_fit_to_lead() -> None:

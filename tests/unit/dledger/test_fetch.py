@@ -23,12 +23,11 @@ from dledger.fetch import (
     LEASES_MAX,
     PER_PEER_MAX,
     Answer,
-    Exchange,
     FetchClient,
     FetchServer,
     LogSource,
 )
-from dledger.peers import BULK_PIECE_BYTES_MAX, Link
+from dledger.link import BULK_PIECE_BYTES_MAX, Link
 from dledger.store.checkpoint import write_checkpoint
 from dledger.wire import (
     KIND_FETCH,
@@ -72,8 +71,8 @@ def joined(
     member: Member, shelf: Shelf, nursery: trio.Nursery, rate: int = 1 << 30, waited_for: str = ""
 ) -> FetchClient:
     env = member.peers._env
-    server, client = FetchServer(env, shelf, rate, lambda peer: peer == waited_for), FetchClient(env)
-    member.peers._fetching = Exchange(server, client)
+    server = member.exchange.server = FetchServer(env, shelf, rate, lambda peer: peer == waited_for)
+    client = member.exchange.client
     client.peers = member.peers
     nursery.start_soon(server.run)
     return client
@@ -136,7 +135,7 @@ async def test_damage_found_by_an_answer_is_told_and_not_sent(tmp_path: Path) ->
         client = joined(found[0], shelf, nursery)
         joined(found[1], shelf, nursery)
         told: list[LogDamaged] = []
-        found[1].peers._fetching.server.on_damage = told.append  # type: ignore[union-attr]
+        found[1].exchange.server.on_damage = told.append
         answer = await client.ask("n1", FetchKind.ENTRIES, 1, 2, 13)
         assert answer == Answer(FetchStatus.DAMAGED, reason="entry 13 is damaged") and len(told) == 1
         nursery.cancel_scope.cancel()

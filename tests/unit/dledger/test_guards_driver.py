@@ -73,6 +73,25 @@ async def test_a_refused_proposal_is_discarded_and_the_next_one_is_taken(tmp_pat
         assert [record.rstrip(b".") for record in leader.machine.applied] == [b"taken"]
 
 
+async def test_what_waits_when_a_transfer_fails_is_logged_in_order(tmp_path: Path) -> None:
+    """The core hands over to a preferred leader by itself. If nobody sent anything, the batch stays open meanwhile."""
+    async with cluster(tmp_path, 2) as toy:
+        leader = await toy.leader()
+        driver = driver_of(leader)
+        succession = driver.core._succession
+        (target,) = [node.node_id for node in toy.alive() if node is not leader]
+        assert succession.begin_transfer(driver._monotonic(), target) is None
+        assert succession.transfer is not None
+        succession.transfer.deadline = 0.0
+        outcomes: list[str] = []
+        for record in (b"sealed", b"open"):
+            leader.running.seal()
+            leader.machine.put(leader.running, record, outcomes.append)
+        driver.run_turn_now()
+        await wait_until(lambda: len(outcomes) == 2, what="two answers")
+        assert outcomes == ["applied"] * 2
+
+
 async def test_an_entry_is_orphaned_once(tmp_path: Path) -> None:
     async with cluster(tmp_path, 1) as toy:
         _, driver = await alone(toy)
@@ -351,7 +370,7 @@ def test_4_4_an_entry_holds_so_many_messages_and_bytes_at_most() -> None:
         add(batch, 10)
     assert [proposal.entry.count for proposal in batch.take_sealed()] == [BATCH_RECORDS_MAX, 1]
     for _ in range(5):
-        add(batch, 200 * 1024)
+        add(batch, BATCH_BYTES_MAX * 2 // 5)
     entries = [proposal.entry for proposal in batch.take_sealed()]
     assert [entry.count for entry in entries] == [2, 2, 1]
     assert all(len(entry.frame) <= BATCH_BYTES_MAX + HEADER_BYTES for entry in entries)

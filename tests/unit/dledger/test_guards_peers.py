@@ -16,8 +16,9 @@ from attrs import evolve
 from trio.testing import MockClock
 
 from dledger.config import GroupConfig
+from dledger.core.messages import AppendReply
 from dledger.core.types import Entry
-from dledger.errors import LedgerError
+from dledger.errors import CoreStopped, LedgerError
 from dledger.fetch import Answer, FetchClient, LogSource
 from dledger.install import Installer, Pulled, _Failed, adds_to
 from dledger.peers import Link, Peers, Refused
@@ -46,6 +47,7 @@ from dledger.wire import (
     WireError,
     decode_hello,
     encode,
+    encode_raft,
     hello_fields,
     prove,
 )
@@ -103,7 +105,7 @@ class Rogue:
                 proof = prove(self.secret, b"accept", hello, ours, 2)
                 self.answers.append(b"".join(map(bytes, encode(KIND_WELCOME, (hello_fields(ours), proof)))))
 
-    async def receive_some(self) -> bytes:
+    async def receive_some(self, _max_bytes: int = 0) -> bytes:
         await trio.lowlevel.checkpoint()
         return self.answers.pop(0) if self.answers else b""
 
@@ -144,6 +146,37 @@ async def test_4_14_a_strangers_message_is_small() -> None:
     rogue.answers.append((5000).to_bytes(4, "little"))
     with pytest.raises(WireError, match="a message of 5000 bytes"):
         await peers._admit(cast(Any, rogue))
+
+
+class Answering(Rogue):
+    """It ends the handshake, and answers what it was asked on the connection before."""
+
+    answer = AppendReply(1, 5, True, 9, 9)
+
+    async def send_parts(self, parts: Any) -> None:
+        await super().send_parts(parts)
+        if self.kinds[-1] == KIND_PROOF:
+            self.answers.append(b"".join(map(bytes, [*encode(KIND_PONG, ()), *encode_raft(self.answer, 2)])))
+
+
+async def test_an_answer_may_come_together_with_the_end_of_the_handshake() -> None:
+    """A follower that still writes what its leader had sent answers as soon as the new connection stands."""
+    peers = peers_of(a_config())
+    link = await peers._introduce("n1", cast(Any, Answering("n1", None)))
+    await peers._serve(link)
+    assert cast(Any, peers._events).messages == [("n1", Answering.answer)]
+
+
+@pytest.mark.parametrize("error", [WireError, trio.BrokenResourceError])
+async def test_a_failed_turn_is_not_taken_for_a_broken_connection(error: type[Exception]) -> None:
+    def fail() -> None:
+        raise error("in the turn")
+
+    peers = peers_of(a_config())
+    cast(Any, peers._events).run_turn_now = fail
+    link = await peers._introduce("n1", cast(Any, Answering("n1", None)))
+    with pytest.RaisesGroup(CoreStopped):
+        await peers._serve(link)
 
 
 class Caller(Rogue):

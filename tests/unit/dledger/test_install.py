@@ -21,6 +21,7 @@ from dledger.store.incoming import INCOMING_FOLDER, INSTALL_MARK, IncomingLog, d
 from dledger.store.log_store import LogStore, format_folder
 from dledger.store.meta import MetaFile
 from dledger.wire import Fetch, Fetched, FetchKind
+from quorate.runtime.files import RealFile
 from quorate.runtime.testing import wait_until
 from tests.unit.dledger.dledger_toy import Node, ToyCluster, toy_env
 from tests.unit.dledger.test_log_store import IDENTITY
@@ -180,10 +181,7 @@ async def test_a_log_that_differs_is_filled_by_segments_however_long_it_is(tmp_p
         assert old.running.statistics().counters["installs"] == 1
 
 
-async def test_segments_that_a_node_has_already_are_not_fetched_again(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The node is far behind, but nothing was trimmed. Only what it lacks comes over the network."""
+def two_segments_are_far(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
         "dledger.config.GroupConfig.raft_config",
         lambda config: RaftConfig(
@@ -195,13 +193,20 @@ async def test_segments_that_a_node_has_already_are_not_fetched_again(
             segments_behind_bytes=2 * SEGMENT,
         ),
     )
+
+
+async def test_segments_that_a_node_has_already_are_not_fetched_again(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The node is far behind, but nothing was trimmed. Only what it lacks comes over the network."""
+    two_segments_are_far(monkeypatch)
     async with cluster(tmp_path) as toy:
-        await fill(toy, 25)
+        await fill(toy, 12)
         await toy.level()
         node = a_follower(toy)
         had = node.running.end_position
         await node.stop()
-        await fill(toy, 25)
+        await fill(toy, 40)
         receive, received = FetchClient.receive, 0
 
         def counted(client: FetchClient, peer: str, fetched: Fetched, raw: bytes) -> None:
@@ -216,6 +221,22 @@ async def test_segments_that_a_node_has_already_are_not_fetched_again(
         assert node.running.statistics().counters["installs"] == 1
         total = node.running.end_position
         assert 0 < received < total - had + 2 * SEGMENT, (received, had, total)
+
+
+async def test_a_node_that_has_most_of_a_long_log_does_not_write_it_again(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    two_segments_are_far(monkeypatch)
+    async with cluster(tmp_path) as toy:
+        await fill(toy, 40)
+        await toy.level()
+        node = a_follower(toy)
+        await node.stop()
+        await fill(toy, 20, b"later")
+        await node.start()
+        await toy.level(20)
+        assert_identical(toy)
+        assert node.running.statistics().counters["installs"] == 0
 
 
 @pytest.mark.chaos
@@ -240,6 +261,34 @@ async def test_full_disk_holds_a_transfer_up_and_ends_nobody(tmp_path: Path, mon
         await toy.level(20)
         assert failures == 3 and node.running.statistics().counters["installs"] == 1
         assert_same_logs(toy)
+
+
+async def test_an_old_log_makes_room_for_the_segments_that_replace_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The node was away for so long that the others have trimmed all it has. Its disk does not hold two logs."""
+    allocate = RealFile.allocate
+
+    def allocating(file: RealFile, nbytes: int) -> None:
+        is_incoming = f"/{node.node_id}/incoming/log/" in file.path
+        if is_incoming and len([*(node.folder / "log").iterdir(), *Path(file.path).parent.iterdir()]) > room:
+            raise OSError(errno.ENOSPC, "No space left on device")
+        allocate(file, nbytes)
+
+    async with cluster(tmp_path) as toy:
+        await fill(toy, 45)
+        await toy.level()
+        await save_checkpoints(toy)
+        node = a_follower(toy)
+        await node.stop()
+        room = len(list((node.folder / "log").iterdir())) + 1
+        await fill(toy, 45)
+        await trim(toy)
+        monkeypatch.setattr(RealFile, "allocate", allocating)
+        await node.start()
+        await toy.level(20)
+        assert_same_logs(toy)
+        assert node.running.statistics().counters["installs"] == 1
 
 
 @pytest.mark.chaos

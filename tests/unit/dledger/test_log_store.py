@@ -440,6 +440,23 @@ async def test_old_entries_leave_memory_and_are_read_from_the_file(
     assert store.head_crc_at(3) == entries[2].head_crc and all_entries(store) == entries
 
 
+async def test_the_newest_segment_has_what_is_written(tmp_path: Path) -> None:
+    store = await fresh(test_env(tmp_path), tmp_path)
+    framer = Framer()
+    first, second, third = (framer.next(bytes([n]) * 40_000) for n in range(3))  # each begins a segment
+    store.accept([first])
+    assert store.place_of(first) is None
+    await append(store, [second])
+    assert store.place_of(first) is None
+    for entry in (second, third):
+        if entry is third:
+            await append(store, [third])
+        place = store.place_of(entry)
+        assert place is not None
+        assert place[0].pread(len(entry.frame), place[1]) == entry.frame
+    assert store.place_of(second) is None
+
+
 async def test_full_disk_keeps_entries_until_there_is_room(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     store = await fresh(test_env(tmp_path), tmp_path)
     framer = Framer()

@@ -39,6 +39,14 @@ def test_answers_wait_while_a_follower_falls_behind_and_no_longer() -> None:
     assert not pace.must_wait(0.2, [follower(FAR - 1, 0.2)], LOG)
 
 
+def test_answers_wait_for_a_follower_that_stands_still_for_a_moment() -> None:
+    pace = Pace()
+    pace.must_wait(0.0, [follower(0, 0.0)], LOG)
+    late = follower(FAR, 0.1)
+    assert all(pace.must_wait(tenths / 10, [late], LOG) for tenths in range(1, 10))
+    assert not pace.must_wait(0.1 + SILENT_SECONDS_MAX, [late], LOG)
+
+
 def test_nobody_waits_for_a_follower_that_comes_back_after_a_long_time() -> None:
     assert not Pace().must_wait(100.0, [follower(900, 100.0)], LOG)
 

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from decimal import InvalidOperation
-from itertools import pairwise
+from itertools import cycle, pairwise
+from unittest import mock
 
 import cbor2
 import msgspec
@@ -11,6 +13,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+import dledger.wire
 from dledger.core.cbor import loads, loads_plain
 from dledger.core.messages import Append, AppendReply, Message, PreVote, PreVoteReply, TimeoutNow, Vote, VoteReply
 from dledger.core.types import EntryType, frame_entry, next_position
@@ -73,6 +76,35 @@ def test_messages_cut_anywhere_come_out_whole(which: list[int], cuts: list[int],
     received: list[Message] = []
     for start, end in pairwise(edges):
         received.extend(decode_raft(each) for each in reader.feed(stream[start:end]))
+    assert received == sent
+
+
+@pytest.mark.parametrize("make_room", [bytearray, dledger.wire._unfilled])
+@given(
+    st.lists(st.sampled_from([3, 5_000, 70_000, 400_000]), min_size=1, max_size=6),
+    st.lists(st.sampled_from([1, 4, 5_000, 65_536, 200_000]), max_size=6),
+)
+def test_large_messages_are_read_to_where_they_belong(
+    make_room: Callable[[int], bytearray], sizes: list[int], steps: list[int]
+) -> None:
+    sent = [Append(8, 0, 0, 0, 5, 2, [frame_entry(1, 2, 0, EntryType.DATA, 1, [b"l" * n], 0, 0)]) for n in sizes]
+    stream = memoryview(b"".join(b"".join(encode_raft(message)) for message in sent))
+    reader = MessageReader(MESSAGE_BYTES_MAX)
+    received: list[Message] = []
+    with mock.patch("dledger.wire._unfilled", make_room):
+        for step in cycle([*steps, 100_000]):
+            if not stream:
+                break
+            room = reader.large_room
+            nbytes = min(step, len(stream))
+            if room is None:
+                found = reader.feed(bytes(stream[:nbytes]))
+            else:
+                nbytes = min(nbytes, len(room))
+                room[:nbytes] = stream[:nbytes]
+                found = reader.filled(nbytes)
+            received.extend(map(decode_raft, found))
+            stream = stream[nbytes:]
     assert received == sent
 
 

@@ -16,11 +16,13 @@ from attrs import evolve
 import dledger.peers
 from dledger.config import GroupConfig
 from dledger.core.messages import Append, AppendReply, Message, Vote
-from dledger.core.types import EntryType, frame_entry
+from dledger.core.types import Entry, EntryType, frame_entry
+from dledger.fetch import Exchange, FetchClient
 from dledger.peers import Peers
 from dledger.store.format import Format
 from dledger.wire import KIND_HELLO, encode
-from quorate.runtime.model import Env, Listener
+from quorate.runtime.model import Env, File, Listener
+from quorate.runtime.net import TcpStream
 from quorate.runtime.testing import test_env, wait_until
 
 
@@ -71,7 +73,8 @@ class Member:
             node_id=config.node_id,
             segment_bytes=segment_bytes,
         )
-        self.peers = Peers(env, config, identity, self.seen, self.seen)  # type: ignore[arg-type]
+        self.exchange = Exchange(None, FetchClient(env))  # tests of fetches give it a server
+        self.peers = Peers(env, config, identity, self.seen, self.seen, self.exchange)  # type: ignore[arg-type]
         self.scope = trio.CancelScope()
 
     async def run(self) -> None:
@@ -247,6 +250,33 @@ async def test_lost_peer_is_hard_only_when_it_refuses(tmp_path: Path) -> None:
         assert not found[0].peers.send_app("n1", b"x")
 
 
+async def test_a_dead_peer_is_lost_again_after_the_last_that_it_had_sent(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A busy follower has megabytes to read when its leader dies. Each Append says that there is a leader, so after the
+    last one nobody would campaign before a whole election timeout."""
+    receive = TcpStream.receive_some
+    busy: set[tuple[str, int]] = set()
+
+    async def receive_late(stream: TcpStream, *max_bytes: int) -> bytes:
+        data = await receive(stream, *max_bytes)
+        await wait_until(lambda: stream.local not in busy, what="time to read")
+        return data
+
+    monkeypatch.setattr(TcpStream, "receive_some", receive_late)
+    async with members(tmp_path) as found:
+        await connected(found)
+        n0, n1 = found
+        busy.add(n0.listener.address)
+        n1.peers.send("n0", Append(1, 0, 0, 0, 0, 1))
+        n1.scope.cancel()
+        await wait_until(lambda: n0.seen.losses == [("n1", True)], what="the loss")
+        assert not n0.seen.messages
+        busy.clear()
+        await wait_until(lambda: n0.seen.losses == [("n1", True)] * 2, what="the second loss")
+        assert n0.seen.messages == [("n1", Append(1, 0, 0, 0, 0, 1, []))]
+
+
 async def test_broken_connection_to_a_live_peer_is_soft_and_comes_back(tmp_path: Path) -> None:
     async with members(tmp_path) as found:
         await connected(found)
@@ -317,10 +347,33 @@ async def test_members_that_fall_out_at_once_do_not_redial_in_a_busy_loop(
         assert 2 <= len(ups) <= 12
 
 
+async def test_a_large_entry_is_sent_from_the_log_if_it_is_written(tmp_path: Path) -> None:
+    entry = frame_entry(1, 1, 0, EntryType.DATA, 1, [bytes(range(256)) * 4_000], 0, 0)
+    async with members(tmp_path) as found:
+        await connected(found)
+        received = found[1].seen.messages
+        file = test_env(tmp_path).files.open(str(tmp_path / "log"), create=True)
+        file.pwrite(entry.frame, 70)
+        asked: list[Entry] = []
+
+        def place_of(entry: Entry) -> tuple[File, int] | None:
+            asked.append(entry)
+            return (file, 70) if len(asked) == 1 else None
+
+        found[0].peers.place_of = place_of
+        small = frame_entry(1, 1, 0, EntryType.DATA, 1, [b"small"], 0, 0)
+        for seq, each in enumerate((entry, entry, small), 1):
+            found[0].peers.send("n1", Append(1, 0, 0, 0, 0, seq, [each]))
+            await wait_until(lambda seq=seq: len(received) == seq, what="the entry")
+        file.close()
+        assert [message.entries for _, message in received if type(message) is Append] == [[entry], [entry], [small]]
+        assert asked == [entry, entry]
+
+
 async def test_slow_peer_costs_a_bounded_queue_and_votes_pass_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("dledger.peers.QUEUE_BYTES_MAX", 4_000_000)
+    monkeypatch.setattr("dledger.link.QUEUE_BYTES_MAX", 4_000_000)
     async with members(tmp_path) as found:
         await connected(found)
         link = found[0].peers._dialled["n1"]

@@ -218,6 +218,29 @@ async def test_entries_of_their_own_and_operations(tmp_path: Path) -> None:
         assert_identical(toy)
 
 
+async def test_large_entries_go_from_the_leaders_log_to_the_followers(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    sent: list[int] = []
+    send_to = RealFile.send_to
+
+    def counted(file: RealFile, connection: int, offset: int, nbytes: int) -> int:
+        sent.append(nbytes)
+        return send_to(file, connection, offset, nbytes)
+
+    monkeypatch.setattr(RealFile, "send_to", counted)
+    large = [random.Random(number).randbytes(300_000) for number in range(8)]  # three to a segment
+    async with cluster(tmp_path) as toy:
+        leader = await toy.leader()
+        for count, ops in enumerate(large, 1):
+            leader.running.propose(ops=ops, staged=([], ops, []))
+            await wait_until(
+                lambda wanted=large[:count]: all(node.machine.ops == wanted for node in toy.alive()), what="the entry"
+            )
+        assert_identical(toy)
+    assert set(sent) == {300_064}
+
+
 async def test_checkpoint_shortens_the_replay(tmp_path: Path) -> None:
     async with cluster(tmp_path, 1) as toy:
         node = toy.nodes["n0"]

@@ -300,12 +300,13 @@ async def test_of_a_range_that_is_given_up_the_first_entries_may_be_committed(
         flip_entries(old, first - 1, first)
         await one.start()
         await two.start()
+        await toy.leader()  # or the repair would race with the election
         toy.nursery.start_soon(old.run_here)
         await wait_until(lambda: old.group is not None and old.running.is_serving, what="the old leader to serve")
         await toy.put(b"in their place", limit=20)
         await toy.level(20)
         assert_identical(toy)
-        assert first_cut(caplog) == first
+        assert first_cut(caplog) == first + 1, "behind the committed entry and the new leader's no-op"
         assert any(record.startswith(b"committed by two of three") for record in old.machine.applied)
         assert not [record for record in old.machine.applied if record.startswith(b"alone")]
         await wait_until(lambda: not old.running.statistics().recovering, what="the leader's confirmation")

@@ -294,6 +294,25 @@ async def test_what_is_older_than_the_retention_goes_when_asked(tmp_path: Path) 
             driver_of(next(node for node in toy.alive() if node is not leader)).delete_expired()
 
 
+async def test_segments_without_messages_keep_no_older_ones(tmp_path: Path) -> None:
+    """As when consumers go on acknowledging while nobody sends."""
+    async with cluster(tmp_path, 1, delete_hour=25 % 24, retention_hours=1.0) as toy:
+        now_ms = toy.env.clock.wall_ms()
+        await fill(toy, 3, now_ms - 3 * HOUR_MS)
+        node = toy.nodes["n0"]
+        unstamped = node.running.end_position
+        for _ in range(3 * SEGMENT // 6_400 + 1):
+            outcomes: list[str] = []
+            for number in range(200):
+                node.machine.put(node.running, b"no time %d" % number, outcomes.append)
+            await wait_until(lambda told=outcomes: len(told) == 200, what="commits")  # type: ignore[misc]
+        await fill(toy, 2, now_ms - 2 * HOUR_MS)
+        await fill(toy, 3, now_ms)
+        driver_of(node).delete_expired()
+        await wait_until(lambda: bool(node.machine.trims), what="the trim")
+        assert node.machine.trims[0] > unstamped + 3 * SEGMENT
+
+
 async def test_the_newest_closed_segments_and_what_the_machine_needs_stay(tmp_path: Path) -> None:
     async with cluster(tmp_path, 1) as toy:
         await fill(toy, 5)
@@ -693,6 +712,28 @@ async def test_after_a_restart_both_checkpoints_count_at_once(tmp_path: Path) ->
         await fill(toy, 6)
         save_checkpoints(toy)
         node = toy.nodes["n0"]
+        await node.kill()
+        await node.start()
+        await toy.leader()
+        driver_of(node).trim_to(2 * SEGMENT)
+        await wait_until(lambda: node.running.first_position == 2 * SEGMENT, what="segments to go")
+
+
+async def test_after_a_restart_the_checkpoint_that_a_full_disk_has_left_counts_alone(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Without that, no segment could go, and there would never be space for the next checkpoint."""
+
+    def full(files: RealFiles, path: str, data: bytes) -> None:
+        raise OSError(errno.ENOSPC, "No space left on device", path)
+
+    async with cluster(tmp_path, 1) as toy:
+        await fill(toy, 6)
+        save_checkpoints(toy)
+        node = toy.nodes["n0"]
+        with monkeypatch.context() as patch, pytest.raises(OSError, match="No space"):
+            patch.setattr(RealFiles, "write_atomic", full)
+            node.running.save_checkpoint(*node.machine.checkpoint())
         await node.kill()
         await node.start()
         await toy.leader()

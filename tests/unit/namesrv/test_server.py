@@ -304,6 +304,7 @@ async def test_settings_say_the_port_that_is_listened_on(tmp_path: Path) -> None
         (b"configStorePath=/etc/passwd", 16, "configStorePath"),
         (b"scanNotActiveBrokerInterval=soon", 1, "scanNotActiveBrokerInterval='soon' is not a number"),
         (b"scanNotActiveBrokerInterval=0", 1, "above 0"),
+        (b"scanNotActiveBrokerInterval=" + b"9" * 400, 1, "at most 2147483647"),
         (b"", 1, "string2Properties error"),
     ],
 )
@@ -315,6 +316,13 @@ async def test_bad_settings_change_nothing(tmp_path: Path, body: bytes, code: in
         assert answer.code == code
         assert remark in (answer.remark or "")
         assert bytes((await peer.ask(319)).body) == before
+
+
+async def test_a_setting_may_have_any_name(tmp_path: Path) -> None:
+    async with name_server(tmp_path) as running:
+        peer = await running.connect()
+        assert (await peer.ask(318, b"peer=x\nevent=y\nself=z\nenableTopicList=false")).code == 0
+        assert b"enableTopicList=false" in bytes((await peer.ask(319)).body).splitlines()
 
 
 @pytest.mark.parametrize(
@@ -344,7 +352,8 @@ async def test_a_bad_body_gets_an_answer(tmp_path: Path) -> None:
     async with name_server(tmp_path) as running:
         peer = await running.connect()
         fields = {"brokerName": "b", "brokerAddr": "1.2.3.4:1", "clusterName": "C", "brokerId": 0}
-        for body in (b"{", b"\x78\x9cgarbage", b"[]", b'{"topicConfigSerializeWrapper":3}'):
+        not_utf8 = b'{"topicConfigSerializeWrapper":{"topicConfigTable":{"\xff":{}}}}'
+        for body in (b"{", b"\x78\x9cgarbage", b"[]", b'{"topicConfigSerializeWrapper":3}', not_utf8):
             assert (await peer.ask(103, body, **fields)).code == 1
         assert running.server.routes.live_brokers() == []
 

@@ -32,6 +32,17 @@ def test_both_make_the_same_frame(seed: int, monkeypatch: pytest.MonkeyPatch) ->
     assert random_entry(seed) == entry
 
 
+def test_memory_for_a_message_has_the_wanted_length() -> None:
+    assert native.hot is not None
+    for nbytes in (0, 1, 100_000):
+        memory = native.hot.unfilled(nbytes)
+        assert type(memory) is bytearray and len(memory) == nbytes
+        memory[:] = bytes(nbytes)
+    for wrong in (-1, 1 << 80, "1"):
+        with pytest.raises((ValueError, OverflowError, TypeError)):
+            native.hot.unfilled(wrong)  # type: ignore[arg-type]
+
+
 def test_parts_of_another_length_than_the_header_says_are_refused() -> None:
     assert native.hot is not None
     for header, parts, length, problem in (

@@ -1,9 +1,14 @@
-"""Pulls that the compiled part takes together, beside those that Python takes: the same answers and side effects."""
+"""Pulls that the compiled part answers, beside those that Python answers: the same answers and side effects."""
 
 from __future__ import annotations
 
 import json
 import random
+import select
+import socket
+import struct
+from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -14,7 +19,7 @@ from broker.processors.pull import PullProcessor
 from broker.processors.pull_runs import is_key_of
 from quorate.remoting.codes import SERIALIZE_JSON, SERIALIZE_ROCKETMQ, RequestCode, ResponseCode
 from quorate.remoting.command import Command, encode_command
-from quorate.remoting.frames import Frame, FrameReader
+from quorate.remoting.frames import Frame, FrameReader, decode_frame
 from quorate.remoting.hot_headers import decode_pull
 from quorate.runtime.clock import RealClock
 from tests.unit.broker.processor_rig import ProcessorRig, RigConnection
@@ -134,12 +139,58 @@ def rig_with_view(folder: Path) -> ProcessorRig:
     return rig
 
 
-class Counting(RigConnection):
-    """A client that takes nothing until the test has looked at it."""
+class Client(RigConnection):
+    """One with a socket, served as `quorate.remoting.shared_reader` does it."""
 
-    @property
-    def outbox_bytes(self) -> int:  # type: ignore[override]
-        return sum(map(len, self.written))
+    def __init__(self) -> None:
+        super().__init__()
+        self.socket, self.served = socket.socketpair()
+        self.served.setblocking(False)
+        self.socket.setblocking(False)
+        self.epoll = select.epoll()
+        self.epoll.register(self.served, select.EPOLLIN)
+
+    def serve(self, rig: ProcessorRig) -> bytes:
+        """Answer what has arrived. Returns what was left to Python."""
+        assert rig.pull.short_cut is not None
+        descriptor = self.served.fileno()
+        known = {} if self.told is None else {descriptor: (self, self.told)}
+        done = rig.pull.short_cut(self.epoll.fileno(), known)
+        if not known:
+            self.told = None
+        if done is None or done[0]:
+            assert done in (None, ([descriptor], None))
+            data = self.served.recv(1 << 20)
+        else:
+            assert done[1] is None or done[1][0] == descriptor
+            data = bytes(done[1][1] or b"") if done[1] is not None else b""
+        frames = FrameReader().cut(data)
+        if frames:
+            assert rig.router.on_frames(self, frames) is None
+            rig.router.on_read_done()
+        return data
+
+    def pull(self, rig: ProcessorRig, frames: list[Frame]) -> bytes:
+        """All answers, as bytes."""
+        self.socket.sendall(b"".join(map(written_out, frames)))
+        self.serve(rig)
+        sent = b""
+        with suppress(BlockingIOError):
+            while True:
+                sent += self.socket.recv(1 << 20)
+        return sent + self.take()
+
+
+@pytest.fixture
+def client() -> Iterator[Client]:
+    made = Client()
+    with made.socket, made.served, made.epoll:
+        yield made
+
+
+def written_out(frame: Frame) -> bytes:
+    serialization, header, body = frame
+    return struct.pack(">II", 4 + len(header) + len(body), serialization << 24 | len(header)) + header + body
 
 
 def side_effects(rig: ProcessorRig) -> tuple[Any, ...]:
@@ -150,7 +201,9 @@ def side_effects(rig: ProcessorRig) -> tuple[Any, ...]:
 
 
 @pytest.mark.parametrize("seed", range(15))
-async def test_both_ways_do_the_same(seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_both_ways_do_the_same(
+    seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, client: Client
+) -> None:
     rng = random.Random(seed)
     handled = 0
     handle = PullProcessor.handle
@@ -163,54 +216,131 @@ async def test_both_ways_do_the_same(seed: int, tmp_path: Path, monkeypatch: pyt
     monkeypatch.setattr(PullProcessor, "handle", counted)
     monkeypatch.setattr(RealClock, "wall_ms", lambda _clock: 1_700_000_000_000)
     together, alone = rigs = [rig_with_view(tmp_path / name) for name in "ab"]
-    conns: list[RigConnection] = [Counting(), Counting()]
-    alone.router._take_runs.clear()
-    alone.router._take_pulls = None
+    conns = [client, RigConnection()]
     for number in range(60):
         send(rigs, rng.randbytes(rng.choice([5, 900, 6_000])), number % QUEUES, rng.choice("ab"))
     total = 0
     for opaque in range(0, 3_000, 10):
-        frames = [random_pull(rng, together, opaque + number) for number in range(rng.choice([1, 2, 5]))]
-        rest = [rig.router.on_frames(conn, list(frames)) for rig, conn in zip(rigs, conns, strict=True)]
-        assert rest[0] == rest[1]
-        answered = len(frames) - len(rest[0] or [])
-        total += answered
-        handled -= answered
-        written = [b"".join(map(bytes, conn.written)) for conn in conns]
-        assert written[0] == written[1], frames
+        frames = [random_pull(rng, together, opaque + number) for number in range(rng.choice([1, 1, 1, 3]))]
+        total += len(frames)
+        handled -= len(frames)
+        answers = client.pull(together, frames)
+        assert alone.router.on_frames(conns[1], list(frames)) is None
+        assert answers == conns[1].take(), frames
         assert side_effects(together) == side_effects(alone), frames
-        for rig, conn in zip(rigs, conns, strict=True):
+        for rig in rigs:
             rig.group.commit()
-            conn.written.clear()
-        if rng.random() < 0.05:
+        if rng.random() < 0.02:
             change_something(rng, rigs, conns)
+            for conn in conns:
+                conn.written.clear()
     assert handled < total
 
 
-async def test_a_trimmed_queue_begins_later_for_known_pulls(tmp_path: Path) -> None:
+def known_pulls(rig: ProcessorRig, client: Client, queue_id: int = 0) -> Iterator[list[Command]]:
+    """The answers to the same pull again and again. The first ones are left to Python, until it knows them."""
+    while True:
+        answers = client.pull(rig, [rig.frame(RequestCode.PULL_MESSAGE, rig.pull_ext("T", 0, queueId=queue_id))])
+        rig.group.commit()  # the consumer group
+        yield list(map(decode_frame, FrameReader().cut(answers)))
+
+
+async def test_a_trimmed_queue_begins_later_for_known_pulls(tmp_path: Path, client: Client) -> None:
     rig = rig_with_view(tmp_path)
     for _ in range(10):
         send([rig], b"body", 0, "a")
     lows = []
-    for trimmed_to in (0, 0, rig.group.committed_position // 2):
+    pulls = known_pulls(rig, client)
+    for trimmed_to in (0, 0, 0, rig.group.committed_position // 2):
         rig.state.queues.trim(trimmed_to)
-        lows.append(rig.ask(RequestCode.PULL_MESSAGE, rig.pull_ext("T", 9)).ext["minOffset"])
-        rig.group.commit()  # the consumer group
-    assert lows == ["0", "0", "5"]
+        lows.append([answer.ext["minOffset"] for answer in next(pulls)])
+    assert client.told is None, "what was known has to be judged again"
+    assert lows == [["0"], ["0"], ["0"], ["5"]]
 
 
-async def test_an_error_is_the_answer_to_one_pull(tmp_path: Path) -> None:
+@pytest.mark.parametrize(("log", "views"), [("verified", 1), ("not verified", 24), ("cold at first", 12)])
+async def test_pulls_of_one_read_share_a_view_only_if_all_of_it_may_be_sent(
+    tmp_path: Path, client: Client, log: str, views: int
+) -> None:
+    rig = rig_with_view(tmp_path)
+    for number in range(12):
+        send([rig], b"body %d" % number, 0, "a")
+    offsets = random.Random(0).sample(range(12), 12)
+    frames = [rig.frame(RequestCode.PULL_MESSAGE, rig.pull_ext("T", offset, maxMsgNums=1)) for offset in offsets]
+    for _ in range(3):
+        wanted = client.pull(rig, frames)
+        rig.group.commit()
+    group: Any = rig.group
+    view, ends = group.view, []
+
+    def noted_view(position: int, nbytes: int, can_verify: bool) -> Any:
+        ends.append(position + nbytes)
+        if log == "not verified" and not can_verify:
+            return None
+        return view(position, nbytes, can_verify)[0][position : position + nbytes], position
+
+    group.view = noted_view
+    group.is_hot = lambda position: position > 0 or log != "cold at first"
+    assert client.pull(rig, frames) == wanted
+    assert len(ends) == views
+    assert max(ends) <= group.committed_position
+
+
+async def test_an_error_is_the_answer_to_one_pull(tmp_path: Path, client: Client) -> None:
     rig = rig_with_view(tmp_path)
     send([rig], b"body", 0, "a")
-    for _ in range(3):
-        assert rig.ask(RequestCode.PULL_MESSAGE, rig.pull_ext("T", 0)).code == 0
-        rig.group.commit()  # the consumer group
+    pulls = known_pulls(rig, client)
+    assert [next(pulls)[0].code for _ in range(3)] == [0, 0, 0]
 
     def broken(*_where: int, can_verify: bool) -> None:
         raise ValueError("a bug")
 
     rig.group.view = broken  # type: ignore[method-assign]
-    assert rig.ask(RequestCode.PULL_MESSAGE, rig.pull_ext("T", 0)).code == ResponseCode.SYSTEM_ERROR
+    assert [answer.code for answer in next(pulls)] == [ResponseCode.SYSTEM_ERROR]
+
+
+async def test_what_a_full_socket_does_not_take_is_sent_later(tmp_path: Path, client: Client) -> None:
+    rig = rig_with_view(tmp_path)
+    for _ in range(20):
+        send([rig], bytes(6_000), 0, "a")
+    pulls = known_pulls(rig, client)
+    whole = [next(pulls) for _ in range(3)][-1][0].body
+    client.served.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 10_000)
+    frame = rig.frame(RequestCode.PULL_MESSAGE, rig.pull_ext("T", 0))
+    client.socket.sendall(written_out(frame) + written_out(frame))
+    left = client.serve(rig)
+    assert left == written_out(frame), "nothing may be sent before the rest of the first answer"
+    later = client.take()
+    sent = client.socket.recv(1 << 20)
+    assert 0 < len(sent) < len(whole)
+    answers = FrameReader().cut(sent + later)
+    assert [answer[2] for answer in answers] == [whole, whole]
+
+
+async def test_a_client_with_a_filled_outbox_is_left_to_python(tmp_path: Path, client: Client) -> None:
+    rig = rig_with_view(tmp_path)
+    send([rig], b"body", 0, "a")
+    pulls = known_pulls(rig, client)
+    for outbox_bytes, is_left in ((0, True), (0, True), (0, False), (1, True), (0, False)):
+        client.outbox_bytes = outbox_bytes
+        client.socket.sendall(written_out(rig.frame(RequestCode.PULL_MESSAGE, rig.pull_ext("T", 0))))
+        assert bool(client.serve(rig)) is is_left
+        rig.group.commit()
+    client.outbox_bytes = 0
+    assert next(pulls)
+
+
+async def test_the_end_of_a_known_client_is_told(tmp_path: Path, client: Client) -> None:
+    rig = rig_with_view(tmp_path)
+    send([rig], b"body", 0, "a")
+    pulls = known_pulls(rig, client)
+    for _ in range(3):
+        next(pulls)
+    assert rig.pull.short_cut is not None
+    client.socket.close()
+    descriptor = client.served.fileno()
+    done = rig.pull.short_cut(client.epoll.fileno(), {descriptor: (client, client.told)})
+    assert done == ([], (descriptor, b""))
 
 
 @pytest.mark.parametrize("seed", range(20))
@@ -227,7 +357,7 @@ def test_a_key_stands_for_every_number(seed: int, tmp_path: Path) -> None:
             at = rng.randrange(len(damaged))
             damaged[at : at + rng.randrange(3)] = rng.choice([b"", b"\0", b"\1", b'"', b"9", rng.randbytes(1)])
         frame = serialization, bytes(damaged[: rng.choice([len(damaged), 2_000, rng.randrange(len(damaged))])]), b""
-        found = native.hot.pull_key(frame)
+        found = native.hot.pull_key(*frame[:2])
         if found is None or not is_key_of(found, frame):
             continue
         recognised += 1
@@ -237,19 +367,17 @@ def test_a_key_stands_for_every_number(seed: int, tmp_path: Path) -> None:
             for place, number in enumerate(numbers, 1):
                 text = text.replace(bytes([place]), b"%d" % number)
             again = SERIALIZE_JSON, text, b""
-            assert native.hot.pull_key(again) == (found[0], *numbers)
+            assert native.hot.pull_key(*again[:2]) == (found[0], *numbers)
             wanted, got = decode_pull(frame), decode_pull(again)
             wanted.opaque, wanted.queue_offset, wanted.commit_offset = numbers
             assert got == wanted
     assert recognised > 50
 
 
-@pytest.mark.parametrize(
-    "frame", [None, (0, b""), ("0", b"", b""), (0, "", b""), (7, b"", b""), (0, bytes(5_000), b"")]
-)
-def test_what_is_no_header_has_no_key(frame: Any) -> None:
+@pytest.mark.parametrize(("serialization", "header"), [(0, b""), (7, b""), (-1, b"{}"), (0, bytes(5_000)), (1, b"\0")])
+def test_what_is_no_header_has_no_key(serialization: int, header: bytes) -> None:
     assert native.hot is not None
-    assert native.hot.pull_key(frame) is None
+    assert native.hot.pull_key(serialization, header) is None
 
 
 def test_pulls_of_apaches_clients_have_a_key() -> None:
@@ -259,6 +387,6 @@ def test_pulls_of_apaches_clients_have_a_key() -> None:
     assert len(pulls) == 2  # one in each serialization
     for data in pulls:
         frame = FrameReader().cut(data)[0]
-        found = native.hot.pull_key(frame)
+        found = native.hot.pull_key(*frame[:2])
         assert found is not None and found[1:] == (4, 42, 0)
         assert is_key_of(found, frame)

@@ -277,6 +277,26 @@ def test_no_ordinary_send_reaches_python(tmp_path: Path, way: str) -> None:
     assert sorted(node.answers()) == list(range(100))
 
 
+@pytest.mark.parametrize("is_batch", [False, True])
+def test_a_single_send_is_read_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_batch: bool) -> None:
+    """Though no entry is open yet that it could go into."""
+    calls = []
+
+    class Watched:
+        @staticmethod
+        def take_sends(*args: Any) -> Any:
+            calls.append(args)
+            return native.hot.take_sends(*args)
+
+    monkeypatch.setattr("broker.processors.send_runs.hot", Watched)
+    node = new_node(tmp_path)
+    usual = frame_of(310, 7, send_fields("T", "UNIQ_KEY\x01K\x02"), b"body")
+    assert handle(node, [batch_frame(7, 3) if is_batch else usual], True) == 1
+    assert len(calls) == 1
+    node.settle()
+    assert sorted(node.answers()) == [7]
+
+
 def test_lengths_in_a_binary_header_are_not_believed(tmp_path: Path) -> None:
     node = new_node(tmp_path)
     take_run = node.send.take_run

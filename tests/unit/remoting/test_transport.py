@@ -18,6 +18,7 @@ from quorate.remoting.frames import Frame, FrameReader, decode_frame
 from quorate.remoting.pool import Client, open_client, parse_address
 from quorate.remoting.server import serve
 from quorate.runtime.model import Env
+from quorate.runtime.readable import CAN_WATCH
 from quorate.runtime.testing import test_env as make_env
 from quorate.runtime.testing import wait_until
 
@@ -67,6 +68,12 @@ class Handler:
 
     def on_read_done(self) -> None:
         self.turns += 1
+
+
+@pytest.fixture(autouse=True, params=[True, False], ids=["one reader for all", "one for each"])
+def reader(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Servers read from their connections in two ways, and clients must not notice."""
+    monkeypatch.setattr("quorate.remoting.server.CAN_WATCH", request.param and CAN_WATCH)
 
 
 @asynccontextmanager

@@ -7,7 +7,7 @@ from unittest import mock
 
 import pytest
 
-from quorate.runtime.files import Locked, RealFile
+from quorate.runtime.files import _FREED_AT_ONCE, Locked, RealFile
 from quorate.runtime.testing import test_env
 
 
@@ -253,3 +253,26 @@ def test_where_the_system_cannot_tell_all_of_the_file_is_data(tmp_path: Path) ->
         assert file.data_extents(10) == [(10, 10_000)]
     with mock.patch("os.lseek", side_effect=OSError(errno.EIO, "broken")), pytest.raises(OSError, match="broken"):
         file.data_extents(10)
+
+
+def test_a_large_file_is_freed_in_pieces_before_its_name_goes(tmp_path: Path) -> None:
+    large = opened(tmp_path)
+    size = 3 * _FREED_AT_ONCE - 5
+    large.truncate(size)
+    (tmp_path / "other name").hardlink_to(tmp_path / "file")
+    test_env(tmp_path).files.unlink(large.path)
+    assert large.size() == size, "the file is still there, under its other name"
+    sizes = []
+    real = os.ftruncate
+
+    def truncate(descriptor: int, nbytes: int) -> None:
+        sizes.append(nbytes)
+        real(descriptor, nbytes)
+
+    with mock.patch("os.ftruncate", truncate):
+        test_env(tmp_path).files.unlink(str(tmp_path / "other name"))
+    assert sizes == [2 * _FREED_AT_ONCE, _FREED_AT_ONCE, 0]
+    assert large.size() == 0, "nothing is left for the one who closes it last"
+    assert not (tmp_path / "other name").exists()
+    with pytest.raises(FileNotFoundError):
+        test_env(tmp_path).files.unlink(str(tmp_path / "missing"))

@@ -120,6 +120,17 @@ def test_a_failing_rotation_loses_no_line(tmp_path: Path) -> None:
     assert "dropped" not in (tmp_path / "node.log").read_text()
 
 
+def test_a_file_that_was_removed_comes_back_with_the_next_rotation(tmp_path: Path) -> None:
+    path = tmp_path / "node.log"
+    file = logs.RotatingFile(str(path), max_bytes=30)
+    file.write_line("removed")
+    path.unlink()
+    for number in range(10):
+        file.write_line(f"{number:09d}")
+    file.close()
+    assert path.read_text().endswith("000000009\n")
+
+
 def test_a_file_goes_on_after_a_restart(tmp_path: Path) -> None:
     for text in ("one", "two"):
         file = logs.RotatingFile(str(tmp_path / "node.log"))

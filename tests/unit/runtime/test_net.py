@@ -1,6 +1,9 @@
 import errno
+import os
+import random
 import socket
 from collections.abc import AsyncIterator
+from pathlib import Path
 from unittest import mock
 
 import pytest
@@ -8,7 +11,7 @@ import trio
 import trio.testing
 
 from quorate.runtime.model import Listener, Net, Stream
-from quorate.runtime.net import SILENT_S_MAX, TcpStream
+from quorate.runtime.net import SILENT_S_MAX, TcpStream, receive_into, send_written
 from quorate.runtime.testing import test_env
 
 
@@ -135,6 +138,64 @@ async def test_send_nowait_takes_what_fits(net: ClosingNet) -> None:
     assert received == taken
 
 
+async def test_what_was_written_to_a_file_goes_out_from_there(net: ClosingNet, tmp_path: Path) -> None:
+    client, server, _ = await pair(net)
+    body = random.Random(0).randbytes(5_000_000)
+    file = test_env(tmp_path).files.open(str(tmp_path / "written"), create=True)
+    file.pwrite(body, 1_000)
+    taken = send_written(client, b"head", b"x" * len(body), file, 1_000)  # not these bytes, but those of the file
+    received = bytearray(len(body) + 4)
+    room = memoryview(received)[:taken]
+    while room:
+        room = room[await receive_into(server, room) :]
+    assert taken > 4 and received[:taken] == (b"head" + body)[:taken]
+    while taken == len(received) or client.send_nowait([body]):
+        taken = 0
+    assert send_written(client, b"head", body, file, 1_000) == 0
+    client.abort()
+    with pytest.raises(trio.BrokenResourceError):
+        send_written(client, b"head", body, file, 1_000)
+    file.close()
+
+
+async def test_a_file_that_the_system_cannot_pass_on_is_sent_from_memory(
+    net: ClosingNet, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def refused(*_what: int) -> int:
+        raise OSError(errno.EINVAL, "this file system cannot")
+
+    monkeypatch.setattr(os, "sendfile", refused)
+    client, server, _ = await pair(net)
+    file = test_env(tmp_path).files.open(str(tmp_path / "written"), create=True)
+    assert send_written(client, b"head", b"body", file, 0) == 4
+    file.close()
+    await client.send_parts([b"body"])
+    received = b""
+    while len(received) < 8:
+        received += await server.receive_some()
+    assert received == b"headbody"
+
+
+async def test_bytes_are_received_where_they_belong_until_the_end(net: ClosingNet) -> None:
+    client, server, _ = await pair(net)
+    received = bytearray(100_001)
+    room = memoryview(received)
+
+    async def send() -> None:
+        for _ in range(10):
+            await trio.testing.wait_all_tasks_blocked()
+            await client.send_parts([b"a" * 10_000])
+        await client.send_eof()
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(send)
+        while taken := await receive_into(server, room):
+            room = room[taken:]
+    assert received == b"a" * 100_000 + b"\0"
+    server.abort()
+    assert await receive_into(server, room) == 0
+
+
 async def test_receiving_is_a_checkpoint_and_loses_nothing_when_cancelled(net: ClosingNet) -> None:
     client, server, _ = await pair(net)
     await client.send_parts([b"abc"])
@@ -196,6 +257,24 @@ async def test_a_name_nobody_knows_is_a_sentence_with_the_name(net: ClosingNet) 
     with mock.patch("socket.getaddrinfo", side_effect=unknown), pytest.raises(OSError) as caught:
         await net.dial("no.such.host", 9876)
     assert caught.value.strerror == "cannot connect to no.such.host:9876: Name or service not known"
+
+
+async def test_a_name_that_no_host_can_have_is_an_error_like_any_other(net: ClosingNet) -> None:
+    for name in ("broker..example", "x" * 64 + ".example"):
+        for use in (net.dial, net.listen):
+            with pytest.raises(OSError, match=f"{name}:9876: no host can have this name"):
+                await use(name, 9876)
+
+
+async def test_an_address_of_one_link_keeps_its_interface(net: ClosingNet, monkeypatch: pytest.MonkeyPatch) -> None:
+    dialled: list[tuple[object, ...]] = []
+
+    async def connect(self: object, family: int, address: tuple[object, ...]) -> None:
+        dialled.append(address)
+
+    monkeypatch.setattr(type(net._net), "_connect", connect)
+    await net._net.dial("fe80::1%1", 9876)
+    assert dialled == [("fe80::1", 9876, 0, 1)]
 
 
 async def never(_socket: socket.socket) -> None:

@@ -88,7 +88,10 @@ def test_event_lines_are_dropped_rather_than_waited_for() -> None:
     os.close(writing)
 
 
-async def test_a_child_is_heard_and_awaited(tmp_path: Path) -> None:
+@pytest.mark.parametrize("has_pidfds", [True, False])
+async def test_a_child_is_heard_and_awaited(has_pidfds: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    if not has_pidfds:
+        monkeypatch.delattr(os, "pidfd_open", raising=False)
     code = "import os, sys; os.write(int(sys.argv[2]), b'hello\\n'); print('words', flush=True); sys.exit(3)"
     child = spawn(
         [sys.executable, "-S", "-c", code],
@@ -147,7 +150,9 @@ async def test_a_child_dies_with_its_parent(tmp_path: Path) -> None:
 
 
 async def test_the_listener_of_a_port_is_found() -> None:
+    lower = os.open(os.devnull, os.O_RDONLY)
     listener = await real_env().net.listen("127.0.0.1", 0)
+    os.close(lower)  # the look at all descriptors gets this number for its own, which is gone when it comes to it
     port = listener.address[1]
     assert listening_process(port) == own_process_id()
     stream = await real_env().net.dial("127.0.0.1", port, timeout=2)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import shutil
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -15,9 +16,12 @@ pytestmark = pytest.mark.skipif(not Path(witness.MEMORY_FOLDER).is_dir(), reason
 
 
 def files_of(folder: Path) -> list[Path]:
-    return [
-        path for path in Path(witness.MEMORY_FOLDER).glob("quorate-written-*") if bytes(folder) in path.read_bytes()
-    ]
+    found = []
+    for path in Path(witness.MEMORY_FOLDER).glob("quorate-written-*"):
+        with suppress(FileNotFoundError):  # that of another test, which has just ended
+            if bytes(folder) in path.read_bytes():
+                found.append(path)
+    return found
 
 
 def test_the_next_process_reads_what_the_last_one_wrote(tmp_path: Path) -> None:

@@ -22,6 +22,7 @@ from tests.unit.dledger.store.store_kit import (
     IDENTITY,
     SEGMENT,
     Framer,
+    append,
     copied,
     fresh,
     opened,
@@ -40,6 +41,12 @@ def held(folder: Path) -> tuple[int, int]:
     names = [str(path.readlink()) for path in Path("/proc/self/fd").iterdir() if path.is_symlink()]
     maps = Path("/proc/self/maps").read_text().splitlines()
     return sum(str(folder) in name for name in names), sum(str(folder) in line for line in maps)
+
+
+def removed_but_open(folder: Path) -> list[str]:
+    gc.collect()
+    names = [str(path.readlink()) for path in Path("/proc/self/fd").iterdir() if path.is_symlink()]
+    return [name for name in names if str(folder) in name and name.endswith("(deleted)")]
 
 
 async def is_cancelled(folder: Path, action: Callable[[LogStore], Awaitable[None]], step: int) -> bool:
@@ -121,3 +128,16 @@ async def test_a_log_that_cannot_be_opened_leaves_nothing_open(
         await LogStore.open(test_env(tmp_path), str(tmp_path), SEGMENT, meta)
     meta.close()
     assert held(tmp_path) == (0, 0)
+
+
+async def test_segments_of_an_earlier_run_are_not_kept_open_once_they_are_removed(tmp_path: Path) -> None:
+    """Otherwise their blocks are freed by the end of the process, and a killed leader keeps its connections so long."""
+    await write_log(tmp_path, ENTRIES[:30])
+    store, _ = await opened(test_env(tmp_path), tmp_path)
+    await append(store, ENTRIES[30:])
+    await store.sync()
+    await store.trim(store._segments[-2].base)
+    still_open = removed_but_open(tmp_path)
+    store.abandon()
+    store._meta.close()
+    assert still_open == []

@@ -17,6 +17,7 @@ from dledger.store.faults import EntryDamaged, read_suspects
 from dledger.store.repair import write_repair
 from dledger.store.segments import segment_name
 from quorate.runtime.files import RealFiles
+from quorate.runtime.open_files import SharingFile
 from quorate.runtime.testing import test_env
 from tests.unit.dledger.store.store_kit import (
     SEGMENT,
@@ -118,6 +119,27 @@ async def test_a_spare_segment_that_was_removed_is_made_anew(tmp_path: Path) -> 
     await store.check_files()
     await store.close()
     assert read_all((await opened(test_env(tmp_path), tmp_path))[0]) == ENTRIES
+
+
+async def test_a_file_that_goes_while_it_is_looked_at_ends_nobody(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It was still in its place, and is gone when its size is asked for."""
+    await write_log(tmp_path, ENTRIES)
+    store, _ = await opened(test_env(tmp_path), tmp_path)
+    is_at, path = SharingFile.is_at, str(tmp_path / "log" / segment_name(0))
+
+    def then_removed(file: SharingFile, where: str) -> bool:
+        found = is_at(file, where)
+        if where == path:
+            remove(Path(path))
+        return found
+
+    monkeypatch.setattr(SharingFile, "is_at", then_removed)
+    store._shared.close()  # as with more segments than descriptors
+    with pytest.raises(EntryDamaged, match="was removed"):
+        await store.check_files()
+    store.abandon()
 
 
 async def test_a_file_that_a_trim_or_a_cut_removes_is_no_damage(tmp_path: Path) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import os
 import random
 import shutil
 from collections.abc import Callable
@@ -117,6 +118,73 @@ async def test_scrub_finds_what_nobody_reads(tmp_path: Path) -> None:
     damage(tmp_path, ENTRIES[20].position + 3)
     with pytest.raises(EntryDamaged, match="entry 21 "):
         await store.scrub(1 << 40)
+
+
+async def test_entries_are_written_while_a_trim_waits_for_the_disk(tmp_path: Path) -> None:
+    store = await fresh(test_env(tmp_path), tmp_path)
+    await append(store, ENTRIES[:-3])
+    await store.sync()
+    there = store._env.run_in_thread
+    left = list(ENTRIES[-3:])
+
+    async def run_in_thread(function: Callable[..., Any], *args: Any) -> Any:
+        entry = left.pop(0)
+        store.accept([entry])
+        assert store.write() == entry.index
+        return await there(function, *args)
+
+    store._env = evolve(store._env, run_in_thread=run_in_thread)
+    await store.trim(2 * SEGMENT)
+    assert not left and store.first_position == 2 * SEGMENT
+    store._env = evolve(store._env, run_in_thread=there)
+    await store.close()
+    assert read_all(await reopened(tmp_path)) == ENTRIES[store.first_index - 1 :]
+
+
+async def test_a_read_whose_segment_is_trimmed_meanwhile_finds_nothing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("quorate.runtime.files._FREED_AT_ONCE", SEGMENT // 4)
+    await write_log(tmp_path, ENTRIES)
+    store = await reopened(tmp_path)
+    there = RealFile.pread_in_thread
+
+    async def pread_in_thread(file: RealFile, nbytes: int, offset: int) -> bytes:
+        await store.trim(2 * SEGMENT)
+        return await there(file, nbytes, offset)
+
+    monkeypatch.setattr(RealFile, "pread_in_thread", pread_in_thread)
+    assert await store.read_in_thread(SEGMENT, 64) is None and store.damage is None
+    assert store.first_position == 2 * SEGMENT
+
+
+@pytest.mark.parametrize("way", ["trim", "cut"])
+async def test_a_kill_in_the_middle_of_a_deletion_leaves_a_whole_log(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, way: str
+) -> None:
+    """Large files are freed in pieces, and any number of them may be gone."""
+    monkeypatch.setattr("quorate.runtime.files._FREED_AT_ONCE", SEGMENT // 4)
+    await write_log(tmp_path / "log", ENTRIES)
+    store = await reopened(tmp_path / "log")
+    moments: list[Path] = []
+    there = os.ftruncate
+
+    def ftruncate(descriptor: int, nbytes: int) -> None:
+        there(descriptor, nbytes)
+        moments.append(copied(tmp_path / "log", tmp_path / f"moment{len(moments)}"))
+
+    with monkeypatch.context() as patch:
+        patch.setattr("os.ftruncate", ftruncate)
+        await (store.trim(2 * SEGMENT) if way == "trim" else store.cut(20))
+    kept = ENTRIES[store.first_index - 1 :] if way == "trim" else ENTRIES[:19]
+    await store.close()
+    assert len(moments) >= 8
+    for moment in moments:
+        again, recovered = await opened(test_env(moment), moment)
+        assert not recovered.faults
+        found = read_all(again)
+        assert (found[-len(kept) :] if way == "trim" else found[: len(kept)]) == kept
+        again.abandon()
 
 
 async def test_trim_keeps_the_chain_comparable_and_maps_valid(tmp_path: Path) -> None:
@@ -478,7 +546,8 @@ def test_checkpoints_are_kept_in_pairs_and_version_1_is_read(tmp_path: Path) -> 
     write_checkpoint(files, folder, 11, b"eleven")  # this must not replace the good one instead of the damaged one
     assert read_checkpoint(files, folder, up_to=10) == Checkpoint(7, b"old")
     assert take_stock(files, folder, last_index=8) == Stock(Checkpoint(7, b"old"), (7, 0), [11])
-    assert take_stock(files, folder, last_index=7) == Stock(Checkpoint(7, b"old"), (7, 0), [])
+    one_counts_for_both = Stock(Checkpoint(7, b"old"), (7, 7), [])
+    assert take_stock(files, folder, last_index=7) == one_counts_for_both
     assert take_stock(files, folder, last_index=6) == Stock(None, (0, 0), [7])
     assert read_checkpoint(files, folder) is None
 

@@ -42,11 +42,11 @@ DESCRIPTORS = 100
 
 
 @contextmanager
-def few_descriptors() -> Iterator[None]:
+def few_descriptors(number: int = DESCRIPTORS) -> Iterator[None]:
     """As with `ulimit -n`: only this many are left besides those that this process has already opened."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     used = {int(path.name) for path in Path("/proc/self/fd").iterdir()}
-    free = islice((number for number in count() if number not in used), DESCRIPTORS)
+    free = islice((each for each in count() if each not in used), number)
     resource.setrlimit(resource.RLIMIT_NOFILE, (max(free) + 1, hard))
     try:
         yield
@@ -74,6 +74,7 @@ def bases() -> list[int]:
 async def read_everywhere(store: LogStore, entries: list[Entry]) -> None:
     """In every possible way, from the oldest entry to the newest."""
     assert read_all(store) == entries
+    views = 0
     for entry in entries:
         assert store.read(entry.position, len(entry.frame)) == entry.frame
         assert store.read_cached(entry.position, 10) == entry.frame[:10]
@@ -82,7 +83,10 @@ async def read_everywhere(store: LogStore, entries: list[Entry]) -> None:
         assert await store.read_in_thread(entry.position, 64) == entry.frame[:64]
         assert await store.read_parts_in_thread(parts) == store.read_parts(parts, 32)
         found = store.view(entry.position, 64, can_verify=False)
-        assert found is not None and found[0][entry.position - found[1] :][:64] == entry.frame[:64]
+        if found is not None:
+            assert found[0][entry.position - found[1] :][:64] == entry.frame[:64]
+            views += 1
+    assert views > 0.9 * len(entries), "a map needs a descriptor too, and now and then there is none"
     across = [(bases()[0], 4), (bases()[1], 4), (bases()[2], 4)]
     assert await store.read_parts_in_thread(across) == store.read_parts(across, 12) != b""
     await store.check_files()
@@ -92,9 +96,13 @@ async def read_everywhere(store: LogStore, entries: list[Entry]) -> None:
         nursery.cancel_scope.cancel()
 
 
-async def test_a_log_of_any_size_is_opened_read_written_and_trimmed_with_few_descriptors(folder: Path) -> None:
-    assert len(bases()) > DESCRIPTORS
-    with few_descriptors():
+@pytest.mark.parametrize("number", [DESCRIPTORS, DESCRIPTORS + 1])
+async def test_a_log_of_any_size_is_opened_read_written_and_trimmed_with_few_descriptors(
+    folder: Path, number: int
+) -> None:
+    """The last one is missing either to a file or to its map."""
+    assert len(bases()) > number
+    with few_descriptors(number):
         store, recovered = await opened(test_env(folder), folder)
         assert not recovered.faults
         await read_everywhere(store, ENTRIES)
@@ -103,7 +111,8 @@ async def test_a_log_of_any_size_is_opened_read_written_and_trimmed_with_few_des
             await store.sync()
         await read_everywhere(store, [*ENTRIES, *MORE])
         descriptors, maps = held(folder)
-        assert 0 < descriptors < DESCRIPTORS and maps < DESCRIPTORS
+        # The limit itself may be reached, and passed if something else has closed a file meanwhile.
+        assert 0 < descriptors < len(bases()) and maps < len(bases())
         await store.cut(MORE[0].index)
         await append(store, MORE)
         await store.trim(COUNT // 2 * SEGMENT)

@@ -43,7 +43,7 @@ public final class Permissions implements Program {
 
             cluster.putTopic(topic, QUEUES, QUEUES, READ);
             inbox.await(sent, Clients.PATIENCE_S);
-            untilRefused(producer, topic, rounds);
+            untilItKnows(producer, topic);
             for (int number = 0; number < MESSAGES; number++) {
                 String refused = "refused-" + rounds + "-" + number;
                 Patience.check(!isStored(producer, topic, refused), refused + " was stored although only reading is allowed");
@@ -68,12 +68,15 @@ public final class Permissions implements Program {
         return bodies;
     }
 
-    /** Apache's broker leaves it to the producer to see that the topic may not be written any more. */
-    private void untilRefused(DefaultMQProducer producer, String topic, int round) throws Exception {
-        int[] tries = {0};
+    /**
+     * Brokers leave it to the producer to see that the topic may not be written any more. A send that fails proves nothing:
+     * it may have met a dead leader.
+     */
+    private static void untilItKnows(DefaultMQProducer producer, String topic) throws Exception {
         Patience.untilItWorks(() -> {
-            String body = "late-" + round + "-" + tries[0]++;
-            return isStored(producer, topic, body) ? null : true;
+            var known = producer.getDefaultMQProducerImpl().getTopicPublishInfoTable().get(topic).getTopicRouteData();
+            boolean isWritable = known.getQueueDatas().stream().anyMatch(queues -> (queues.getPerm() & WRITE) != 0);
+            return isWritable ? null : true;
         });
     }
 

@@ -1,0 +1,45 @@
+"""Answers that may be about thousands of queues or groups: they are put together in steps, and others have their turn.
+
+Without pauses, one question of an administrator could take seconds, and the group would elect another leader meanwhile.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import islice
+from typing import TYPE_CHECKING, Any, Final
+
+import trio
+
+from quorate.remoting.bodies import encode_body
+from quorate.remoting.codes import ResponseCode
+from quorate.remoting.command import Command, encode_response
+
+if TYPE_CHECKING:
+    from broker.context import BrokerContext
+
+STEPS_AT_ONCE: Final = 500
+"""For queues this takes some hundredths of a second."""
+
+
+def answer_in_steps(
+    broker: BrokerContext, request: Command, conn: Any, body: Any, steps: Iterator[None]
+) -> bytes | None:
+    """`steps` fills the body, one queue or group in each step. If there are many, the answer follows later."""
+    if _take(steps) < STEPS_AT_ONCE:
+        return encode_response(request, ResponseCode.SUCCESS, body=encode_body(body))
+    if broker.jobs.start(_go_on, request, conn, broker, body, steps):
+        return None
+    return encode_response(request, ResponseCode.SYSTEM_BUSY, remark="[OVERLOAD]too many queries are at work")
+
+
+async def _go_on(request: Command, _conn: Any, broker: BrokerContext, body: Any, steps: Iterator[None]) -> bytes:
+    await trio.lowlevel.checkpoint()
+    while _take(steps) == STEPS_AT_ONCE:
+        await trio.lowlevel.checkpoint()
+    encoded = await broker.env.run_in_thread(encode_body, body)
+    return encode_response(request, ResponseCode.SUCCESS, body=encoded)
+
+
+def _take(steps: Iterator[None]) -> int:
+    return sum(1 for _ in islice(steps, STEPS_AT_ONCE))

@@ -1,0 +1,123 @@
+"""One task that reads for many connections: what they share, and how it lets others go on."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from itertools import pairwise
+
+import pytest
+import trio
+from attrs import evolve
+
+from quorate.remoting.command import Command, encode_command
+from quorate.remoting.connection import Connection
+from quorate.remoting.frames import Frame
+from quorate.remoting.requests import AT_ONCE
+from quorate.remoting.server import serve
+from quorate.remoting.turns import AT_MOST_S
+from quorate.runtime.clock import RealClock
+from quorate.runtime.logs import get_logger
+from quorate.runtime.model import Env, Stream
+from quorate.runtime.readable import CAN_WATCH
+from quorate.runtime.testing import test_env as make_env
+from quorate.runtime.testing import wait_until
+
+pytestmark = pytest.mark.skipif(not CAN_WATCH, reason="this system cannot watch many sockets through one descriptor")
+
+REQUEST = encode_command(Command(12, 1))
+
+
+class Busy:
+    """Counts, and pretends that a read takes `seconds`."""
+
+    def __init__(self, seconds: float = 0.0) -> None:
+        self.seconds = seconds
+        self.now = 0.0
+        self.opened: list[Connection] = []
+        self.closed: list[Connection] = []
+        self.reads = 0
+        self.most = 0
+        """Requests at once."""
+        self.requests = 0
+        self.reads_done = 0
+
+    def on_open(self, connection: Connection) -> None:
+        self.opened.append(connection)
+
+    def on_frames(self, connection: Connection, frames: list[Frame]) -> None:
+        assert connection not in self.closed
+        self.reads += 1
+        self.most = max(self.most, len(frames))
+        self.requests += len(frames)
+        self.now += self.seconds
+
+    def on_read_done(self) -> None:
+        self.reads_done += 1
+
+    def on_close(self, connection: Connection) -> None:
+        self.closed.append(connection)
+
+
+@asynccontextmanager
+async def clients_of(handler: Busy, count: int) -> AsyncIterator[list[Stream]]:
+    env: Env = evolve(make_env(), clock=RealClock(lambda: handler.now))
+    listener = await env.net.listen("127.0.0.1", 0)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(lambda: serve(env, listener, handler, log=get_logger("test")))
+        streams = [await env.net.dial(*listener.address) for _ in range(count)]
+        await wait_until(lambda: len(handler.opened) == count, what="all connections")
+        yield streams
+        for stream in streams:
+            await stream.aclose()
+        nursery.cancel_scope.cancel()
+
+
+async def test_what_many_clients_send_at_once_is_submitted_together() -> None:
+    handler = Busy()
+    async with clients_of(handler, 8) as streams:
+        for stream in streams:
+            stream.send_nowait([REQUEST])
+        await wait_until(lambda: handler.reads == 8, what="all requests")
+        assert handler.reads_done == 1
+
+
+async def test_other_tasks_go_on_before_all_clients_are_served() -> None:
+    handler = Busy(seconds=AT_MOST_S * 0.6)
+    async with clients_of(handler, 10) as streams:
+        for stream in streams:
+            stream.send_nowait([REQUEST])
+        seen = [0]
+        with trio.fail_after(5):
+            while seen[-1] < 10:
+                await trio.lowlevel.checkpoint()
+                seen.append(handler.reads)
+        assert max(after - before for before, after in pairwise(seen)) <= 4, "two passes, at most"
+        assert handler.reads_done == 5, "what was read is submitted before others go on"
+
+
+async def test_thousands_of_requests_in_one_read_are_handled_in_steps() -> None:
+    handler = Busy()
+    async with clients_of(handler, 1) as [stream]:
+        sent = REQUEST * (2 * AT_ONCE + 5)
+        assert stream.send_nowait([sent]) == len(sent)
+        await wait_until(lambda: handler.requests == 2 * AT_ONCE + 5, what="all requests")
+        assert (handler.reads, handler.most) == (3, AT_ONCE)
+
+
+async def test_a_connection_that_ends_in_the_same_pass_is_read_no_more() -> None:
+    class Jealous(Busy):
+        """Closes all connections but the first that asks."""
+
+        def on_frames(self, connection: Connection, frames: list[Frame]) -> None:
+            super().on_frames(connection, frames)
+            for other in self.opened:
+                if other is not connection:
+                    other.close("only one is served")
+
+    handler = Jealous()
+    async with clients_of(handler, 5) as streams:
+        for stream in streams:
+            stream.send_nowait([REQUEST])
+        await wait_until(lambda: len(handler.closed) == 4, what="the end of the others")
+        assert handler.reads == 1
