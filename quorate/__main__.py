@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
+import sys
+
 from quorate.runtime.search_path import leave_out_user_modules
 
 
 def main() -> None:
     """Entry point of the console script."""
     leave_out_user_modules()
-    from quorate.cli.main import main as run
+    try:
+        from quorate.cli.main import main as run
 
-    run()
+        run()
+    except KeyboardInterrupt:  # before the command itself could see to it
+        sys.exit(130)
 
 
 if __name__ == "__main__":

@@ -23,6 +23,7 @@ from quorate.cluster.config import ClusterConfig
 from quorate.cluster.hints import command
 from quorate.cluster.layout import ClusterError, Layout, RunningNode, UpState, read_identity, read_up_state
 from quorate.errors import QuorateError
+from quorate.remoting.codes import ResponseCode
 from quorate.runtime.model import Env, Files
 from quorate.runtime.processes import ProcessId
 
@@ -199,9 +200,21 @@ async def attached_cluster(env: Env, target: Target, scenario: Scenario, history
                 await undo.heal(env, cluster.state())
 
 
+async def _has_topic(client: quorate.Client, topic: str) -> bool:
+    """Name servers go on listing a deleted topic if a broker registers that has not heard of the deletion yet."""
+    try:
+        await client.admin.topic_config(topic)
+    except quorate.RequestRefused as error:
+        if error.code != ResponseCode.TOPIC_NOT_EXIST:
+            raise
+        return False
+    return True
+
+
 async def _refuse_taken_topics(env: Env, target: Target, wanted: Sequence[str]) -> None:
     async with quorate.connect(target.state.namesrv, env=env) as client:
-        taken = sorted(set(wanted).intersection(await client.admin.topics()))
+        listed = sorted(set(wanted).intersection(await client.admin.topics()))
+        taken = [topic for topic in listed if await _has_topic(client, topic)]
     if taken:
         raise ClusterError(
             f"the cluster has a topic {taken[0]} already, and the kit must create one by that name; choose another "

@@ -223,16 +223,23 @@ def _run(body: Callable[[], Awaitable[T]]) -> T:
             nursery.cancel_scope.cancel()
         return result
 
-    failed: BaseException | None = None
+    ended_by: BaseException
     try:
         return trio.run(until_signalled)
     except* KeyboardInterrupt:
-        raise SystemExit(EXIT_INTERRUPTED) from None
+        ended_by = SystemExit(EXIT_INTERRUPTED)
     except* (ConfigError, ClusterError, QuorateError, NoFreePorts) as group:
-        failed = group
-        while isinstance(failed, BaseExceptionGroup):
-            failed = failed.exceptions[0]
-    raise _failed(failed)
+        ended_by = _failed(_first_of(group))
+    except* OSError as group:  # of the output, as in `quorate chaos run leader-kill | head`
+        ended_by = _first_of(group)
+    raise ended_by
+
+
+def _first_of(group: BaseExceptionGroup[BaseException]) -> BaseException:
+    error: BaseException = group
+    while isinstance(error, BaseExceptionGroup):
+        error = error.exceptions[0]
+    return error
 
 
 async def _interrupt_on_signals(task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -271,6 +278,8 @@ def _scenario(env: Env, what: str) -> Scenario:
         ) from None
     except BadScenario as error:
         raise click.UsageError(str(error)) from None
+    except ValueError as error:
+        raise click.UsageError(f"{what}: {error}") from None
 
 
 def _new_folder(env: Env, out: str, name: str) -> str:

@@ -23,6 +23,8 @@ from chaos.report.picture import Picture
 from chaos.report.summary import junit, measured
 from chaos.workloads.java_orders import java_client
 from quorate.cluster.hints import command
+from quorate.cluster.layout import ClusterError
+from quorate.errors import QuorateError
 from quorate.runtime.model import Env
 
 DISTRIBUTION: Final = "quorate-mq"
@@ -95,13 +97,20 @@ async def play(
     picture = Picture()
     history.listeners += [file.add, picture.feed, listen]
     data = f"{folder}/{DATA_FOLDER}"
+    are_data_wanted = False
     try:
         async with (open_cluster or partial(own_cluster, env))(scenario, data, history) as cluster:
             logs = f"{data}/{JAVA_FOLDER}"
             start_java = None if java is None else partial(java_client, env.files, java, logs, cluster.namesrv)
             outcome = await Run(cluster, scenario, seed, history, start_java).play()
+            are_data_wanted = outcome.outcome != "valid"
+    except* (ClusterError, QuorateError):
+        are_data_wanted = True  # the logs are there
+        raise
     finally:
         file.close()
+        if not are_data_wanted:  # of a run that somebody has ended, too
+            env.files.remove_tree(data)
     picture.finish()
     repeat = command("chaos", "run", source, "--seed", str(seed), *options)
     summary = {**_summary(scenario, seed, outcome), **measured(picture), "repeat": repeat}
@@ -118,8 +127,6 @@ async def play(
     files.write_atomic(f"{folder}/{REPORT_FILE}", render(report, picture).encode())
     files.write_atomic(f"{folder}/{SUMMARY_FILE}", msgspec.json.format(msgspec.json.encode(summary)))
     files.write_atomic(f"{folder}/{JUNIT_FILE}", junit(scenario.name, outcome.verdicts, outcome.seconds))
-    if outcome.outcome == "valid":
-        files.remove_tree(data)
     return Played(outcome=outcome, summary=summary)
 
 

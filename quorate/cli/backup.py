@@ -70,8 +70,11 @@ async def _backup(
     from quorate.cli.raft import reached
 
     env = real_env()
-    if env.files.listdir(folder):
-        raise Failure(f"{folder} is not empty; name a new folder for the backup", USAGE)
+    try:
+        if env.files.listdir(folder):
+            raise Failure(f"{folder} is not empty; name a new folder for the backup", USAGE)
+    except OSError as error:  # a file, or a folder that is not to be read
+        raise Failure(f"{folder}: {error.strerror}; name a new folder for the backup", USAGE) from None
     started = env.clock.monotonic()
     async with reached((target[0], target[1], target[2])) as cluster:
         group = cluster.group(group_name)
@@ -318,15 +321,14 @@ def _restore(
 
 
 def _check_members(config: ClusterConfig, name: str, members: Any) -> None:
-    """A log that names its members keeps them: they must be the configured ones. Raises Failure."""
+    """A log that names its members keeps them, so the configured ones must have the same names. They may be at other
+    addresses: who is not found at the one in the log is dialled at the configured one. Raises Failure."""
     if members is None:
         return
-    founders = {founder.name: str(founder.peer) for founder in config.group(name).founders}
-    named = {node: f"{host}:{port}" for node, (host, port) in members.addresses.items()}
-    if sorted(founders) != list(members.voters) or any(named.get(node, at) != at for node, at in founders.items()):
-        shown = ", ".join(f"{node} ({named.get(node, 'configured address')})" for node in members.voters)
+    founders = sorted(founder.name for founder in config.group(name).founders)
+    if founders != list(members.voters):
         raise Failure(
-            f"the members of the backup's group were changed while it ran: its log names {shown}; restore it with a "
-            "cluster.toml that has these nodes at these peer addresses",
+            f"the members of the backup's group were changed while it ran: its log names {', '.join(members.voters)}; "
+            f"restore it with a cluster.toml that has these nodes, not {', '.join(founders)}",
             USAGE,
         )

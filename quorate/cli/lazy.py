@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import sys
 from collections.abc import Mapping, Sequence
 from importlib import import_module
@@ -10,6 +11,8 @@ from typing import Any
 import click
 
 from quorate.cli import exits
+
+NO_ROOM = frozenset({errno.ENOSPC, errno.EDQUOT})
 
 
 class LazyGroup(click.Group):
@@ -75,6 +78,11 @@ class LazyGroup(click.Group):
         except BrokenPipeError:
             sys.stdout = None
             return exits.DONE
+        except OSError as error:
+            if error.errno not in NO_ROOM:
+                raise
+            sys.stdout = None  # else Python tries again at its end
+            raise exits.Failure("the disk is full: the output could not be written") from None
 
     def main(  # type: ignore[override]
         self, args: Sequence[str] | None = None, prog_name: str | None = None, **extra: Any

@@ -8,6 +8,7 @@ import click
 
 from quorate.cli.lazy import LazyGroup
 from quorate.runtime.descriptors import raise_open_files_limit
+from quorate.runtime.standard_streams import open_missing_streams
 
 VERBS = {
     "up": ("quorate.cli.up:up", "Start a cluster on this machine and watch it."),
@@ -63,6 +64,7 @@ def cli() -> None:
 
 def main() -> None:
     """Entry point of the console script."""
+    open_missing_streams()
     raise_open_files_limit()
     # Under `uv run`, the next terminal does not find `quorate` without it either.
     cli.main(prog_name="quorate", obj="uv run quorate" if "UV_RUN_RECURSION_DEPTH" in os.environ else "quorate")

@@ -21,9 +21,9 @@ def run(body: Callable[..., Awaitable[T]], *arguments: Any) -> T:
         known = [failure for error in errors if (failure := as_failure(error)) is not None]
         if len(known) == len(errors):
             raise known[0] from None
-        for plain in (KeyboardInterrupt, BrokenPipeError):
+        for plain in (KeyboardInterrupt, OSError):
             if all(isinstance(error, plain) for error in errors):
-                raise plain from None
+                raise errors[0] from None
         raise
     except Exception as error:
         failure = as_failure(error)

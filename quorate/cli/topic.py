@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from quorate.cli.connect import Target, check_reachable, connected
-from quorate.cli.exits import Failure, confirm, print_json
+from quorate.cli.exits import NOBODY_REACHED, Failure, confirm, print_json
 from quorate.cli.lazy import LazyGroup
 from quorate.cli.output import table
 from quorate.cli.run import run
@@ -185,11 +185,20 @@ def status(name: str, namesrv: str | None, data_path: str | None, config_path: s
 
 
 async def _status(name: str, target: Target, as_json: bool) -> None:
+    import quorate
+
     rows: list[dict[str, Any]] = []
+    silent: dict[str, str] = {}
     async with connected(target) as mq:
         consumer = mq.pull_consumer(group="TOOLS_CONSUMER")
         for queue in await consumer.queues(name):
-            low, high = await consumer.min_offset(queue), await consumer.max_offset(queue)
+            if queue.broker_name in silent:
+                continue
+            try:
+                low, high = await consumer.min_offset(queue), await consumer.max_offset(queue)
+            except quorate.Unavailable as error:
+                silent[queue.broker_name] = str(error)
+                continue
             rows.append(
                 {
                     "broker_name": queue.broker_name,
@@ -199,8 +208,13 @@ async def _status(name: str, target: Target, as_json: bool) -> None:
                     "messages": high - low,
                 }
             )
+    missing = Failure(f"queues are missing here: {'; '.join(silent.values())}", NOBODY_REACHED) if silent else None
+    if missing is not None and not rows:
+        raise missing
     if as_json:
         print_json(rows)
     else:
         click.echo(table(("broker", "queue", "first", "next", "messages"), [tuple(row.values()) for row in rows]))
         click.echo(f"{sum(row['messages'] for row in rows):,} messages")
+    if missing is not None:
+        raise missing

@@ -60,6 +60,8 @@ MENDING = frozenset({"repairing", "installing"})
 EVENTS_KEPT = 200
 LOG_TAIL_LINES = 8
 LOG_TAIL_BYTES = 4096
+STDERR_BYTES = 1 << 20
+"""Beyond that, what a node has printed is put aside at its next start. One that can never start says why each time."""
 
 State = Literal["starting", "up", "down"]
 
@@ -357,8 +359,8 @@ class Supervisor:
                 raise StartFailed(
                     f"{slot.node.name} ended with {describe_exit(code)}\n{self._log_tail(slot.node.name)}"
                 )
-            slot.failed_starts = 0 if slot.ready.is_set() else slot.failed_starts + 1
-            was_asked = slot.is_restart_asked
+            was_asked = slot.is_restart_asked  # then it did not fail, even if it was not ready yet
+            slot.failed_starts = 0 if slot.ready.is_set() or was_asked else slot.failed_starts + 1
             if was_asked:
                 self._tell("exited", slot.node.name, f"{slot.node.name} stopped for a restart")
             elif code < 0:
@@ -410,8 +412,11 @@ class Supervisor:
 
     def _spawn(self, slot: _Slot) -> Child:
         """Raises OSError if no process could be created."""
-        stderr = self.layout.stderr(slot.node.name)
-        slot.stderr_bytes = len(self._env.files.read_bytes(stderr)) if self._env.files.exists(stderr) else 0
+        files, stderr = self._env.files, self.layout.stderr(slot.node.name)
+        slot.stderr_bytes = len(files.read_bytes(stderr)) if files.exists(stderr) else 0
+        if slot.stderr_bytes > STDERR_BYTES:
+            files.rename(stderr, f"{stderr}.1")
+            slot.stderr_bytes = 0
         arguments = self._arguments(slot.node)
         with nullcontext() if self._enter_machine is None else self._enter_machine(slot.node.name):
             return spawn(

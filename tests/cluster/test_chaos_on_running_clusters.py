@@ -10,9 +10,12 @@ from functools import partial
 from pathlib import Path
 
 import pytest
+import trio
 
 from chaos.live.undo import undo_file
+from quorate import connect
 from quorate.cluster.layout import Layout
+from quorate.remoting.codes import RequestCode
 from tests.cluster.harness import QUORATE, Cluster, cluster, quorate
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(240)]
@@ -53,9 +56,18 @@ def paused(scenario: Path, running: Cluster) -> Iterator[subprocess.Popen[str]]:
         kit.stdout.read()  # else it ends for want of a reader
 
 
+async def leave_in_routes(namesrv: str, topic: str) -> None:
+    """As after a deletion that a broker had not heard of when it registered."""
+    async with connect(namesrv) as mq:
+        await mq.admin.create_topic(topic)
+        await mq.admin._on_each_group(RequestCode.DELETE_TOPIC_IN_BROKER, {"topic": topic})
+        assert topic in await mq.admin.topics()
+
+
 def test_a_running_cluster_is_as_before_however_the_kit_ends(tmp_path: Path) -> None:
     with cluster(tmp_path / "data") as running:
         record = Path(undo_file(Layout(str(running.data))))
+        trio.run(leave_in_routes, running.namesrv, "orders")
 
         with paused(tmp_path / "pause.toml", running) as kit:
             kit.send_signal(signal.SIGINT)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import json
 import os
 import subprocess
@@ -12,6 +13,7 @@ import pytest
 import trio
 from click.testing import CliRunner, Result
 
+import quorate.__main__
 from quorate.cli.main import VERBS, cli
 from quorate.cli.run import run
 from quorate.cluster.config import default_text
@@ -194,3 +196,36 @@ def test_a_reader_that_has_gone_is_no_error() -> None:
     ran = subprocess.run([sys.executable, "-m", "quorate", "version"], stdout=writing, stderr=subprocess.PIPE)
     os.close(writing)
     assert (ran.returncode, ran.stderr) == (0, b"")
+
+
+def test_output_for_which_there_is_no_room_is_one_sentence() -> None:
+    """`quorate consume orders --group copy > /mnt/full/orders`"""
+
+    async def print_in_a_task() -> None:
+        async with trio.open_nursery():
+            raise OSError(errno.ENOSPC, "No space left on device")
+
+    with pytest.raises(OSError, match="No space"):
+        run(print_in_a_task)
+    with open("/dev/full", "wb") as full:
+        ran = subprocess.run([sys.executable, "-m", "quorate", "version"], stdout=full, stderr=subprocess.PIPE)
+    assert (ran.returncode, ran.stderr) == (1, b"quorate: the disk is full: the output could not be written\n")
+
+
+def test_ctrl_c_before_the_command_has_begun_leaves_no_traceback(monkeypatch: pytest.MonkeyPatch) -> None:
+    def interrupted() -> None:
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr("quorate.cli.main.main", interrupted)
+    with pytest.raises(SystemExit) as ended:
+        quorate.__main__.main()
+    assert ended.value.code == 130
+
+
+def test_a_file_that_is_not_what_was_meant_is_named(tmp_path: Path) -> None:
+    path = tmp_path / "orders"
+    path.write_bytes("größer".encode("latin-1"))
+    result = invoke("chaos", "run", str(path), "--dry-run")
+    assert (result.exit_code, "line 1 is not UTF-8: save the file as UTF-8" in result.stderr) == (2, True)
+    result = invoke("backup", str(path), "--namesrv", "127.0.0.1:1")
+    assert (result.exit_code, "Not a directory; name a new folder for the backup" in result.stderr) == (2, True)

@@ -5,16 +5,15 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
-import tarfile
 from pathlib import Path
 
 from quorate.cli.exits import USAGE
+from tests.formats.unpack import unpack
 from tests.trees import ROOT
 
 
 def test_its_command_starts_a_node_on_the_configuration_it_wrote(tmp_path: Path) -> None:
-    with tarfile.open(ROOT / "tests" / "formats" / "v2" / "cluster-killed.tar.xz") as tar:
-        tar.extract("cluster.json", tmp_path, filter="data")
+    unpack(ROOT / "tests" / "formats" / "v2" / "cluster-killed.tar.xz", tmp_path)
     command = [sys.executable, "-P", "-m", "cli", "serve", "n7", "--data", str(tmp_path), "--managed", str(os.getpid())]
     environment = {**os.environ, "PYTHONPATH": str(ROOT)}
     ran = subprocess.run(command, capture_output=True, text=True, check=False, env=environment, cwd=tmp_path)

@@ -283,6 +283,41 @@ async def test_a_stop_while_a_node_is_loading_leaves_no_traceback(env: Env, tmp_
     assert env.files.read_bytes(layout.stderr("n2")) == b""
 
 
+async def test_what_a_node_has_printed_does_not_grow_for_ever(env: Env, tmp_path: Path) -> None:
+    stderr = tmp_path / "logs" / "n0.err"
+    stderr.parent.mkdir()
+    stderr.write_bytes(b"cannot start\n" * 100_000)
+    async with running(env, tmp_path, []):
+        assert env.files.read_bytes(str(stderr)) == b""
+    assert env.files.listdir(str(stderr.parent)).count("n0.err.1") == 1
+
+
+async def test_a_node_may_be_restarted_while_it_starts_again(env: Env, tmp_path: Path) -> None:
+    """As `quorate kill n1` and `quorate restart n1` do, one right after the other."""
+
+    def starts() -> int:
+        return len((tmp_path / "n1.starts").read_text().splitlines())
+
+    async with running(env, tmp_path, []) as supervisor:
+        late = tmp_path / "n1.late"
+        late.touch()
+        pid = pids(supervisor)["n1"]
+        assert pid is not None
+        os.kill(pid, signal.SIGKILL)
+        await wait_until(lambda: starts() == 2, what="the next process")
+        replies: list[dict[str, object]] = []
+
+        async def restart() -> None:
+            question = {"do": "restart", "node": "n1"}
+            replies.append(await ask_local(supervisor.state().control, question, timeout_s=20))
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(restart)
+            await wait_until(lambda: starts() == 3, what="the one after it")
+            late.unlink()
+        assert replies[0].get("node") == "n1", replies
+
+
 async def refusal(env: Env, config: ClusterConfig, folder: Path) -> str:
     supervisor = Supervisor(env, config, Layout(str(folder)), on_event=lambda event: None, command=FAKE)
     with pytest.raises(UpRefused) as raised:
