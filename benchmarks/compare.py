@@ -11,14 +11,12 @@ import argparse
 import itertools
 import json
 import os
-import signal
 import statistics
 import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -28,7 +26,7 @@ from benchmarks import losses, page_cache, processes
 from benchmarks.apache import ApacheCluster
 from benchmarks.clusters import Cluster
 from benchmarks.java import ToolMissing
-from benchmarks.ours import QuorateCluster
+from benchmarks.ours import REPOSITORY, QuorateCluster
 from benchmarks.report import circumstances, say
 from chaos.live.apache import HEAP
 
@@ -36,10 +34,17 @@ OURS = "quorate"
 DLEDGER = "dledger"
 PLAIN = "plain"
 SYSTEMS = (OURS, DLEDGER, PLAIN)
+SYNC = "sync"
+PYTHON = "python"
+VARIANTS = {SYNC: 'flush = "sync"', PYTHON: "in Python only"}
+"""Our cluster in other ways than as shipped. They take their turns under load if they are asked for."""
 GENERATOR_LIMIT = 0.5
 """In cores. If the generator uses more, its row is marked, because the brokers could have used that CPU."""
 _QUEUES = 8
 _QUIET_LOAD = 0.7
+_WRITES = frozenset({"sends", "batches"})
+_READY_BYTES = 5 << 30
+"""More than three logs grow in one stretch of 8 s."""
 
 
 @frozen
@@ -48,6 +53,7 @@ class Row:
 
     :ivar more_is_better: direction of the ratio
     :ivar goal: ratio to Apache's DLedger group to reach now, or an absolute figure when ``absolute``
+    :ivar goal_to_plain: the least ratio to Apache's plain master
     """
 
     key: str
@@ -58,17 +64,18 @@ class Row:
     absolute: bool = False
     digits: int = 0
     systems: tuple[str, ...] = SYSTEMS
+    goal_to_plain: float | None = None
 
 
 ROWS = (
-    Row("sends", "acknowledged 1 KiB sends, 4 connections x 256 in flight", "/s", True, 4.0),
-    Row("cpu", "CPU per replicated message, all brokers", "us", False, 1 / 6, digits=1),
-    Row("batch", "batches of 32 x 1 KiB, messages", "/s", True, 5.0),
-    Row("latency", "one send in flight, p50", "ms", False, 1 / 2, digits=3),
+    Row("sends", "acknowledged 1 KiB sends, 4 connections x 256 in flight", "/s", True, 8.0, goal_to_plain=1.6),
+    Row("cpu", "CPU per replicated message, all brokers", "us", False, 1 / 12, digits=1),
+    Row("batch", "batches of 32 x 1 KiB, messages", "/s", True, 12.0, goal_to_plain=0.8),
+    Row("latency", "one send in flight, p50", "ms", False, 0.35, digits=3),
     Row("latency99", "one send in flight, p99", "ms", False, 1.0, digits=3),
-    Row("pull", "pull, 32 per request, messages", "/s", True, 1.0),
+    Row("pull", "pull, 32 per request, messages", "/s", True, 2.5),
     Row("startup", "up to first acknowledged send", "s", False, 4.0, absolute=True, digits=2),
-    Row("memory", "memory per broker, idle, unique set", "MB", False, 80.0, absolute=True),
+    Row("memory", "memory per broker, idle, unique set", "MB", False, 60.0, absolute=True),
     Row("memory_loaded", "memory per broker right after load, without mapped files", "MB", False, 1.0),
     Row("idle", "idle CPU, all brokers together", "% of a core", False, 6.0, absolute=True, digits=1),
     Row(
@@ -158,32 +165,26 @@ class Comparison:
             self.results.note(f"the machine was not quiet: load average {self.load_before:.1f} before the run")
         kept: dict[str, ApacheCluster] = {}
         try:
-            with self._page_cache():
-                self._cold_stage(kept)
-                if self.rows & _LOAD_ROWS:
-                    self._load_stage(kept)
-                if self.rows & _KILL_ROWS:
-                    self._kill_stage(kept)
+            self._cold_stage(kept)
+            if self.rows & _LOAD_ROWS:
+                self._load_stage(kept)
+            if self.rows & _KILL_ROWS:
+                self._kill_stage(kept)
         finally:
             for cluster in kept.values():
                 cluster.stop()
         return self.results
 
-    @contextmanager
-    def _page_cache(self) -> Iterator[None]:
-        if not self.fills_page_cache or not self.rows & _LOAD_ROWS:
-            yield
-            return
-        with page_cache.filled(self.data) as size:
-            say(f"page cache filled with {size / 2**30:.1f} GiB")
-            yield
-
     def _make(self, system: str) -> Cluster:
-        if system == OURS:
-            # Removing its data would return the memory of those pages to the host, and the next slot would pay for
-            # that.
-            return QuorateCluster(data=self.data, options=self.ours_options, keeps_data=True)
-        return ApacheCluster(system, data=self.data)
+        if system in (DLEDGER, PLAIN):
+            return ApacheCluster(system, data=self.data)
+        options = list(self.ours_options)
+        if system == SYNC:
+            config = self.data / "sync.toml"
+            config.write_text((REPOSITORY / "cluster.toml").read_text().replace('flush = "async"', VARIANTS[SYNC]))
+            options.append(f"--config={config}")
+        environment = {"QUORATE_NATIVE": "0"} if system == PYTHON else None
+        return QuorateCluster(data=self.data, options=options, environment=environment)
 
     def _start(self, system: str, cluster: Cluster) -> None:
         """Start one cluster and take the time to its first acknowledged send."""
@@ -204,6 +205,8 @@ class Comparison:
     def _cold_stage(self, kept: dict[str, ApacheCluster]) -> None:
         """Start every cluster once, measure it idle, keep Apache's for the stages to come."""
         for system in self.systems:
+            if system in VARIANTS:
+                continue
             keep = system != OURS and bool(
                 self.rows & (_LOAD_ROWS | (_KILL_ROWS if system == DLEDGER else frozenset()))
             )
@@ -257,6 +260,7 @@ class Comparison:
                 with self._make(system) as cluster:
                     self._start(system, cluster)
                     self._load(system, cluster, f"load{number}")
+                os.sync()  # or the removal of its logs would keep the disk busy during the next slot
 
     def _load(self, system: str, cluster: Cluster, topic: str) -> None:
         address = cluster.make_topic(topic, _QUEUES)
@@ -290,6 +294,8 @@ class Comparison:
     def _generate(
         self, mode: str, cluster: Cluster, address: str, topic: str, *, seconds: float
     ) -> dict[str, Any] | None:
+        if self.fills_page_cache and mode in _WRITES:
+            page_cache.get_memory_ready(self.data, _READY_BYTES)
         pids = ",".join(str(pid) for pid in cluster.broker_pids)
         command = [sys.executable, "-m", "benchmarks.generator", mode, "--address", address, "--topic", topic]
         command += ["--broker-name", cluster.broker_name, "--queues", str(_QUEUES), "--seconds", str(seconds)]
@@ -306,7 +312,7 @@ class Comparison:
 
     def _kill_stage(self, kept: Mapping[str, ApacheCluster]) -> None:
         for system in self.systems:
-            if system == PLAIN:
+            if system not in (OURS, DLEDGER):
                 continue
             held = kept.get(system)
             if held is not None:
@@ -394,7 +400,7 @@ def document(comparison: Comparison) -> dict[str, Any]:
     for row in ROWS:
         if row.key not in results.values:
             continue
-        medians = {system: results.median(row.key, system) for system in row.systems}
+        medians = {system: results.median(row.key, system) for system in (*row.systems, *results.values[row.key])}
         rows.append(
             {
                 "row": row.key,
@@ -437,6 +443,9 @@ def _reached(row: Row, medians: Mapping[str, float | None]) -> bool | None:
     ratio = _ratio(ours, medians.get(DLEDGER))
     if ratio is None:
         return None
+    to_plain = _ratio(ours, medians.get(PLAIN))
+    if row.goal_to_plain is not None and to_plain is not None and to_plain < row.goal_to_plain:
+        return False
     return ratio >= row.goal if row.more_is_better else ratio <= row.goal
 
 
@@ -449,6 +458,8 @@ def table(found: Mapping[str, Any]) -> str:
     """The result as a Markdown table; ``*`` marks a figure whose generator used more than half a core."""
     by_key = {row.key: row for row in ROWS}
     heads = ["what", "Quorate", "Apache DLedger", "Apache plain", "/ DLedger", "/ plain", "reach now", "generator CPU"]
+    variants = [name for name in VARIANTS if any(name in entry["median"] for entry in found["rows"])]
+    heads += [VARIANTS[name] for name in variants]
     lines = ["| " + " | ".join(heads) + " |", "|" + "---|" * len(heads)]
     for entry in found["rows"]:
         row = by_key[entry["row"]]
@@ -468,16 +479,28 @@ def table(found: Mapping[str, Any]) -> str:
             f"{statistics.median(entry['generator_cpu'][system]):.2f}" if system in entry["generator_cpu"] else "-"
             for system in SYSTEMS
         ]
-        cells = [f"{row.title}, {row.unit}", *figures, *ratios, f"{_goal(row)}: {verdict}", " ".join(generators)]
+        goal = _goal(row)
+        if row.goal_to_plain is not None and entry["ratio_to_plain"] is not None:
+            goal += f", {row.goal_to_plain:g} x plain"
+        cells = [f"{row.title}, {row.unit}", *figures, *ratios, f"{goal}: {verdict}", " ".join(generators)]
+        cells += [_beside_ours(row, entry["median"], name) for name in variants]
         lines.append("| " + " | ".join(cells) + " |")
     return "\n".join(lines)
+
+
+def _beside_ours(row: Row, medians: Mapping[str, float | None], variant: str) -> str:
+    value = medians.get(variant)
+    if value is None:
+        return ""
+    ratio = _ratio(value, medians.get(OURS))
+    return f"{value:,.{row.digits}f}" + ("" if ratio is None else f" ({ratio:.2f} x)")
 
 
 def _goal(row: Row) -> str:
     bound = ">=" if row.more_is_better else "<="
     if row.absolute:
         return f"{bound} {row.goal:g} {row.unit}"
-    return f"{bound} {row.goal:g} x" if row.goal >= 1 else f"{bound} 1/{1 / row.goal:g}"
+    return f"{bound} {row.goal:g} x" if row.goal >= 0.1 else f"{bound} 1/{1 / row.goal:g}"
 
 
 def _chosen(text: str, known: Sequence[str], parser: argparse.ArgumentParser) -> list[str]:
@@ -493,24 +516,23 @@ def main() -> None:
     parser = argparse.ArgumentParser(description="This cluster beside Apache RocketMQ's own, in one run")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=float, default=8.0, help="length of each stretch of load")
-    parser.add_argument("--warm", type=float, default=60.0, help="seconds of load that warm Apache up")
+    parser.add_argument("--warm", type=float, default=180.0, help="seconds of load that warm Apache up")
     parser.add_argument("--only", default="", help="rows, by comma: " + ", ".join(row.key for row in ROWS))
-    parser.add_argument("--systems", default=",".join(SYSTEMS), help="any of " + ", ".join(SYSTEMS))
+    parser.add_argument("--systems", default=",".join(SYSTEMS), help="any of " + ", ".join([*SYSTEMS, *VARIANTS]))
     parser.add_argument("--quick", action="store_true", help="one short round, barely warm: a smoke test, no figures")
     parser.add_argument("--json", action="store_true", help="print the whole result as JSON instead of a table")
     parser.add_argument("--out", type=Path, help="also write the JSON there")
     parser.add_argument("--data", type=Path, help="folder for the clusters' temporary data")
     parser.add_argument("--up-option", action="append", default=[], help="one more word for our `quorate up`")
-    parser.add_argument("--leave-page-cache", action="store_true", help="do not fill the page cache first")
+    parser.add_argument("--leave-page-cache", action="store_true", help="do not get memory ready first")
     given = parser.parse_args()
     keys = [row.key for row in ROWS]
     rows = _chosen(given.only, keys, parser) or keys
-    # So that a SIGTERM, too, ends the clusters and removes their data.
-    signal.signal(signal.SIGTERM, lambda _number, _frame: sys.exit(143))
+    processes.clean_up_when_told_to_end()
     with tempfile.TemporaryDirectory(prefix="quorate-compare-", dir=given.data) as data:
         comparison = Comparison(
             rows=frozenset(rows),
-            systems=_chosen(given.systems, SYSTEMS, parser),
+            systems=_chosen(given.systems, [*SYSTEMS, *VARIANTS], parser),
             rounds=1 if given.quick else given.rounds,
             seconds=2.0 if given.quick else given.seconds,
             warm_seconds=8.0 if given.quick else given.warm,

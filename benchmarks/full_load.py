@@ -14,6 +14,7 @@ Needs 10 GiB of free disk; the data folder is removed at the end.
 from __future__ import annotations
 
 import argparse
+import json
 import os
 import signal
 import subprocess
@@ -68,13 +69,10 @@ class Seen:
             if broker.pid is not None:
                 self.own_mb.setdefault(broker.name, []).append(anonymous_megabytes(broker.pid))
 
-    async def look_at_logs(self, client: quorate.Client, brokers: list[Broker], leader: Broker) -> None:
-        ends = []
-        for broker in sorted(brokers, key=lambda each: each.name == leader.name):
-            info = await client.admin.broker_info(broker.address, timeout=SEND_WITHIN_S)
-            ends.append(int(info["raftEndPosition"]))
-        # The leader is asked last, so what was written meanwhile counts as lacking too.
-        self.behind.append(ends[-1] - min(ends))
+    async def look_at_logs(self, client: quorate.Client, leader: Broker) -> None:
+        """As the leader sees it. What a follower has not acknowledged yet counts as lacking."""
+        info = await client.admin.broker_info(leader.address, timeout=SEND_WITHIN_S)
+        self.behind.append(max(peer["lag"] for peer in json.loads(info["raftPeers"]).values()))
 
 
 @contextmanager
@@ -101,7 +99,7 @@ async def _measure(folder: UpFolder, namesrv: str, options: argparse.Namespace) 
                     await trio.sleep(LOOK_EVERY_S)
                     if generator.poll() is not None:
                         raise RuntimeError(f"the load on {leader.name} has ended early, with {generator.returncode}")
-                    await seen.look_at_logs(client, folder.brokers(), leader)
+                    await seen.look_at_logs(client, leader)
                     if not number:
                         seen.look_at_memory(folder.brokers())
                 assert leader.pid is not None

@@ -216,6 +216,9 @@ def _connect(address: str) -> socket.socket:
     except OSError as error:
         raise wire.WireError(f"cannot connect to {address}: {error}") from error
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    # The system keeps this limit. For one of its own, Python would poll before each call.
+    connection.settimeout(None)
+    connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, struct.pack("ll", int(_SILENCE_LIMIT_S), 0))
     return connection
 
 
@@ -378,7 +381,6 @@ def run_latency(
     times: list[float] = []
     measuring = False
     with _connect(address) as connection:
-        connection.settimeout(_SILENCE_LIMIT_S)
         begin = time.perf_counter()
         own = time.process_time()
         while True:

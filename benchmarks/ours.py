@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import contextlib
 import json
+import os
 import shutil
 import signal
 import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -33,6 +34,7 @@ class QuorateCluster(Cluster):
     :param data: folder to make the temporary data folder in
     :param options: more words for ``quorate up``
     :param keeps_data: leave the data folder in place when stopped
+    :param environment: more variables for its processes
     """
 
     title = "Quorate"
@@ -47,12 +49,14 @@ class QuorateCluster(Cluster):
         options: Sequence[str] = (),
         *,
         keeps_data: bool = False,
+        environment: Mapping[str, str] | None = None,
     ) -> None:
         self._ports: PortRange | None = None
         self._base = port_base
         self._parent = data
         self._options = list(options)
         self._keeps_data = keeps_data
+        self._environment = {**os.environ, **(environment or {})}
         self._folder: Path | None = None
         self._namesrv = ""
         self._pids: list[int] = []
@@ -82,6 +86,7 @@ class QuorateCluster(Cluster):
 
         :raises QuorateFailed: it does not come up
         """
+        processes.clean_up_when_told_to_end()
         if self._base is None:
             self._ports = take_ports()
             self._base = self._ports.first
@@ -135,7 +140,13 @@ class QuorateCluster(Cluster):
         command = [sys.executable, "-m", "quorate", verb, *words, "--data", str(self._folder)]
         try:
             done = subprocess.run(
-                command, cwd=REPOSITORY, capture_output=True, text=True, check=False, timeout=_UP_LIMIT_S
+                command,
+                cwd=REPOSITORY,
+                env=self._environment,
+                capture_output=True,
+                text=True,
+                check=False,
+                timeout=_UP_LIMIT_S,
             )
         except subprocess.TimeoutExpired as error:
             raise QuorateFailed(f"quorate {verb} does not return within {_UP_LIMIT_S:.0f} s") from error

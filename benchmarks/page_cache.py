@@ -1,8 +1,8 @@
-"""Fills the machine's page cache, as on a machine that has been up for a long time.
+"""Uses free memory for the page cache, so that the host of a virtual machine has to provide it.
 
-On a virtual machine, memory that was never touched, or was returned to the host, costs a fault in the host at its first
-touch: 5 to 20 us for each page of 4 KiB, several times what writing a message to the log costs. Which cluster pays for
-that depends on what ran before. With a full cache, new log pages replace old clean ones, and nobody pays.
+Such a host takes back what its guest does not use: free pages, and on some hosts also files in the page cache that
+nobody reads. The next write to such a page costs 5 to 20 us, several times what writing 4 KiB of messages to the log
+costs. Which cluster pays for that depends on what ran before.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ def free_bytes() -> int:
 
 
 @contextmanager
-def filled(folder: Path | None = None) -> Iterator[int]:
+def filled(folder: Path | None = None, at_most: int | None = None) -> Iterator[int]:
     """Fill free memory with clean pages of a file that takes no disk space; the file goes at the end.
 
     :param folder: where to make it; on the disk the clusters write to
@@ -34,9 +34,20 @@ def filled(folder: Path | None = None) -> Iterator[int]:
     """
     with tempfile.TemporaryFile(dir=folder, buffering=0) as file:
         size = max(0, free_bytes() - _LEAVE_FREE)
+        if at_most is not None:
+            size = min(size, at_most)
         file.truncate(size)
         buffer = bytearray(_STEP)
         left = size
         while left > 0:
             left -= file.readinto(buffer) or left
         yield size
+
+
+def get_memory_ready(folder: Path, nbytes: int) -> None:
+    """Fill this much and free it again: the system gives out first what was freed last.
+
+    The host begins to take it back within seconds, so call this right before each stretch of load.
+    """
+    with filled(folder, nbytes):
+        pass

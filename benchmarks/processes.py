@@ -7,6 +7,7 @@ import ctypes
 import os
 import re
 import signal
+import sys
 import time
 from collections.abc import Iterable
 from pathlib import Path
@@ -20,6 +21,11 @@ _libc = ctypes.CDLL(None, use_errno=True)
 def die_with_parent() -> None:
     """For ``preexec_fn``: the kernel kills this child when its parent dies, so an aborted run leaves no server."""
     _libc.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+
+
+def clean_up_when_told_to_end() -> None:
+    """Let SIGTERM end this program as Ctrl-C does, so that it stops its clusters and removes their data."""
+    signal.signal(signal.SIGTERM, lambda _number, _frame: sys.exit(143))
 
 
 def cpu_seconds(pids: Iterable[int]) -> float:

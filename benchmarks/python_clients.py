@@ -11,7 +11,6 @@ from __future__ import annotations
 import argparse
 import json
 import os
-import signal
 import statistics
 import subprocess
 import sys
@@ -23,7 +22,7 @@ from typing import Any
 
 from attrs import define, field, frozen
 
-from benchmarks import page_cache
+from benchmarks import page_cache, processes
 from benchmarks.client_turn import CLIENTS, KAFKA, PROGRAMS, WORKLOADS
 from benchmarks.java import ToolMissing
 from benchmarks.kafka import VERSION, KafkaCluster
@@ -90,7 +89,7 @@ class Comparison:
             found = self._take_turn(client, kafka.addresses, topic, kafka.pids)
             kafka.freeze()
         else:
-            # Removing the data would return the memory of its pages to the host, and the next turn would pay for that.
+            # Removing the data would keep the disk busy during the next turn.
             with QuorateCluster(data=self.data, keeps_data=True) as ours:
                 ours.start()
                 ours.await_whole()
@@ -100,6 +99,7 @@ class Comparison:
 
     def _take_turn(self, client: str, address: str, topic: str, pids: Sequence[int]) -> dict[str, dict[str, Any]]:
         found = {}
+        page_cache.get_memory_ready(self.data, 1 << 30)
         for workload in WORKLOADS:
             if (client, workload) not in PROGRAMS:
                 continue
@@ -178,15 +178,13 @@ def main() -> None:
     clients = given.clients.split(",")
     if unknown := set(clients) - set(CLIENTS):
         parser.error(f"{', '.join(unknown)}: none of {', '.join(CLIENTS)}")
-    # So that a SIGTERM, too, ends the servers and removes their data.
-    signal.signal(signal.SIGTERM, lambda _number, _frame: sys.exit(143))
+    processes.clean_up_when_told_to_end()
     load_before = os.getloadavg()[0]
     with tempfile.TemporaryDirectory(prefix="quorate-clients-", dir=given.data) as data:
         rounds, messages = (1, 5_000) if given.quick else (given.rounds, given.messages)
         comparison = Comparison(clients, rounds, messages, Path(data))
         try:
-            with nullcontext() if given.quick else page_cache.filled(Path(data)):
-                comparison.run()
+            comparison.run()
         except ToolMissing as error:
             print(str(error), file=sys.stderr)
             sys.exit(2)

@@ -36,14 +36,26 @@ def test_ratios_are_of_medians():
     assert row["median"] == {"quorate": 40, "dledger": 9, "plain": 80}
     assert row["ratio_to_dledger"] == 40 / 9
     assert row["ratio_to_plain"] == 0.5
-    assert row["reached"] is True
+
+
+def test_a_rate_has_to_reach_its_ratios_to_both_of_apaches_clusters():
+    for dledger, plain, is_reached in ((10, 50, True), (11, 50, False), (10, 51, False)):
+        document = measured({"sends": {"quorate": [80], "dledger": [dledger], "plain": [plain]}})
+        assert row_of(document, "sends")["reached"] is is_reached
+        assert ">= 8 x, 1.6 x plain" in compare.table(document)
+
+
+def test_variants_that_were_measured_stand_beside_the_shipped_cluster():
+    document = measured({"sends": {"quorate": [2_000], "sync": [1_500]}, "idle": {"quorate": [3.0]}})
+    heads, _, sends, idle = (line.split("|")[-2].strip() for line in compare.table(document).splitlines())
+    assert (heads, sends, idle) == ('flush = "sync"', "1,500 (0.75 x)", "")
 
 
 def test_less_is_better_where_it_is():
     document = measured({"cpu": {"quorate": [40.0], "dledger": [200.0]}, "idle": {"quorate": [7.0]}})
     assert row_of(document, "cpu")["reached"] is False
     assert row_of(document, "idle")["reached"] is False
-    document = measured({"cpu": {"quorate": [30.0], "dledger": [200.0]}, "losses": {"quorate": [0.0]}})
+    document = measured({"cpu": {"quorate": [16.0], "dledger": [200.0]}, "losses": {"quorate": [0.0]}})
     assert row_of(document, "cpu")["reached"] is True
     assert row_of(document, "losses")["reached"] is True
 
