@@ -13,6 +13,8 @@ import pytest
 import trio
 
 import quorate
+from broker.records import UNIT
+from broker.topics import TIMER_TOPIC
 from quorate import aio, blocking
 from quorate.attempts import LATE_AFTER_S
 from quorate.recall import recall
@@ -20,6 +22,8 @@ from quorate.remoting.codes import ResponseCode
 from quorate.remoting.message import Message
 from quorate.remoting.recall_handle import recall_handle
 from tests.unit.quorate.whole_cluster import whole_cluster
+
+HOUR_S = 3600
 
 
 async def test_messages_come_when_they_are_due(tmp_path: Path) -> None:
@@ -45,11 +49,13 @@ async def test_messages_come_when_they_are_due(tmp_path: Path) -> None:
         assert all(came[body] >= due for body, due in due_ms.items()), (came, due_ms)
 
 
-async def test_a_recalled_message_never_comes(tmp_path: Path) -> None:
-    async with whole_cluster(tmp_path) as (mq, namesrv, _):
-        by_receipt = await mq.send("orders", "by receipt", delay=1)
-        kept = (await mq.send("orders", "by handle", delay=1)).recall_handle
-        soon = await (await mq.send_soon("orders", "soon", delay=1))
+async def test_any_client_can_recall_a_message(tmp_path: Path) -> None:
+    """That it then never comes is shown on virtual time, in tests/unit/broker/test_timers.py."""
+    async with whole_cluster(tmp_path) as (mq, namesrv, cluster):
+        by_receipt = await mq.send("orders", "by receipt", delay=HOUR_S)
+        kept = (await mq.send("orders", "by handle", delay=HOUR_S)).recall_handle
+        soon = await (await mq.send_soon("orders", "soon", delay=HOUR_S))
+        await mq.send("orders", "not recalled", delay=HOUR_S)
         assert await mq.recall(by_receipt)
 
         async def in_asyncio() -> None:
@@ -62,12 +68,22 @@ async def test_a_recalled_message_never_comes(tmp_path: Path) -> None:
 
         await trio.to_thread.run_sync(lambda: asyncio.run(in_asyncio()))
         await trio.to_thread.run_sync(without_loop)
-        last = await mq.send("orders", "last", delay=1)
+        state = cluster.nodes[await cluster.leader()].state
+        units = state.queues.units(TIMER_TOPIC, 0, 0, 9)
+        waiting = [state.read_records(position, 1)[0] for position, _, _ in UNIT.iter_unpack(units)]
+        recalled = {record.body: state.timers.is_recalled(b"orders", record.properties) for record in waiting}
+        assert recalled == {b"by receipt": True, b"by handle": True, b"soon": True, b"not recalled": False}
+
+
+async def test_a_message_that_has_come_is_not_recalled(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("quorate.recall.LATE_AFTER_S", HOUR_S)  # a slow answer has a test of its own below
+    async with whole_cluster(tmp_path) as (mq, _, _):
+        delayed = await mq.send("orders", "delayed", delay=0.01)
         async with mq.subscribe("orders", group="g", start="first") as inbox:
             message = await inbox.receive()
-            assert message is not None and message.body == b"last"
+            assert message is not None and message.body == b"delayed"
             message.ack()
-        assert not await mq.recall(last), "it is too late"
+        assert not await mq.recall(delayed)
         assert not await mq.recall(await mq.send("orders", "at once"))
 
 
