@@ -130,6 +130,9 @@ impl Suite {
             .consumer_group(format!("C_rust_{name}_{}", self.suffix))
             .name_server_addr(self.namesrv.clone())
             .consume_from_where(ConsumeFromWhere::ConsumeFromFirstOffset)
+            // All listeners of a process share a few threads, and what finds no room there is sent back unseen.
+            .consume_thread_min(1)
+            .consume_thread_max(1)
             .build();
         consumer.subscribe(self.topic(name), filter).await?;
         match ordered {
