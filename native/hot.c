@@ -6,6 +6,9 @@
 #include "records.h"
 
 #define IPV6_BITS 0x30
+#define RECORDS_AHEAD 4
+#define END_BYTES 128
+#define CACHE_LINE_BYTES 64
 
 static PyObject *name_is_schedule;
 
@@ -40,6 +43,15 @@ static int look_up(Queue *queue, PyObject *pending, const uint8_t *topic, uint8_
     return 1;
 }
 
+/* Only the two ends of a record are read. Have those of a later one fetched, supposing that the next ones are as long as this one. */
+static void expect_records(const uint8_t *record, size_t size, size_t left)
+{
+    size_t border = RECORDS_AHEAD * size;
+    if (border > END_BYTES && border + END_BYTES < left)
+        for (size_t at = border - END_BYTES; at <= border + END_BYTES; at += CACHE_LINE_BYTES)
+            __builtin_prefetch(record + at);
+}
+
 static PyObject *stage(PyObject *Py_UNUSED(self), PyObject *const *args, Py_ssize_t nargs)
 {
     if (nargs != 5 || !PyDict_Check(args[4])) {
@@ -71,6 +83,7 @@ static PyObject *stage(PyObject *Py_UNUSED(self), PyObject *const *args, Py_ssiz
         size_t topic_at = HEAD_BYTES + (size_t)read_u32(record + 84) + 1;
         if (read_u32(record + 4) != MAGIC_V1 || record[39] & IPV6_BITS || size > length - at || topic_at > size)
             break;
+        expect_records(record, size, length - at);
         const uint8_t *topic = record + topic_at;
         uint8_t topic_length = topic[-1];
         size_t properties_at = topic_at + topic_length + AFTER_TOPIC;

@@ -2,9 +2,12 @@
 
 #include "records.h"
 
+#include <sys/mman.h>
+
 #define BITS_MIN 10
+#define BITS_MAPPED 17 /* 2 MiB, which is one huge page */
 #define PROBES 4
-#define AHEAD 8 /* so many rows before its turn, the memory for a key is asked for */
+#define AHEAD 16 /* so many rows before its turn, the memory for a key is asked for */
 
 typedef struct {
     uint64_t key, place; /* its position + 1, or 0 if the slot is free */
@@ -46,10 +49,32 @@ static Slot *find(const KeyTable *table, uint64_t key)
     return slot && slot->place ? slot : NULL;
 }
 
+/* All free, or NULL. Large tables come and go, so on the heap they would leave holes that make it grow. */
+static Slot *new_slots(int bits)
+{
+    if (bits < BITS_MAPPED)
+        return PyMem_Calloc((size_t)1 << bits, sizeof(Slot));
+    Slot *slots = mmap(NULL, sizeof(Slot) << bits, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANON, -1, 0);
+    if (slots == MAP_FAILED)
+        return NULL;
+#ifdef MADV_HUGEPAGE
+    madvise(slots, sizeof(Slot) << bits, MADV_HUGEPAGE); /* else nearly each key costs a walk through the page tables */
+#endif
+    return slots;
+}
+
+static void free_slots(KeyTable *table)
+{
+    if (table->bits < BITS_MAPPED)
+        PyMem_Free(table->slots);
+    else
+        munmap(table->slots, sizeof(Slot) << table->bits);
+}
+
 static int grow(KeyTable *table)
 {
     int bits = table->slots ? table->bits + 1 : BITS_MIN;
-    Slot *slots = PyMem_Calloc((size_t)1 << bits, sizeof *slots);
+    Slot *slots = new_slots(bits);
     if (!slots) {
         PyErr_NoMemory();
         return -1;
@@ -58,7 +83,7 @@ static int grow(KeyTable *table)
     for (const Slot *slot = table->slots; slot < end; slot++)
         if (slot->place)
             *slot_of(slots, bits, slot->key) = *slot;
-    PyMem_Free(table->slots);
+    free_slots(table);
     table->slots = slots;
     table->bits = bits;
     return 0;
@@ -198,7 +223,7 @@ static int set_item(KeyTable *table, PyObject *number, PyObject *place)
 
 static void free_table(KeyTable *table)
 {
-    PyMem_Free(table->slots);
+    free_slots(table);
     Py_TYPE(table)->tp_free(table);
 }
 

@@ -248,6 +248,8 @@ static int judge(Run *run, Send *send, Text body, Text properties, uint32_t flag
     message.body_crc = crc32_of(body.start, body.length, 0) & 0x7FFFFFFF;
     message.hash = crc32_of(message.found.unique.start, message.found.unique.length, send->queue->seed);
     expect_key(run->current, key_of(&message));
+    if (!run->judged.used) /* a request is known by its first message */
+        expect_key(run->previous, key_of(&message));
     send->size += message.size;
     return send->size <= (size_t)fixed->entry_max && !append_bytes(&run->judged, &message, sizeof message);
 }
