@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import sys
 from pathlib import Path
@@ -14,6 +15,13 @@ if os.environ.pop("PYTHONDONTWRITEBYTECODE", ""):
     kept = str(Path(__file__).parents[1] / ".cache" / "bytecode")
     sys.dont_write_bytecode, sys.pycache_prefix = False, kept
     os.environ["PYTHONPYCACHEPREFIX"] = kept
+
+
+def pytest_collection_finish() -> None:
+    """Thousands of tests and their modules stay to the end. A look for garbage among them would stop whichever test is
+    running for tenths of a second, while the timeouts of its brokers and clients go on."""
+    gc.collect()
+    gc.freeze()
 
 
 def pytest_xdist_auto_num_workers(config: pytest.Config) -> int | None:
