@@ -124,7 +124,8 @@ needs_compiler = pytest.mark.skipif(shutil.which("cc") is None, reason="there is
 
 
 @needs_compiler
-def test_an_installed_package_handles_messages_in_c(from_wheel: Path) -> None:
+def test_an_installed_package_handles_messages_in_c(from_wheel: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("QUORATE_NATIVE", raising=False)
     shown = "import native; print(native.IS_COMPILED)"
     run = subprocess.run([from_wheel / "python", "-c", shown], check=True, stdout=subprocess.PIPE, cwd=os.sep)
     assert run.stdout == b"True\n"
