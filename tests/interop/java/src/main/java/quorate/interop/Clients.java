@@ -58,6 +58,14 @@ public final class Clients {
         return producer;
     }
 
+    /** The first request of a process loads the client's classes, and on a busy machine that takes longer than its usual 3 s. */
+    public void warmUp() throws Exception {
+        DefaultMQProducer producer = producer("warm_up");
+        producer.getDefaultMQProducerImpl().getmQClientFactory().getMQClientAPIImpl()
+            .getTopicRouteInfoFromNameServer("TBW102", PATIENCE_S * 1_000);
+        producer.shutdown();
+    }
+
     public DefaultMQPushConsumer consumer(String name, String topic, String filter) throws Exception {
         DefaultMQPushConsumer consumer = consumer(name);
         consumer.subscribe(topic, filter);

@@ -76,6 +76,7 @@ public final class Main {
         }
         List<String> chosen =
             args.length > 2 ? Arrays.asList(args).subList(2, args.length) : new ArrayList<>(scenarios.keySet());
+        main.clients.warmUp();
         AtomicInteger failures = new AtomicInteger();
         ExecutorService pool = Executors.newFixedThreadPool(4);
         for (String name : chosen) {
