@@ -284,7 +284,10 @@ class Inbox:
         if timeout is not None:
             with self._clock.move_on_after(max(timeout, LOOK_S)):
                 return await self._next(None, admit)
-            return self._take() if admit is None else None  # other tasks may have been busy for all that time
+            message = self._take() if admit is None else None  # other tasks may have been busy for all that time
+            if message is None:
+                self._membership.somebody_gave_up()
+            return message
         if self._clock.wall_ms() == self._slice_ms:
             await trio.lowlevel.checkpoint_if_cancelled()
         else:

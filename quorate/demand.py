@@ -24,6 +24,7 @@ class Demand:
         self._batch_size = min(batch_size, MAX_PER_POP)
         self._finished = self._finished_before = 0
         self._moment_began = 0.0
+        self._was_missed = False
         self._idle = trio.lowlevel.ParkingLot()
 
     def count(self) -> int:
@@ -35,12 +36,19 @@ class Demand:
             self._finished = 0
             self._moment_began = now
         rate = max(self._finished, self._finished_before)
+        was_missed, self._was_missed = self._was_missed, False
+        waiting = len(self._receivers) or int(was_missed and not self.here)
         # What is here cannot be handed out if tasks wait all the same: its queue has an order, or a pause.
-        return min(len(self._receivers) + max(0, rate - self.here), self._batch_size)
+        return min(waiting + max(0, rate - self.here), self._batch_size)
 
     def finished(self) -> None:
         """The program is done with a message."""
         self._finished += 1
+        self.grows()
+
+    def missed(self) -> None:
+        """A task has stopped waiting, perhaps before anybody saw it. It counts once more, for its next look."""
+        self._was_missed = True
         self.grows()
 
     def grows(self) -> None:

@@ -66,6 +66,9 @@ class Membership(Member):
     def somebody_waits(self) -> None:
         """Messages come whether or not a task waits for them."""
 
+    def somebody_gave_up(self) -> None:
+        """They go on coming."""
+
     async def run(self) -> None:
         """Share the queues with the other members, again and again, until cancelled."""
         async with trio.open_nursery() as nursery:

@@ -81,6 +81,10 @@ class PopMembership(Member):
         """A task is about to wait for a message."""
         self.demand.grows()
 
+    def somebody_gave_up(self) -> None:
+        """A task has waited in vain."""
+        self.demand.missed()
+
     async def run(self) -> None:
         """Pop until cancelled."""
         async with trio.open_nursery() as nursery:

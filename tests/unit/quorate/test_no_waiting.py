@@ -11,7 +11,7 @@ from fake_cluster import fake_cluster
 from test_consumer import fill
 
 import quorate
-from quorate import aio, blocking
+from quorate import aio, blocking, consumer
 from quorate.remoting.codes import RequestCode
 from quorate.runtime import portal
 from quorate.runtime.testing import test_env as make_env
@@ -29,7 +29,9 @@ async def test_what_is_here_is_handed_out() -> None:
             assert await inbox.receive(timeout=0) is None
 
 
-async def test_popping_begins() -> None:
+@pytest.mark.parametrize("look_s", [consumer.LOOK_S, 0.0], ids=["idle machine", "no time is left"])
+async def test_popping_begins(look_s: float, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(consumer, "LOOK_S", look_s)
     env = make_env()
     async with fake_cluster(env, nodes=1) as cluster, quorate.connect(cluster.namesrv, env=env) as mq:
         cluster.topics["t"] = 1
