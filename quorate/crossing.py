@@ -27,8 +27,12 @@ class Crossing:
         """Hand it over, from any thread. Raises RuntimeError if the client is closed."""
         self._posted.append(pending)
         if not self._is_expected:
-            self._is_expected = True
-            self._portal.post(self.collect)
+            try:
+                self._is_expected = True
+                self._portal.post(self.collect)
+            except BaseException:
+                self._is_expected = False  # Ctrl-C may have come before the post, so the next message posts again
+                raise
         if self._buffer.is_closed or self._portal.has_ended:
             try:
                 self._posted.remove(pending)

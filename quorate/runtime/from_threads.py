@@ -5,15 +5,18 @@ from __future__ import annotations
 import sys
 import threading
 import time
+from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, suppress
 from functools import partial
+from itertools import islice
 from types import FrameType, TracebackType
 from typing import Any, Generic, ParamSpec, TypeVar
 
 import trio
 
 from quorate.runtime.portal import Call, Closed, Portal, Shelf, Stay, ending_of
+from quorate.runtime.thread_events import ThreadEvent
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -114,8 +117,8 @@ class ThreadShelf(Shelf[T]):
     ) -> None:
         super().__init__(portal, fetch, put_back)
         self.lock = threading.RLock()
-        self._changed = threading.Condition(self.lock)
-        self._waiting = 0
+        self._waiting: OrderedDict[ThreadEvent, None] = OrderedDict()
+        """One for each thread that waits, the longest first."""
 
     def get(self, timeout: float | None = None, admit: Callable[[T], bool] | None = None) -> T | None:
         """The next thing that `admit` lets through; None after `timeout` seconds, or when the shelf is closed.
@@ -123,28 +126,35 @@ class ThreadShelf(Shelf[T]):
         `admit` is called under `lock`, so it sees things in their order.
         """
         self._portal.check_fork()
-        with self.lock:
-            thing = None if self.is_closed else self.take()
-            if thing is not None and (admit is None or admit(thing)):
+        try:
+            with self.lock:
+                thing = self._take_admitted(admit)
+            return thing if thing is not None else self._wait_for_next(timeout, admit)
+        except BaseException:
+            self.notify(None)  # this thread may still stand in the line, or have had the turn of another
+            raise
+
+    def _take_admitted(self, admit: Callable[[T], bool] | None) -> T | None:
+        while not self.is_closed:
+            thing = self.take()
+            if thing is None or admit is None or admit(thing):
                 return thing
-        deadline = None if timeout is None else time.monotonic() + self.patience(timeout)
-        with self._changed:
-            self._waiting += 1
-            try:
-                while not self.is_closed:
-                    thing = self.take()
-                    if thing is not None:
-                        if admit is None or admit(thing):
-                            return thing
-                        continue
-                    remaining = None if deadline is None else deadline - time.monotonic()
-                    if remaining is not None and remaining <= 0:
-                        return None
-                    self.want(self._waiting)
-                    self._changed.wait(remaining)
-            finally:
-                self._waiting -= 1
         return None
+
+    def _wait_for_next(self, timeout: float | None, admit: Callable[[T], bool] | None) -> T | None:
+        deadline = None if timeout is None else time.monotonic() + self.patience(timeout)
+        turn = ThreadEvent()
+        while True:
+            with self.lock:
+                self._waiting.pop(turn, None)
+                thing = self._take_admitted(admit)
+                remaining = None if deadline is None else deadline - time.monotonic()
+                if thing is not None or self.is_closed or (remaining is not None and remaining <= 0):
+                    return thing
+                turn = ThreadEvent()
+                self._waiting[turn] = None
+                self.want(len(self._waiting))
+            turn.wait(remaining)
 
     def get_batch(self, limit: int, timeout: float | None = None) -> list[T]:
         """One thing or more, as many as are here. Else as `get`."""
@@ -156,17 +166,16 @@ class ThreadShelf(Shelf[T]):
         return things
 
     def arrive(self, things: Sequence[T]) -> None:
-        with self._changed:
+        with self.lock:
             super().arrive(things)
 
     def notify(self, count: int | None) -> None:
-        with self._changed:
-            if count is None:
-                self._changed.notify_all()
-                return
-            self._changed.notify(count)
-            if self._waiting > count:
-                self.want(self._waiting - count)
+        with self.lock:
+            for turn in list(islice(self._waiting, count)):
+                turn.set()
+                self._waiting.pop(turn, None)
+            if self._waiting:
+                self.want(len(self._waiting))
 
 
 class ThreadStay(Generic[T]):

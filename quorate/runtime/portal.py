@@ -123,10 +123,14 @@ class Portal(ABC, Generic[T]):
 
     def post(self, function: Callable[..., object], *args: Any) -> None:
         """Have `function(*args)` called in trio's thread, after all that was posted before. Never waits."""
-        self._errands.append((function, args))
-        if not self._is_woken:
-            self._is_woken = True
-            self.wake()
+        try:
+            self._errands.append((function, args))
+            if not self._is_woken:
+                self._is_woken = True
+                self.wake()
+        except BaseException:
+            self._wake_at_once()  # Ctrl-C may have come just before the wake, and later posts count on that
+            raise
 
     def submit(self, call: Call) -> None:
         """Begin a call. Raises what ended the loop, or RuntimeError if it was stopped."""
@@ -144,8 +148,7 @@ class Portal(ABC, Generic[T]):
             if self._thread is None:
                 self.has_ended = True
         self._errands.append((self._cancel, ()))
-        if self._token is not None and not self.has_ended:
-            Portal.wake(self)
+        self._wake_at_once()
 
     def join(self, timeout: float | None = None) -> None:
         """Wait until the thread has ended."""
@@ -177,6 +180,10 @@ class Portal(ABC, Generic[T]):
             self._token.run_sync_soon(self._sleeping.unpark)
         except trio.RunFinishedError:
             return  # `run_loop` has told the callers
+
+    def _wake_at_once(self) -> None:
+        if self._token is not None and not self.has_ended:
+            Portal.wake(self)
 
     def lose_thread(self) -> None:
         """A fork copies no threads: the new process has only the object."""
@@ -363,8 +370,8 @@ class Shelf(ABC, Generic[T]):
     def want(self, waiting: int) -> None:
         """Nothing is here for so many takers."""
         if not self._is_fetching and not self.is_closed:
-            self._is_fetching = True
             self._portal.post(self._begin, max(self._limit, waiting))
+            self._is_fetching = True  # only now, or after Ctrl-C takers could wait for a fetch that never began
             self._limit = min(BATCH, self._limit * 2)
 
     def arrive(self, things: Sequence[T]) -> None:
@@ -379,8 +386,9 @@ class Shelf(ABC, Generic[T]):
         """Wake as many of those who wait, or all."""
 
     def _begin(self, limit: int) -> None:
-        self._scope = trio.CancelScope()
-        self._portal.start_soon(self._get, limit, self._scope)
+        if self._scope is None:
+            self._scope = trio.CancelScope()
+            self._portal.start_soon(self._get, limit, self._scope)
 
     def _stop(self) -> None:
         if self._scope is not None:
@@ -388,7 +396,9 @@ class Shelf(ABC, Generic[T]):
 
     async def _get(self, limit: int, scope: trio.CancelScope) -> None:
         with scope:
-            self._portal.tell(self.arrive, await self._fetch(limit))
+            things = await self._fetch(limit)
+            self._scope = None
+            self._portal.tell(self.arrive, things)
 
 
 def now() -> float:
