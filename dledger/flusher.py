@@ -63,6 +63,7 @@ class LogFlusher:
         self._synced_position = store.position_end
         """Where the log ended when the last sync began."""
         self._spare_wake_up = WakeUp()
+        self._rows_wake_up = WakeUp()
         self._write_wake_up = WakeUp()
         self._is_writing = False
         self._watched_index = -1
@@ -78,6 +79,7 @@ class LogFlusher:
             self._keep_cache_small,
             self._keep_written,
             self._keep_spare,
+            self._keep_rows_synced,
             self._keep_scrubbed,
             self._store.watch_files,
         )
@@ -140,6 +142,8 @@ class LogFlusher:
             self._measures.counters["syncs"] += 1
             if store.unsynced:
                 self._sync_wake_up.give()
+            if store.has_unsynced_rows:
+                self._rows_wake_up.give()
             self._run_turn_now()
             if self._is_leader():
                 self._kept_from = store.position_end
@@ -186,6 +190,7 @@ class LogFlusher:
                 await store.prepare_spare()
                 if store.unwritten:
                     self._run_turn_soon()
+                await store.sync_name()
             if store.disk_full != self._disk.is_full:
                 self._disk.is_full = store.disk_full
                 self._log.warning("disk full" if store.disk_full else "disk has room again")
@@ -193,6 +198,12 @@ class LogFlusher:
                 await self._clock.sleep(DISK_FULL_RETRY_SECONDS)
             else:
                 await self._spare_wake_up.wait()
+
+    async def _keep_rows_synced(self) -> None:
+        """Nobody waits for this, so it stands in the way neither of entries nor of the next segment."""
+        while True:
+            await self._rows_wake_up.wait()
+            await self._store.sync_rows()
 
     async def _keep_scrubbed(self) -> None:
         if self._config.scrub_bytes_per_second:

@@ -12,7 +12,7 @@ from dledger.disk_watch import DiskWatch
 from dledger.install import Installer
 from dledger.link import Link
 from dledger.repair import RepairPhase
-from dledger.store import log_store, recovery, segments
+from dledger.store import log_store, recovery
 from dledger.store.log_reader import LogReader
 from dledger.store.log_store import LogStore
 from dledger.store.meta import MetaFile
@@ -79,8 +79,7 @@ def silence_is_a_no(patch: Any) -> None:
 
 def directory_not_synced(patch: Any) -> None:
     """A power loss takes the name of a new segment, with all that was synced in it."""
-    create = reword(patch, segments, "create_segment", ('files.sync_dir(f"{folder}/{LOG_FOLDER}")', "pass"))
-    patch.setattr(log_store, "create_segment", create)
+    reword(patch, LogStore, "sync_name", ("if self._unnamed is None:", "if True:"))
 
 
 def queues_left_short(patch: Any) -> None:
@@ -128,7 +127,7 @@ PLANTED = (
     _planted(damage_cut, 0, "does not know that it had applied", "bit flip", flush="sync"),
     _planted(
         evidence_lost,
-        1,
+        8,
         "does not know that it had applied",
         "bit flip",
         flush="sync",

@@ -22,8 +22,16 @@ from dledger.store.log_reader import LogReader
 from dledger.store.meta import MetaFile, format_meta
 from dledger.store.options import StoreOptions
 from dledger.store.recovery import RecoveredLog, recover_log
-from dledger.store.rows import DISK_FULL, ROW_BYTES, row_of, suppress_disk_full
-from dledger.store.segments import Segment, create_segment, remove_segments, retire_all, segment_bases
+from dledger.store.rows import DISK_FULL, ROW_BYTES, row_of
+from dledger.store.segments import (
+    Segment,
+    begin_segment,
+    create_segment,
+    remove_segments,
+    retire_all,
+    segment_bases,
+    sync_rows,
+)
 from quorate.runtime.model import Env, File, Files
 from quorate.runtime.open_files import SharingFiles
 
@@ -120,7 +128,11 @@ class LogStore(LogReader):
         self._recent_first = self.last_index + 1
         self._unwritten: list[Entry] = []
         self._dirty: list[Segment] = []
-        self._unsynced_rows: list[Segment] = []
+        self._unsynced_rows: list[int] = []
+        """Positions of closed segments."""
+        self._unnamed: Segment | None = None
+        """The newest segment, as long as a power loss may take its name."""
+        self._naming = trio.Lock()
         self._creating = trio.Lock()
         self._writing = trio.Lock()  # held by writes in a thread
         self._disk = trio.Lock()  # a sync must not run on a file that a cut removes
@@ -228,7 +240,7 @@ class LogStore(LogReader):
                     break
                 started = self._monotonic()
                 try:
-                    await self._env.run_in_thread(segment.file.pwritev, parts, offset)
+                    await self._env.wait_in_thread(segment.file.pwritev, parts, offset)
                 except OSError as error:
                     self._write_failed(error)
                     break
@@ -331,15 +343,16 @@ class LogStore(LogReader):
     async def prepare_spare(self) -> None:
         """Create the next segment in a thread. Checkpoint. Sets `disk_full` if there is no space for it.
 
+        It can be written to at once, since a busy disk may need longer for a sync than a segment takes to fill.
         Raises StoreFailed (final).
         """
         async with self._creating:
             if self._spare is not None:
                 return
+            await self.sync_name()  # a power loss must not leave a gap between two segments
             base = self._segments[-1].end
             try:
-                await self._sync_rows()
-                self._spare = await self._env.run_in_thread(self._create_spare, base)
+                self._spare = self._unnamed = await self._env.wait_in_thread(self._create_spare, base)
             except OSError as error:
                 if error.errno not in DISK_FULL:
                     raise StoreFailed(f"creating a segment in {self._folder} failed: {error}") from error
@@ -347,17 +360,34 @@ class LogStore(LogReader):
             else:
                 self._is_spare_full = False
 
-    async def _sync_rows(self) -> None:
-        """Sync the side rows of closed segments, beside the entries that clients wait for. Without them, the next start
-        has to walk those segments."""
-        while self._unsynced_rows:
-            segment = self._unsynced_rows.pop()
-            if not segment.is_retired:
-                with suppress_disk_full():
-                    await segment.rows.sync()
+    async def sync_name(self) -> None:
+        """Make the name of the newest segment durable, so that later calls need not wait for that. Checkpoint. Raises
+        StoreFailed (final)."""
+        async with self._naming:
+            if self._unnamed is None:
+                return
+            try:
+                await self._env.wait_in_thread(self._env.files.sync_dir, f"{self._folder}/{LOG_FOLDER}")
+            except OSError as error:
+                raise self._failed(f"sync of a new segment in {self._folder} failed: {error}") from error
+            self._unnamed = None
+
+    @property
+    def has_unsynced_rows(self) -> bool:
+        return bool(self._unsynced_rows)
+
+    async def sync_rows(self) -> None:
+        """Sync the side rows of closed segments. Without them, the next start has to walk those segments. Checkpoint.
+        Raises StoreFailed (final)."""
+        bases, self._unsynced_rows = self._unsynced_rows, []
+        try:
+            await self._env.wait_in_thread(sync_rows, self._env.files, self._folder, bases)
+        except OSError as error:
+            if error.errno not in DISK_FULL | NOT_OPENED:  # the log itself is what counts
+                raise StoreFailed(f"sync of the side rows in {self._folder} failed: {error}") from error
 
     def _create_spare(self, base: int) -> Segment:
-        spare = create_segment(self._env.files, self._folder, base, self._segment_bytes, warm=self._options.warm)
+        spare = begin_segment(self._env.files, self._folder, base, self._segment_bytes, warm=self._options.warm)
         if self._options.mlock:
             spare.file.lock_pages()
         return spare
@@ -371,6 +401,8 @@ class LogStore(LogReader):
         async with self._disk:
             target = self.written_index
             dirty, self._dirty = self._dirty, []
+            if self._segments[-1] is self._unnamed:
+                await self.sync_name()
             try:
                 for segment in dirty:
                     await segment.file.sync()
@@ -390,7 +422,7 @@ class LogStore(LogReader):
                 return
             if 0 < self._segments[number + 1].first_index <= kept_until:
                 self._segments[number].share(self._shared, self._folder)
-                self._unsynced_rows.append(self._segments[number])
+                self._unsynced_rows.append(self._segments[number].base)
 
     def _flush_rows(self) -> None:
         """Write the side rows of durable entries. Later ones must wait, because a row is evidence."""
@@ -544,11 +576,8 @@ class LogStore(LogReader):
     async def close(self) -> None:
         """Sync everything, including the rows, and close the files. Checkpoint. Raises StoreFailed."""
         await self.sync()
-        try:
-            for segment in self._segments[-2:]:
-                await segment.rows.sync()
-        except OSError as error:
-            raise StoreFailed(f"sync of the side rows in {self._folder} failed: {error}") from error
+        self._unsynced_rows += [segment.base for segment in self._segments[-2:]]
+        await self.sync_rows()
         self.abandon()
 
     def abandon(self) -> None:

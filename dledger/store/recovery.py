@@ -34,6 +34,7 @@ from dledger.store.segments import (
     row_bases,
     segment_bases,
     segment_name,
+    sync_names,
 )
 from dledger.store.survey import Survey, row_fits_frame
 from dledger.store.walk import READ_AHEAD, LastEntry, Walk, complete_rows, keep_rows, walk_segment
@@ -120,8 +121,7 @@ def _recover(
             walk_segment(segment, survey.standing(number), walk)
     faults, end, is_open = _judge(walk)
     complete_rows(walk, faults, end)
-    if walk.completions:
-        files.sync_dir(f"{folder}/{ROWS_FOLDER}")
+    sync_names(files, folder)
     for gap in walk.dirty_gaps:
         if gap < end.end:
             _clean(segments, gap)

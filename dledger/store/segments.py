@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Iterable, Sequence
+from contextlib import closing, suppress
 
 from dledger.core.types import BODY_BYTES_MAX, HEADER_BYTES, BadFrame, Entry, parse_entry
 from dledger.errors import LogDamaged
@@ -274,10 +275,29 @@ def retire_all(segments: Iterable[Segment]) -> None:
 
 
 def create_segment(files: Files, folder: str, base: int, nbytes: int, *, warm: bool = False) -> Segment:
-    """A new segment, all zeros, with its space reserved and its name durable. Waits for the disk. Leaves nothing behind
-    if the disk is full. `warm` writes the zeros out, so that its pages are in memory and on allocated blocks."""
+    """As `begin_segment`, with durable names and length. Waits for the disk."""
+    segment = begin_segment(files, folder, base, nbytes, warm=warm)
+    try:
+        segment.file.sync_now()
+        sync_names(files, folder)
+    except OSError:
+        segment.close()
+        files.unlink(segment.file.path)
+        raise
+    return segment
+
+
+def sync_names(files: Files, folder: str) -> None:
+    """Make the names of all segments and their rows durable. Waits for the disk."""
+    files.sync_dir(f"{folder}/{ROWS_FOLDER}")
+    files.sync_dir(f"{folder}/{LOG_FOLDER}")
+
+
+def begin_segment(files: Files, folder: str, base: int, nbytes: int, *, warm: bool = False) -> Segment:
+    """A new segment, all zeros, with its space reserved. Blocks, but usually for no sync, so a power loss may take its
+    name or its length. Leaves nothing behind if the disk is full. `warm` writes the zeros out, so that its pages are in
+    memory and on allocated blocks."""
     path = f"{folder}/{LOG_FOLDER}/{segment_name(base)}"
-    rows_path = f"{folder}/{ROWS_FOLDER}/{segment_name(base)}"
     aside = f"{path}.new"
     file = files.open(aside, create=True)
     rows: File | None = None
@@ -288,14 +308,12 @@ def create_segment(files: Files, folder: str, base: int, nbytes: int, *, warm: b
         if warm:
             for offset in range(0, nbytes, _CHUNK):
                 file.pwrite(_ZEROS[: min(_CHUNK, nbytes - offset)], offset)
-        file.sync_now()
-        rows = files.open(rows_path, create=True)
-        rows.truncate(0)
-        # Make the rows' name durable first. A segment without rows can be walked, but old rows beside a new segment
-        # would be false evidence.
-        files.sync_dir(f"{folder}/{ROWS_FOLDER}")
+            file.sync_now()
+        rows = files.open(f"{folder}/{ROWS_FOLDER}/{segment_name(base)}", create=True)
+        if rows.size():  # old rows beside a new segment would be false evidence
+            rows.truncate(0)
+            rows.sync_now()
         files.rename(aside, path)
-        files.sync_dir(f"{folder}/{LOG_FOLDER}")
         file.close()
         file = files.open(path)  # opened again under this name, which errors should report
     except OSError:
@@ -306,6 +324,15 @@ def create_segment(files: Files, folder: str, base: int, nbytes: int, *, warm: b
             files.unlink(aside)
         raise
     return Segment(base, nbytes, file, rows)
+
+
+def sync_rows(files: Files, folder: str, bases: Iterable[int]) -> None:
+    """Make the side rows of these segments durable, unless they were removed meanwhile. Waits for the disk."""
+    for base in bases:
+        path = f"{folder}/{ROWS_FOLDER}/{segment_name(base)}"
+        with suppress(FileNotFoundError), closing(files.open(path)) as rows:
+            rows.sync_now()
+    files.sync_dir(f"{folder}/{ROWS_FOLDER}")
 
 
 def open_segment(files: Files, folder: str, base: int, nbytes: int) -> Segment:

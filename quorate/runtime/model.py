@@ -12,7 +12,7 @@ from contextlib import AbstractContextManager
 from typing import Any, Protocol, TypeVar
 
 import trio
-from attrs import frozen
+from attrs import Factory, frozen
 
 T = TypeVar("T")
 Buffer = bytes | bytearray | memoryview
@@ -243,3 +243,5 @@ class Env:
     witness: Callable[[str, str], Witness] | None = None
     """`env.witness(folder, owner)`. None if no volume can lose its writes while the machine runs on, as in a
     simulation."""
+    wait_in_thread: Callable[..., Any] = Factory(lambda env: env.run_in_thread, takes_self=True)
+    """As `run_in_thread`, for the few calls in which the log waits for its disk. They do not line up behind others."""

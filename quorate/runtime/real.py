@@ -25,6 +25,8 @@ T = TypeVar("T")
 FAULTS_VARIABLE = "QUORATE_FAULTS"
 BOOT_ID_FILE = "/proc/sys/kernel/random/boot_id"
 _WORKERS = 2
+_WAITERS = 16
+"""More than a log has tasks, so that none of them waits for a thread."""
 
 
 class RealIds:
@@ -66,10 +68,10 @@ def _read_boot_id() -> str:
 
 
 class _Workers:
-    """Threads for slow computations, separate from those that sync files."""
+    """Threads for one kind of work, separate from those that sync files."""
 
-    def __init__(self) -> None:
-        self._limiter = trio.CapacityLimiter(_WORKERS)
+    def __init__(self, count: int) -> None:
+        self._limiter = trio.CapacityLimiter(count)
 
     async def run(self, function: Callable[..., T], *args: object) -> T:
         """Run `function(*args)` in a thread. Checkpoint; a cancellation waits for the function to end."""
@@ -107,6 +109,7 @@ def real_env(
         ids=RealIds(boot_id),
         files=files,
         net=TcpNet(),
-        run_in_thread=_Workers().run,
+        run_in_thread=_Workers(_WORKERS).run,
+        wait_in_thread=_Workers(_WAITERS).run,
         witness=MemoryWitness,
     )

@@ -347,6 +347,32 @@ async def test_after_a_slow_write_the_loop_writes_no_more(tmp_path: Path, monkey
         assert len(logs) == 1
 
 
+async def test_the_rows_of_closed_segments_are_synced_and_nobody_waits_for_that(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    gate, sync_now, synced = threading.Event(), RealFile.sync_now, set()
+
+    def held_up(file: RealFile) -> None:
+        if "/rows/" in file.path:
+            gate.wait()
+            synced.add(Path(file.path))
+        sync_now(file)
+
+    async with cluster(tmp_path, segment_bytes=65_536) as toy:
+        leader = await toy.leader()
+        monkeypatch.setattr(RealFile, "sync_now", held_up)
+        try:
+            while leader.running.committed_position <= 4 * 65_536:
+                leader = await toy.leader()
+                for number in range(1000):
+                    leader.machine.put(leader.running, b"%d" % number, lambda _: None)
+                await toy.put(b"last")
+        finally:
+            gate.set()
+        closed = {leader.folder / "rows" / f"{number * 65_536:020d}" for number in range(4)}
+        await wait_until(lambda: closed <= synced, what="the rows of four segments to be synced")
+
+
 async def test_cuts_and_writes_in_threads_keep_their_order(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A leader whose writes lag loses its term. Its tail is removed, and its successor's entries take the place."""
     disk = Disk(monkeypatch)

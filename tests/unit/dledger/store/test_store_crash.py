@@ -44,7 +44,7 @@ async def at_once(function: Callable[..., T], *args: Any) -> T:
 
 
 def env_of(files: CrashFiles) -> Env:
-    return evolve(test_env(), files=files, run_in_thread=at_once)
+    return evolve(test_env(), files=files, run_in_thread=at_once, wait_in_thread=at_once)
 
 
 async def opened(files: CrashFiles) -> tuple[LogStore, RecoveredLog]:
@@ -104,6 +104,7 @@ async def test_a_power_cut_leaves_little_to_walk_however_long_the_log() -> None:
     for number in range(0, len(entries), 10):
         await append(store, entries[number : number + 10])
         await store.sync()
+        await store.sync_rows()
     files.lose_power(False)
     store, recovered = await opened(files)
     assert read_all(store) == entries

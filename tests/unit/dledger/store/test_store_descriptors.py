@@ -67,7 +67,8 @@ async def is_cancelled(folder: Path, action: Callable[[LogStore], Awaitable[None
 
             return call
 
-        store._env = evolve(store._env, run_in_thread=passing(store._env.run_in_thread))
+        env = store._env
+        store._env = evolve(env, run_in_thread=passing(env.run_in_thread), wait_in_thread=passing(env.wait_in_thread))
         store._meta.save_mark = passing(store._meta.save_mark)  # type: ignore[method-assign]
         await action(store)
     store.abandon()

@@ -366,7 +366,7 @@ async def test_slow_disk_moves_writes_to_a_thread_until_it_is_fast_again(
         await gate.wait()
         return await test_env().run_in_thread(function, *args)
 
-    store._env = evolve(store._env, run_in_thread=held)
+    store._env = evolve(store._env, wait_in_thread=held)
     for number in (1, 2, 3):
         assert store.is_slow
         gate = trio.Event()

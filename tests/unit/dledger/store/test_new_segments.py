@@ -1,0 +1,103 @@
+"""A new segment is written to before the disk knows of it. Nothing that counts as durable may depend on that."""
+
+from __future__ import annotations
+
+import errno
+
+import pytest
+
+from dledger.errors import StoreFailed
+from dledger.store.segments import begin_segment, segment_name
+from tests.unit.dledger.store.store_kit import SEGMENT, read_all
+from tests.unit.dledger.store.test_store_crash import ENTRIES, FOLDER, built, opened
+
+FIRST = [entry for entry in ENTRIES if entry.position < SEGMENT]
+SECOND = [entry for entry in ENTRIES if SEGMENT <= entry.position < 2 * SEGMENT]
+LOG = f"{FOLDER}/log"
+
+
+async def in_its_second_segment():
+    """The first is full and durable. The second is full as well, but only in the page cache."""
+    files = await built(FIRST[:1])
+    files.unlink(f"{LOG}/{segment_name(SEGMENT)}")
+    store, _ = await opened(files)
+    store.accept(FIRST[1:])
+    store.write()
+    await store.sync()
+    files.done.clear()
+    await store.prepare_spare()
+    store.accept(SECOND)
+    assert store.write() == SECOND[-1].index
+    return files, store
+
+
+async def found_after_a_power_loss(files):
+    files.lose_power(False)
+    store, recovered = await opened(files)
+    assert not recovered.faults
+    return read_all(store)
+
+
+async def test_entries_wait_for_no_sync_of_a_new_segment():
+    files, _ = await in_its_second_segment()
+    assert not [operation for operation in files.done if operation.startswith("sync")]
+    assert await found_after_a_power_loss(files) == FIRST
+
+
+async def test_what_is_synced_in_a_new_segment_survives():
+    files, store = await in_its_second_segment()
+    assert await store.sync() == SECOND[-1].index
+    assert await found_after_a_power_loss(files) == FIRST + SECOND
+
+
+async def test_so_does_what_a_cut_has_left_in_it():
+    files, store = await in_its_second_segment()
+    await store.cut(SECOND[2].index)
+    assert await store.sync() == SECOND[1].index
+    assert await found_after_a_power_loss(files) == FIRST + SECOND[:2]
+
+
+async def test_a_power_loss_leaves_no_gap_between_segments():
+    """The system may write names in any order: here the third reaches the disk by itself."""
+    files, store = await in_its_second_segment()
+    await store.prepare_spare()
+    folder, third = files.find(LOG), segment_name(2 * SEGMENT)
+    folder.durable[third] = folder.cached[third]
+    files.lose_power(False)
+    assert files.listdir(LOG) == [segment_name(number * SEGMENT) for number in range(3)]
+
+
+async def test_a_name_without_a_length_is_an_empty_segment():
+    files, store = await in_its_second_segment()
+    await store.sync_name()
+    assert await found_after_a_power_loss(files) == FIRST
+    assert files.open(f"{LOG}/{segment_name(SEGMENT)}").size() == SEGMENT
+
+
+async def test_what_a_start_finds_after_a_kill_survives_a_power_loss():
+    files, _ = await in_its_second_segment()
+    store, _ = await opened(files)
+    assert store.durable_index == SECOND[-1].index
+    assert await found_after_a_power_loss(files) == FIRST + SECOND
+
+
+async def test_old_rows_never_lie_beside_a_new_segment():
+    files = await built(FIRST + SECOND)
+    files.unlink(f"{LOG}/{segment_name(SEGMENT)}")
+    rows = files.open(f"{FOLDER}/rows/{segment_name(SEGMENT)}")
+    assert rows.inode.durable
+    begin_segment(files, FOLDER, SEGMENT, SEGMENT)
+    files.lose_power(False)
+    assert rows.size() == 0
+
+
+async def test_a_name_that_cannot_be_synced_ends_the_store(monkeypatch):
+    files, store = await in_its_second_segment()
+
+    def fail(path):
+        raise OSError(errno.EIO, "Input/output error")
+
+    monkeypatch.setattr(files, "sync_dir", fail)
+    with pytest.raises(StoreFailed, match="sync of a new segment"):
+        await store.sync()
+    assert store.durable_index == FIRST[-1].index
