@@ -568,12 +568,7 @@ class QueueTable:
             if queue is None or queue.gone:
                 continue
             try:
-                # Use a separate descriptor, because the one in the LRU may be closed while this waits.
-                file = self._files.open(path)
-                try:
-                    await sync_for_good(file)
-                finally:
-                    file.close()
+                await sync_for_good(self._files, path)
             except FileNotFoundError:
                 continue  # its topic was deleted meanwhile
             except OSError:

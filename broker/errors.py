@@ -5,10 +5,11 @@ Both are OSErrors, because callers should treat them like a taken port or a full
 
 from __future__ import annotations
 
+from contextlib import closing
 from errno import EDQUOT, EMFILE, ENFILE, ENOSPC
 from typing import Final
 
-from quorate.runtime.model import File
+from quorate.runtime.model import Files
 
 DISK_FULL: Final = frozenset({ENOSPC, EDQUOT})
 """Errors of a full disk. Queues, index and checkpoints follow the log, and wait in memory until there is space
@@ -26,10 +27,14 @@ class NodeStopped(OSError):
     """The node had to stop, because it might have served or stored something wrong. The text says what was found."""
 
 
-async def sync_for_good(file: File) -> None:
-    """As `File.sync`, but no error is a passing one: the lost pages count as clean, so the next sync would succeed
-    without them. The next start makes them again from the log. Checkpoint. Raises NodeStopped."""
-    try:
-        await file.sync()
-    except OSError as error:
-        raise NodeStopped(f"sync of {file.path} failed: {error}") from error
+async def sync_for_good(files: Files, path: str) -> None:
+    """Sync a file by a descriptor that nobody else can close meanwhile. Checkpoint. Raises OSError if there is none.
+
+    If the sync fails it raises NodeStopped: the lost pages count as clean, so the next sync would succeed without them.
+    The next start makes them again from the log.
+    """
+    with closing(files.open(path)) as file:
+        try:
+            await file.sync()
+        except OSError as error:
+            raise NodeStopped(f"sync of {path} failed: {error}") from error

@@ -231,11 +231,7 @@ class KeyIndex:
         try:
             for path in unsynced:
                 if self._files.exists(path):
-                    file = self._files.open(path)
-                    try:
-                        await sync_for_good(file)
-                    finally:
-                        file.close()
+                    await sync_for_good(self._files, path)
             if unsynced:
                 await run_in_thread(sync_dirs, self._files, [self.folder, self._data_dir])
         except OSError:
