@@ -8,6 +8,7 @@ import org.apache.rocketmq.client.consumer.listener.MessageListenerConcurrently;
 import org.apache.rocketmq.client.producer.DefaultMQProducer;
 import org.apache.rocketmq.common.consumer.ConsumeFromWhere;
 import org.apache.rocketmq.common.message.Message;
+import org.apache.rocketmq.remoting.exception.RemotingException;
 
 /** Stock clients of one cluster. What they are called includes a word that nobody else uses. */
 public final class Clients {
@@ -58,12 +59,28 @@ public final class Clients {
         return producer;
     }
 
-    /** The first request of a process loads the client's classes, and on a busy machine that takes longer than its usual 3 s. */
+    /**
+     * Waits for the first answer. The first request of a process loads the client's classes, and on a busy machine that takes
+     * longer than the 3 s after which the client's own look for routes closes the connection, with all requests on it.
+     */
     public void warmUp() throws Exception {
+        long end = System.currentTimeMillis() + PATIENCE_S * 1_000;
         DefaultMQProducer producer = producer("warm_up");
-        producer.getDefaultMQProducerImpl().getmQClientFactory().getMQClientAPIImpl()
-            .getTopicRouteInfoFromNameServer("TBW102", PATIENCE_S * 1_000);
-        producer.shutdown();
+        try {
+            while (true) {
+                try {
+                    producer.getDefaultMQProducerImpl().getmQClientFactory().getMQClientAPIImpl()
+                        .getTopicRouteInfoFromNameServer("TBW102", 3_000);
+                    return;
+                } catch (RemotingException error) {
+                    if (System.currentTimeMillis() > end) {
+                        throw error;
+                    }
+                }
+            }
+        } finally {
+            producer.shutdown();
+        }
     }
 
     public DefaultMQPushConsumer consumer(String name, String topic, String filter) throws Exception {
