@@ -11,7 +11,7 @@ from threading import Lock as ThreadLock
 
 
 class ThreadEvent:
-    """As `threading.Event`, but it is never cleared, and Ctrl-C may end a wait at any moment."""
+    """As `threading.Event`, but Ctrl-C may end a wait at any moment."""
 
     __slots__ = ("_is_set", "_waiting")
 
@@ -23,10 +23,14 @@ class ThreadEvent:
         return self._is_set
 
     def set(self) -> None:
-        """Wake all that wait, and let nobody wait again."""
+        """Wake all that wait, and let nobody wait until `clear`."""
         self._is_set = True
         for waiter in self._waiting.copy():
             waiter.put(True)
+
+    def clear(self) -> None:
+        """Let threads wait again."""
+        self._is_set = False
 
     def wait(self, timeout: float | None = None) -> bool:
         """True as soon as it is set, False after `timeout` seconds."""

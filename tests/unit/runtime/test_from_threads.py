@@ -12,6 +12,15 @@ import trio
 
 from quorate.runtime import portal
 from quorate.runtime.from_threads import ThreadPortal, ThreadShelf
+from quorate.runtime.thread_events import ThreadEvent
+
+
+def test_an_event_can_be_cleared() -> None:
+    event = ThreadEvent()
+    event.set()
+    assert event.wait(0)
+    event.clear()
+    assert not event.is_set() and not event.wait(0)
 
 
 def test_a_batch_and_another_thread_get_different_things(monkeypatch: pytest.MonkeyPatch) -> None:
