@@ -31,7 +31,8 @@ class Crossing:
                 self._is_expected = True
                 self._portal.post(self.collect)
             except BaseException:
-                self._is_expected = False  # Ctrl-C may have come before the post, so the next message posts again
+                # Ctrl-C, or whatever a signal handler raises. The message stays here, and leaves with the next one.
+                self._is_expected = False
                 raise
         if self._buffer.is_closed or self._portal.has_ended:
             try:

@@ -128,7 +128,7 @@ class LogStore(LogReader):
         self._recent_first = self.last_index + 1
         self._unwritten: list[Entry] = []
         self._dirty: list[Segment] = []
-        self._unsynced_rows: list[int] = []
+        self._unsynced_rows: set[int] = set()
         """Positions of closed segments."""
         self._unnamed: Segment | None = None
         """The newest segment, as long as a power loss may take its name."""
@@ -378,8 +378,8 @@ class LogStore(LogReader):
 
     async def sync_rows(self) -> None:
         """Sync the side rows of closed segments. Without them, the next start has to walk those segments. Checkpoint.
-        Raises StoreFailed (final)."""
-        bases, self._unsynced_rows = self._unsynced_rows, []
+        Without disk space or a descriptor they stay unsynced. Raises StoreFailed (final)."""
+        bases, self._unsynced_rows = sorted(self._unsynced_rows), set()
         try:
             await self._env.wait_in_thread(sync_rows, self._env.files, self._folder, bases)
         except OSError as error:
@@ -422,7 +422,7 @@ class LogStore(LogReader):
                 return
             if 0 < self._segments[number + 1].first_index <= kept_until:
                 self._segments[number].share(self._shared, self._folder)
-                self._unsynced_rows.append(self._segments[number].base)
+                self._unsynced_rows.add(self._segments[number].base)
 
     def _flush_rows(self) -> None:
         """Write the side rows of durable entries. Later ones must wait, because a row is evidence."""
@@ -576,7 +576,7 @@ class LogStore(LogReader):
     async def close(self) -> None:
         """Sync everything, including the rows, and close the files. Checkpoint. Raises StoreFailed."""
         await self.sync()
-        self._unsynced_rows += [segment.base for segment in self._segments[-2:]]
+        self._unsynced_rows.update(segment.base for segment in self._segments[-2:])
         await self.sync_rows()
         self.abandon()
 

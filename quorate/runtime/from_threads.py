@@ -131,7 +131,8 @@ class ThreadShelf(Shelf[T]):
                 thing = self._take_admitted(admit)
             return thing if thing is not None else self._wait_for_next(timeout, admit)
         except BaseException:
-            self.notify(None)  # this thread may still stand in the line, or have had the turn of another
+            # Ctrl-C, or an error of `admit`. This thread may have had the turn, so all others look at the shelf again.
+            self.notify(None)
             raise
 
     def _take_admitted(self, admit: Callable[[T], bool] | None) -> T | None:

@@ -129,7 +129,8 @@ class Portal(ABC, Generic[T]):
                 self._is_woken = True
                 self.wake()
         except BaseException:
-            self._wake_at_once()  # Ctrl-C may have come just before the wake, and later posts count on that
+            # Ctrl-C, or whatever a signal handler raises. What is queued still runs, and later posts count on the wake.
+            self._wake_at_once()
             raise
 
     def submit(self, call: Call) -> None:
