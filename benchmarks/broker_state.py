@@ -21,13 +21,13 @@ import trio
 from broker.config import BrokerConfig
 from broker.processors.send import SendProcessor
 from broker.state import BrokerState
-from broker.testing import MemoryConnection, MemoryGroup
 from dledger.config import GroupConfig
 from quorate.remoting.command import encode_request
 from quorate.remoting.frames import Frame, FrameReader
 from quorate.remoting.message_codec import encode_batch_item
 from quorate.runtime.logs import get_logger
 from quorate.runtime.real import real_env
+from tests.support.broker.memory import MemoryConnection, MemoryGroup
 
 BATCH = 128
 """Frames handled between two commits: what a loaded leader sees per turn."""

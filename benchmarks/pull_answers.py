@@ -18,12 +18,12 @@ import trio
 
 from benchmarks import wire
 from broker.node import BrokerNode
-from broker.testing import MemoryConnection, node_config
 from native import hot
 from quorate.remoting.frames import Frame, FrameReader
 from quorate.remoting.outbox import Stored
 from quorate.runtime.real import real_env
-from quorate.runtime.testing import wait_until
+from tests.support.broker.memory import MemoryConnection, node_config
+from tests.support.env import wait_until
 
 TOPIC = "Bench"
 QUEUES = 4

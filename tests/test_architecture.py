@@ -11,7 +11,7 @@ from graphlib import CycleError, TopologicalSorter
 
 import pytest
 
-from tests.trees import LAYERS, PACKAGES, ROOT, Module, imports, layer_of, parse, product_modules, within
+from tests.support.trees import LAYERS, PACKAGES, ROOT, Module, imports, layer_of, parse, product_modules, within
 
 # A layer may always import itself. The longest matching entry rules.
 ARROWS: dict[str, frozenset[str]] = {
@@ -98,7 +98,7 @@ def test_imports_follow_the_arrows() -> None:
         ("chaos.commands", "from broker import state"),
         ("quorate.cluster.status", "import broker"),
         ("broker.node", "import quorate.cluster.config"),
-        ("broker.node", "from tests.trees import imports"),
+        ("broker.node", "from tests.support.trees import imports"),
     ],
 )
 def test_a_wrong_import_is_found(name: str, text: str) -> None:

@@ -29,7 +29,7 @@ from typing import Any
 
 import pytest
 
-from tests.trees import PACKAGES, ROOT
+from tests.support.trees import PACKAGES, ROOT
 
 MUTANTS: list[dict[str, Any]] = [
     mutant

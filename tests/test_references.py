@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.trees import ROOT
+from tests.support.trees import ROOT
 
 SKIPPED = frozenset({"node_modules", "vectors"})
 REGRESSIONS = ROOT / "docs" / "internals" / "regressions.md"

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.trees import Module, parse, product_modules, within
+from tests.support.trees import Module, parse, product_modules, within
 
 FORBIDDEN_MODULES = frozenset(
     {

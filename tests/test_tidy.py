@@ -7,7 +7,7 @@ import re
 
 import pytest
 
-from tests.trees import Module, parse, product_modules
+from tests.support.trees import Module, parse, product_modules
 
 LINE_LENGTH = 120
 LEFT_FOR_LATER = re.compile(r"\b(TODO|FIXME|XXX|HACK)\b")

@@ -17,9 +17,9 @@ from quorate.cluster.config import default_text
 from quorate.remoting.codes import RequestCode, ResponseCode
 from quorate.remoting.command import Command, encode_request
 from quorate.remoting.frames import FrameReader, decode_frame
-from tests.cluster.harness import Cluster, cluster, config_with, wait_for
-from tests.cluster.harness import quorate as run_quorate
-from tests.cluster.workload import Promises, check_stored, read_all
+from tests.support.cluster.harness import Cluster, cluster, config_with, wait_for
+from tests.support.cluster.harness import quorate as run_quorate
+from tests.support.cluster.workload import Promises, check_stored, read_all
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(300)]
 

@@ -10,8 +10,8 @@ import pytest
 
 import quorate
 from quorate.runtime.real import real_env
-from tests.cluster.harness import BROKERS, STATUS_EVERY_S, cluster, config_with, wait_for
-from tests.cluster.workload import Promises, check_stored, fill, producing, read_all, same_logs, trim
+from tests.support.cluster.harness import BROKERS, STATUS_EVERY_S, cluster, config_with, wait_for
+from tests.support.cluster.workload import Promises, check_stored, fill, producing, read_all, same_logs, trim
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(240)]
 

@@ -16,7 +16,7 @@ from chaos.live.undo import undo_file
 from quorate import connect
 from quorate.cluster.layout import Layout
 from quorate.remoting.codes import RequestCode
-from tests.cluster.harness import QUORATE, Cluster, cluster, quorate
+from tests.support.cluster.harness import QUORATE, Cluster, cluster, quorate
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(240)]
 

@@ -8,45 +8,26 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
-import trio
 
 import quorate
-from quorate import QuorateError
-from quorate.remoting.codes import RequestCode
-from quorate.remoting.message import parse_offset_msg_id
-from quorate.remoting.message_codec import decode_stored
-from quorate.runtime.model import Env
 from quorate.runtime.real import real_env
-from tests.cluster.harness import BROKERS, STATUS_EVERY_S, Cluster, cluster, config_with, wait_for
-from tests.cluster.harness import quorate as run_quorate
-from tests.cluster.workload import same_logs
+from tests.support.cluster.damage import (
+    BODY_BYTES,
+    MENDED_WITHIN_S,
+    PER_SEGMENT,
+    SEGMENT_BYTES,
+    SMALL_SEGMENTS,
+    TOPIC,
+    Stored,
+    fill,
+    mended,
+    view,
+)
+from tests.support.cluster.harness import BROKERS, STATUS_EVERY_S, Cluster, cluster, wait_for
+from tests.support.cluster.harness import quorate as run_quorate
+from tests.support.cluster.workload import same_logs
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(400)]
-
-TOPIC = "ledger"
-SEGMENT_BYTES = 5 << 20
-SMALL_SEGMENTS = config_with(segment_bytes=SEGMENT_BYTES)
-BODY_BYTES = 60_000
-PER_SEGMENT = SEGMENT_BYTES // BODY_BYTES
-MENDED_WITHIN_S = 90.0
-
-Stored = dict[int, bytes]
-"""Physical offset -> body."""
-
-
-async def fill(client: quorate.Client, stored: Stored, count: int) -> None:
-    """Send this many messages, several at a time, and note where they are and what they contain."""
-
-    async def send(numbers: range) -> None:
-        for number in numbers:
-            body = f"message {number} ".encode().ljust(BODY_BYTES, b"%d" % (number % 10))
-            receipt = await client.send(TOPIC, body, timeout=30)
-            stored[parse_offset_msg_id(receipt.offset_message_id)[2]] = body
-
-    start = len(stored)
-    async with trio.open_nursery() as nursery:
-        for first in range(4):
-            nursery.start_soon(send, range(start + first, start + count, 4))
 
 
 @asynccontextmanager
@@ -58,40 +39,6 @@ async def half_a_segment(tmp_path: Path) -> AsyncIterator[tuple[Cluster, quorate
             await client.admin.create_topic(TOPIC, queues=4)
             await fill(client, stored, PER_SEGMENT // 2)
             yield running, client, stored
-
-
-async def view(
-    client: quorate.Client, running: Cluster, name: str, offset: int, within_s: float = 30.0
-) -> bytes | None:
-    """The body that this broker shows at an offset of the log. None if it shows none."""
-    host, port = running.address(name)
-    try:
-        answer = await client.admin.call(
-            f"{host}:{port}", RequestCode.VIEW_MESSAGE_BY_ID, {"offset": offset, "topic": TOPIC}, timeout=within_s
-        )
-    except QuorateError:
-        return None
-    return bytes(decode_stored(answer.body).body)
-
-
-async def mended(env: Env, client: quorate.Client, running: Cluster, name: str, stored: Stored, watched: int) -> None:
-    """Ask the damaged broker for the damaged messages from its first moment on. It must show the truth or nothing."""
-    shown = 0
-    refused = 0
-    with trio.move_on_after(MENDED_WITHIN_S):
-        while shown < 20:
-            body = await view(client, running, name, watched, 1.0)
-            if body is None:
-                refused += 1
-            else:
-                assert body == stored[watched], f"{name} shows {body[:40]!r} at {watched}"
-                shown += 1
-            await trio.sleep(0.05)
-    assert shown, f"{name} shows nothing at {watched} after {MENDED_WITHIN_S:g} s"
-    print(f"{name}: {refused} times nothing at {watched}, then the truth")
-    await same_logs(env, running, within_s=MENDED_WITHIN_S)
-    for offset in sorted(stored)[:: max(1, len(stored) // 20)]:
-        assert await view(client, running, name, offset) == stored[offset]
 
 
 def flip_bit(path: Path, offset: int) -> None:

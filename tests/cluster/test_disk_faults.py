@@ -16,9 +16,9 @@ from dledger.store.format import CHECKPOINT_FILE
 from quorate.remoting.codes import RequestCode
 from quorate.runtime.model import Env
 from quorate.runtime.real import real_env
-from tests.cluster.harness import BROKERS, STATUS_EVERY_S, Cluster, cluster, config_with, wait_for
-from tests.cluster.harness import quorate as quorate_verb
-from tests.cluster.workload import Promises, TimedPromises, check_stored, producing, read_all, same_logs
+from tests.support.cluster.harness import BROKERS, STATUS_EVERY_S, Cluster, cluster, config_with, wait_for
+from tests.support.cluster.harness import quorate as quorate_verb
+from tests.support.cluster.workload import Promises, TimedPromises, check_stored, producing, read_all, same_logs
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(400)]
 

@@ -11,9 +11,9 @@ import trio
 import quorate
 from quorate import SendFailed
 from quorate.runtime.real import real_env
-from tests.cluster.harness import cluster, config_with
-from tests.cluster.test_leader_kills import kill_leader_and_wait
-from tests.cluster.workload import SEND_WITHIN_S, fill, queues_of, read_all, word_of
+from tests.support.cluster.faults import kill_leader_and_wait
+from tests.support.cluster.harness import cluster, config_with
+from tests.support.cluster.workload import SEND_WITHIN_S, fill, queues_of, read_all, word_of
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(300)]
 

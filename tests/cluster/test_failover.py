@@ -15,8 +15,8 @@ import pytest
 
 from benchmarks.failover import GOALS_S, UpFolder, freeze_leaders, kill_leaders, percentile, restart_all
 from quorate.runtime.real import real_env
-from tests.cluster.harness import cluster
-from tests.cluster.workload import same_logs
+from tests.support.cluster.harness import cluster
+from tests.support.cluster.workload import same_logs
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(180)]
 

@@ -12,9 +12,9 @@ import pytest
 
 import quorate
 from quorate.runtime.descriptors import KEPT_BACK, raise_open_files_limit
-from quorate.runtime.testing import wait_until
-from tests.cluster import harness
-from tests.cluster.harness import BROKERS, Cluster, cluster, wait_for
+from tests.support.cluster import harness
+from tests.support.cluster.harness import BROKERS, Cluster, cluster, wait_for
+from tests.support.env import wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(300)]
 

@@ -10,9 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster import harness
-from tests.cluster.harness import cluster
-from tests.trees import ROOT
+from tests.support.cluster import harness
+from tests.support.cluster.harness import cluster
+from tests.support.cluster.wheel import build_wheel, installed
+from tests.support.trees import ROOT
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(300)]
 
@@ -43,22 +44,6 @@ async def main():
 
 trio.run(main)
 """
-
-
-def installed(folder: Path, *packages: str) -> Path:
-    """The programs of a new environment that contains only these packages and their dependencies."""
-    uv = shutil.which("uv")
-    assert uv is not None, "install uv, which installs this package for the test"
-    subprocess.run([uv, "venv", "--quiet", folder], check=True)
-    subprocess.run([uv, "pip", "install", "--quiet", "--python", folder / "bin" / "python", *packages], check=True)
-    return folder / "bin"
-
-
-def build_wheel(folder: Path) -> Path:
-    """The package as it is published."""
-    subprocess.run(["uv", "build", "--quiet", "--wheel", "--out-dir", folder, ROOT], check=True)
-    (built,) = folder.glob("quorate_mq-*.whl")
-    return built
 
 
 @pytest.fixture(scope="module")

@@ -12,8 +12,9 @@ import trio
 import quorate
 from quorate.runtime.model import Env
 from quorate.runtime.real import real_env
-from tests.cluster.harness import Cluster, cluster, wait_for
-from tests.cluster.workload import Promises, check_stored, producing, read_all, same_logs, word_of
+from tests.support.cluster.faults import kill_leader_and_wait
+from tests.support.cluster.harness import cluster
+from tests.support.cluster.workload import Promises, check_stored, producing, read_all, same_logs, word_of
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(300)]
 
@@ -43,25 +44,6 @@ async def watch_offsets(client: quorate.Client, answers: dict[str, list[int]]) -
         except quorate.QuorateError:
             pass  # no leader for longer than a query waits; the next round asks again
         await trio.sleep(0.05)
-
-
-async def kill_leader_and_wait(env: Env, running: Cluster) -> str:
-    def once() -> str:
-        before = {name: running.pid(name) for name in running.brokers()}
-        hit = wait_for(lambda: kill_leader(running), 10, "a leader to kill")
-        running.wait_restarted(hit, than_pid=before[hit])
-        return str(hit)
-
-    return str(await env.run_in_thread(once))
-
-
-def kill_leader(running: Cluster) -> str | None:
-    try:
-        return running.kill("leader")
-    except AssertionError as error:
-        if "no leader at the moment" in str(error):
-            return None
-        raise
 
 
 async def all_consumed(env: Env, promises: Promises, seen: set[str]) -> None:

@@ -9,7 +9,7 @@ import pytest
 
 from chaos.live.back_ends import NAMESPACES
 from quorate.runtime import namespaces
-from tests.cluster.harness import quorate
+from tests.support.cluster.harness import quorate
 
 pytestmark = [
     pytest.mark.cluster,

@@ -16,9 +16,9 @@ import trio
 import quorate
 from quorate.cluster.config import default_text
 from quorate.runtime.real import real_env
-from tests.cluster.harness import BROKERS, STATUS_EVERY_S, Cluster, cluster, config_with, wait_for
-from tests.cluster.harness import quorate as run_quorate
-from tests.cluster.workload import Promises, check_stored, fill, producing, read_all, same_logs, trim
+from tests.support.cluster.harness import BROKERS, STATUS_EVERY_S, Cluster, cluster, config_with, wait_for
+from tests.support.cluster.harness import quorate as run_quorate
+from tests.support.cluster.workload import Promises, check_stored, fill, producing, read_all, same_logs, trim
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(400)]
 

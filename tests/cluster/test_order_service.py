@@ -27,9 +27,9 @@ import pytest
 from attrs import Factory, define
 
 import quorate.blocking
-from tests.cluster.harness import Cluster, cluster, wait_for
 from tests.cluster.order_service.bank import CARDS
-from tests.cluster.test_leader_kills import kill_leader
+from tests.support.cluster.faults import kill_leader
+from tests.support.cluster.harness import Cluster, cluster, wait_for
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(180)]
 

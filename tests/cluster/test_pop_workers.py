@@ -10,9 +10,9 @@ import trio
 
 import quorate
 from quorate.runtime.real import real_env
-from tests.cluster.harness import cluster
-from tests.cluster.test_leader_kills import kill_leader_and_wait
-from tests.cluster.workload import Promises, producing, word_of
+from tests.support.cluster.faults import kill_leader_and_wait
+from tests.support.cluster.harness import cluster
+from tests.support.cluster.workload import Promises, producing, word_of
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(300)]
 

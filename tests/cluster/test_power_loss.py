@@ -10,11 +10,9 @@ QUORATE_POWER_LOSS_ROUNDS sets the number of rounds of the first test (2; `.ci/f
 
 from __future__ import annotations
 
-import json
 import os
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
 
 import pytest
 import trio
@@ -23,8 +21,17 @@ import quorate
 from quorate import MessageExt, MessageQueue
 from quorate.runtime.model import Env
 from quorate.runtime.real import real_env
-from tests.cluster.harness import BROKERS, STATUS_EVERY_S, Cluster, cluster, config_with
-from tests.cluster.workload import Promises, TimedPromises, check_stored, producing, read_all, same_logs, word_of
+from tests.support.cluster.faults import config, recovered
+from tests.support.cluster.harness import BROKERS, STATUS_EVERY_S, Cluster, cluster
+from tests.support.cluster.workload import (
+    Promises,
+    TimedPromises,
+    check_stored,
+    producing,
+    read_all,
+    same_logs,
+    word_of,
+)
 
 ROUNDS = int(os.environ.get("QUORATE_POWER_LOSS_ROUNDS", "2"))
 LOAD_S = 0.8
@@ -37,11 +44,6 @@ NO_LEADER_FOR_S = 5.0
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(180 + 20 * ROUNDS)]
 
 LOSSY = {"lose_unsynced": True, "early_write_back": 0.3}
-
-
-def config(flush: str) -> str:
-    """As shipped, but with small segments, because files on lossy disks are kept in memory."""
-    return config_with(flush=flush, segment_bytes=8 << 20)
 
 
 async def produce_until_power_cut(
@@ -74,12 +76,6 @@ async def test_nothing_acknowledged_is_lost_with_flush_sync(tmp_path: Path) -> N
             await same_logs(env, running)
     total = sum(len(promises.acknowledged) for promises in everything.values())
     print(f"{ROUNDS} power cuts of all three: {total} acknowledged, 0 lost")
-
-
-def recovered(running: Cluster, name: str) -> dict[str, Any]:
-    """What a node reported about its log at its last start."""
-    lines = (running.data / "logs" / f"{name}.log").read_text().splitlines()
-    return next(said for line in reversed(lines) if (said := json.loads(line))["event"] == "log recovered")
 
 
 def check_tail_only(found: Mapping[MessageQueue, list[MessageExt]], promises: Promises) -> set[str]:

@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 import quorate.testing
-from tests.cluster.harness import wait_for
-from tests.cluster.test_installed import build_wheel, installed
+from tests.support.cluster.harness import wait_for
+from tests.support.cluster.wheel import build_wheel, installed
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(300)]
 

@@ -15,7 +15,7 @@ import pytest
 
 import quorate.blocking
 from quorate.testing import Cluster
-from tests.trees import ROOT
+from tests.support.trees import ROOT
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(300)]
 

@@ -13,14 +13,15 @@ from quorate.cluster.config import default_text
 from quorate.remoting.codes import RequestCode
 from quorate.remoting.fastjson import loads
 from quorate.runtime.real import real_env
-from tests.cluster.harness import BROKERS, Cluster, cluster
-from tests.cluster.workload import Promises, producing, same_logs
-from tests.formats.holdings import holdings, lost
-from tests.formats.unpack import unpack
+from tests.support.cluster.harness import BROKERS, Cluster, cluster
+from tests.support.cluster.workload import Promises, producing, same_logs
+from tests.support.formats import unpack
+from tests.support.holdings import holdings, lost
+from tests.support.trees import TESTS
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(200)]
 
-FORMATS = Path(__file__).parents[1] / "formats" / "v2"
+FORMATS = TESTS / "formats" / "v2"
 NAMESRV = '[[namesrv]]\nname = "ns0"\nlisten = "127.0.0.1:9876"\n'
 SETTINGS = {"shop": {"region": "north", "text": "ü;="}, "ORDER_TOPIC_CONFIG": {"orders": "broker-a:4"}}
 

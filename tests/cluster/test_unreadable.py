@@ -10,9 +10,9 @@ import trio
 import quorate
 from quorate import QuorateError
 from quorate.runtime.real import real_env
-from tests.cluster.harness import cluster
-from tests.cluster.test_damage import MENDED_WITHIN_S, PER_SEGMENT, SMALL_SEGMENTS, TOPIC, Stored, fill, mended
-from tests.cluster.workload import read_all, same_logs
+from tests.support.cluster.damage import MENDED_WITHIN_S, PER_SEGMENT, SMALL_SEGMENTS, TOPIC, Stored, fill, mended
+from tests.support.cluster.harness import cluster
+from tests.support.cluster.workload import read_all, same_logs
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(200)]
 

@@ -16,11 +16,12 @@ import pytest
 
 from quorate.cluster.supervisor import RESTART_AFTER_S
 from quorate.runtime.processes import process_id
-from tests.cluster.harness import QUORATE, Cluster, cluster, quorate, wait_for
+from tests.support.cluster.harness import QUORATE, Cluster, cluster, quorate, wait_for
+from tests.support.trees import ROOT
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(300)]
 
-PAGE = Path(__file__).parents[2] / "docs" / "cli.md"
+PAGE = ROOT / "docs" / "cli.md"
 
 
 def sample(verb: str) -> Any:

@@ -15,10 +15,10 @@ import trio
 
 import quorate
 from quorate.runtime.real import real_env
-from tests.cluster.harness import BROKERS, STATUS_EVERY_S, cluster
-from tests.cluster.test_power_loss import config, recovered
-from tests.cluster.workload import Promises, check_stored, producing, read_all, same_logs
-from tests.unit.dledger.test_volume_loss import lose_unsynced
+from tests.support.cluster.faults import config, recovered
+from tests.support.cluster.harness import BROKERS, STATUS_EVERY_S, cluster
+from tests.support.cluster.workload import Promises, check_stored, producing, read_all, same_logs
+from tests.support.dledger.damage import lose_unsynced
 
 NO_LEADER_FOR_S = 3.0
 """More than the longest election timeout."""

@@ -10,8 +10,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.interop.conftest import Programs, Target, scenarios_wanted
-from tests.interop.kills import asking_cluster, delivered, kill_the_leader
+from tests.support.interop.kills import asking_cluster, delivered, kill_the_leader
+from tests.support.interop.programs import Programs, scenarios_wanted
+from tests.support.interop.target import Target
 
 pytestmark = [pytest.mark.interop, pytest.mark.timeout(900)]
 

@@ -12,8 +12,9 @@ import pytest
 from attrs import frozen
 
 from benchmarks import wire
-from tests.interop.conftest import Outcome, Target, java_command
-from tests.interop.kills import asking_cluster, kill_the_leader
+from tests.support.interop.kills import asking_cluster, kill_the_leader
+from tests.support.interop.programs import Outcome, java_command
+from tests.support.interop.target import Target
 
 pytestmark = [pytest.mark.interop, pytest.mark.timeout(900)]
 

@@ -9,7 +9,7 @@ import pytest
 from benchmarks import java
 from benchmarks.apache import ApacheCluster
 from benchmarks.odd_requests import EXPLAINED, answers_of, differing
-from tests.interop.conftest import Target
+from tests.support.interop.target import Target
 
 pytestmark = [pytest.mark.interop, pytest.mark.timeout(300)]
 

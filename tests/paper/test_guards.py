@@ -11,7 +11,7 @@ from dledger.core.events import AcceptLoss, Durable, HardStateSaved, PeerUp, Pro
 from dledger.core.log import MemoryLog
 from dledger.core.membership import AddLearner
 from dledger.core.types import EntryType, HardState, Role, frame_entry
-from tests.paper.harness import Group, make_log
+from tests.support.raft.harness import Group, make_log
 
 
 def empty_append(log: MemoryLog, *, term: int, commit: int = 0, seq: int = 1) -> msg.Append:

@@ -20,7 +20,7 @@ from dledger.core.errors import LocalError
 from dledger.core.events import Durable, ReadIndex, Tick, Transfer
 from dledger.core.membership import AddLearner, Change, Promote, Remove
 from dledger.core.types import Role
-from tests.paper.harness import Group, Member
+from tests.support.raft.harness import Group, Member
 
 CONFIG = RaftConfig(
     segment_bytes=1 << 20, message_bytes_max=400, window_messages_max=3, window_bytes_max=1000, reads_waiting_max=5

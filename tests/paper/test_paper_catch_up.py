@@ -21,7 +21,7 @@ from dledger.core.errors import RemoteError
 from dledger.core.log import MemoryLog
 from dledger.core.transitions import PeerState
 from dledger.core.types import Role
-from tests.paper.harness import Group, make_log
+from tests.support.raft.harness import Group, make_log
 
 SMALL = RaftConfig(segment_bytes=1000, segments_behind_bytes=3000)
 

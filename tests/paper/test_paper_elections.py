@@ -8,7 +8,7 @@ from dledger.core import effects as fx
 from dledger.core import messages as msg
 from dledger.core.events import DiskState, PeerLost, Tick, Transfer
 from dledger.core.types import HardState, Role
-from tests.paper.harness import Group, Member, Packet, make_log
+from tests.support.raft.harness import Group, Member, Packet, make_log
 
 
 def replies(member: Member, kind: type) -> list[msg.Message]:

@@ -22,7 +22,7 @@ from dledger.core.events import PeerLost, Propose, Tick
 from dledger.core.membership import AddLearner, Members, Promote, Remove, encode_members
 from dledger.core.transitions import PeerState
 from dledger.core.types import EntryType, HardState, Role, frame_entry
-from tests.paper.harness import Group, Member, make_log
+from tests.support.raft.harness import Group, Member, make_log
 
 N3 = AddLearner("n3", ("host3", 10_911))
 

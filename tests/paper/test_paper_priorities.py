@@ -19,7 +19,7 @@ from dledger.core.events import AcceptLoss, DiskState, PeerLost, PeerUp, Tick, T
 from dledger.core.membership import AddLearner, Promote
 from dledger.core.succession import jitter_share
 from dledger.core.types import Role
-from tests.paper.harness import Group, make_log
+from tests.support.raft.harness import Group, make_log
 
 PREFER_N2 = RaftConfig(priorities={"n2": 5, "n1": 1})
 

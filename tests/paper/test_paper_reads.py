@@ -15,7 +15,7 @@ from dledger.core.config import RaftConfig
 from dledger.core.events import ReadIndex, TurnEnd
 from dledger.core.membership import AddLearner, Promote
 from dledger.core.types import Role
-from tests.paper.harness import Group
+from tests.support.raft.harness import Group
 
 
 def led(size: int = 3, **more: object) -> Group:

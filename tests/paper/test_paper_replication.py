@@ -12,7 +12,7 @@ from dledger.core.events import Durable, Propose, Receive, TurnEnd, Written
 from dledger.core.log import MemoryLog
 from dledger.core.transitions import PeerState
 from dledger.core.types import Entry, EntryType, HardState, Role, frame_entry
-from tests.paper.harness import Group, Member, Packet, make_log, terms_of
+from tests.support.raft.harness import Group, Member, Packet, make_log, terms_of
 
 
 def append_of(log: MemoryLog, from_index: int, *, term: int, commit: int = 0, seq: int = 1) -> msg.Append:

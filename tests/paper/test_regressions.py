@@ -15,7 +15,7 @@ from dledger.core.log import MemoryLog
 from dledger.core.membership import AddLearner, Members, Promote, Remove
 from dledger.core.transitions import PeerState
 from dledger.core.types import EntryType, HardState, Role
-from tests.paper.harness import Group, Packet, make_log, terms_of
+from tests.support.raft.harness import Group, Packet, make_log, terms_of
 
 SMALL_MESSAGES = RaftConfig(message_bytes_max=1000, window_messages_max=2)
 

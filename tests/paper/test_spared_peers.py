@@ -9,7 +9,7 @@ from dledger.core.events import DiskState, PeerLost, Receive, Tick, Transfer
 from dledger.core.membership import AddLearner
 from dledger.core.messages import Append, AppendReply
 from dledger.core.types import Role
-from tests.paper.harness import Group
+from tests.support.raft.harness import Group
 
 PAUSE = 0.005
 

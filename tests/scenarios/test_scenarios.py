@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.scenarios.script import Script, files
+from tests.support.raft.script import Script, files
 
 
 def test_there_are_scenarios() -> None:

@@ -6,9 +6,8 @@ import re
 from pathlib import Path
 
 from quorate.remoting.codes import RequestCode
-from tests.unit.broker.processor_rig import ProcessorRig
-
-ROOT = Path(__file__).resolve().parents[2]
+from tests.support.broker.processor_rig import ProcessorRig
+from tests.support.trees import ROOT
 
 
 def lines_of(path: str) -> list[str]:

@@ -18,7 +18,7 @@ from quorate.client import Client
 from quorate.cluster import config
 from quorate.runtime.logs import get_logger
 from quorate.runtime.real import real_env
-from tests.trees import ROOT
+from tests.support.trees import ROOT
 
 RELEASED: dict[str, Any] = json.loads((ROOT / "tests" / "formats" / "v2" / "promises.json").read_text())
 POSITIONAL = ("POSITIONAL_ONLY", "POSITIONAL_OR_KEYWORD")

@@ -9,11 +9,11 @@ import pytest
 
 from quorate.remoting.command import Command
 from quorate.remoting.frames import Frame, decode_frame
-from tests.unit.broker import processor_rig
-from tests.unit.broker.processor_rig import ProcessorRig
-from tests.unit.broker.test_broker_transcripts import Replay, asker_of, pairs, replay_default_broker
-from tests.unit.namesrv.test_server import NAME_SERVER_CODES, name_server
-from tests.unit.remoting.answer_members import missing_members
+from tests.support.broker import processor_rig
+from tests.support.broker.processor_rig import ProcessorRig
+from tests.support.broker.transcripts import Replay, asker_of, pairs, replay_default_broker
+from tests.support.namesrv import NAME_SERVER_CODES, name_server
+from tests.support.response_members import missing_members
 
 
 class Members(Replay):

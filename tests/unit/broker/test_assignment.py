@@ -14,9 +14,10 @@ from quorate.remoting.codes import RequestCode, ResponseCode
 from quorate.remoting.command import Command
 from quorate.remoting.errors import ConnectFailed
 from quorate.remoting.fastjson import loads
-from tests.unit.broker.processor_rig import ProcessorRig, RigConnection
+from tests.support.broker.processor_rig import ProcessorRig, RigConnection
+from tests.support.trees import TESTS
 
-ROWS = json.loads((Path(__file__).parents[2] / "vectors" / "rebalance.json").read_text(encoding="utf-8"))
+ROWS = json.loads((TESTS / "vectors" / "rebalance.json").read_text(encoding="utf-8"))
 VECTORS = [row for row in ROWS if row["queues"]]
 
 

@@ -38,9 +38,10 @@ from quorate.remoting.command import Command
 from quorate.remoting.errors import ConnectionLost, RequestTimeout
 from quorate.remoting.fastjson import loads
 from quorate.remoting.pop_info import RETRY, RETRY_V2, pop_retry_topic
-from tests.unit.broker.processor_rig import ProcessorRig, RigConnection
+from tests.support.broker.processor_rig import ProcessorRig, RigConnection
+from tests.support.trees import TESTS
 
-TRANSCRIPTS = Path(__file__).parents[2] / "vectors" / "transcripts.json"
+TRANSCRIPTS = TESTS / "vectors" / "transcripts.json"
 
 
 @pytest.fixture

@@ -12,7 +12,7 @@ from broker.clients import ClientTable, ConsumerGroup
 from broker.subscriptions import Subscription, split_tags, tag_hashes
 from quorate.remoting.bodies import LockBatchResponseBody, decode_body
 from quorate.remoting.codes import RequestCode, ResponseCode
-from tests.unit.broker.processor_rig import ProcessorRig, RigConnection
+from tests.support.broker.processor_rig import ProcessorRig, RigConnection
 
 SETTINGS = ("CONSUME_PASSIVELY", "CLUSTERING", "CONSUME_FROM_LAST_OFFSET")
 

@@ -26,16 +26,8 @@ from quorate.remoting.errors import RemotingError
 from quorate.remoting.message_codec import decode_stored_many
 from quorate.remoting.pool import open_client
 from quorate.runtime.model import Env
-from quorate.runtime.testing import test_env, wait_until
-from tests.unit.broker.node_rig import LOG, cluster_of
-
-
-def send_ext(queue: int = 0, key: str = "", topic: str = "T") -> dict[str, Any]:
-    properties = f"TAGS\x01TagA\x02UNIQ_KEY\x01{key}\x02KEYS\x01k{key}\x02" if key else "TAGS\x01TagA\x02"
-    return {
-        "a": "PG", "b": topic, "c": "TBW102", "d": 4, "e": queue, "f": 0, "g": 1, "h": 0, "i": properties, "j": 0,
-        "k": False, "m": False,
-    }  # fmt: skip
+from tests.support.broker.node_rig import LOG, cluster_of, send_ext
+from tests.support.env import test_env, wait_until
 
 
 def pull_ext(offset: int, **changes: Any) -> dict[str, Any]:

@@ -18,8 +18,8 @@ from quorate.remoting.codes import RequestCode, ResponseCode
 from quorate.remoting.command import Command
 from quorate.remoting.errors import ConnectFailed
 from quorate.runtime.clock import RealClock
-from tests.unit.broker.processor_rig import ProcessorRig
-from tests.unit.broker.state_kit import copy_entries
+from tests.support.broker.processor_rig import ProcessorRig
+from tests.support.broker.state_kit import copy_entries
 
 
 class TwoGroups:

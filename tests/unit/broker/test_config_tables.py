@@ -9,7 +9,7 @@ import cbor2
 import pytest
 
 from quorate.remoting.bodies import SubscriptionGroupConfig, decode_body
-from tests.unit.broker.state_kit import copy_entries, make_node
+from tests.support.broker.state_kit import copy_entries, make_node
 
 POLICY = b"""{"groupName": "G", "retryMaxTimes": 3, "attributes": {"+a": "b"}, "groupRetryPolicy":
     {"type": "CUSTOMIZED", "customizedRetryPolicy": {"next": [1000, 5000]}}}"""

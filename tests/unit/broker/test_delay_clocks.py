@@ -16,27 +16,10 @@ from broker.queue_repair import UnitsLost
 from broker.timers.delay_service import DelayService
 from broker.timers.delay_times import DelayTimes
 from quorate.remoting.bodies import TopicConfig
-from quorate.runtime.clock import RealClock
-from tests.unit.broker.state_kit import START_MS, Node, copy_entries, make_node
+from tests.support.broker.clocks import HOUR_MS, HostClock, node_of, seconds_until
+from tests.support.broker.state_kit import START_MS, Node, copy_entries
 
-HOUR_MS = 3_600_000
 FIVE_SECONDS = "DELAY\x012\x02UNIQ_KEY\x01%s\x02"
-
-
-class HostClock(RealClock):
-    """Time as it passes, and a date that somebody sets."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.ahead_ms = 0
-        self._start = trio.current_time()
-
-    def wall_ms(self) -> int:
-        return START_MS + self.ahead_ms + round((trio.current_time() - self._start) * 1000)
-
-
-def node_of(folder: Path, clock: Any, *, leading: bool = True, **changes: Any) -> Node:
-    return make_node(folder, leading=leading, clock=clock, **changes)
 
 
 @asynccontextmanager
@@ -53,15 +36,6 @@ async def running(node: Node) -> AsyncIterator[None]:
         nursery.start_soon(commit)
         yield
         nursery.cancel_scope.cancel()
-
-
-async def seconds_until(node: Node, messages: int) -> float:
-    """How long it takes until this many messages are in queue 0 of T."""
-    begun = trio.current_time()
-    with trio.fail_after(3 * HOUR_MS / 1000):
-        while node.state.queues.max_offset("T", 0) < messages:  # noqa: ASYNC110
-            await trio.sleep(0.01)
-    return trio.current_time() - begun
 
 
 @pytest.mark.parametrize("later_ms", [-HOUR_MS, HOUR_MS, 0])

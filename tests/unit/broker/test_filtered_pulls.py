@@ -17,7 +17,7 @@ from quorate.remoting.codes import PULL_SUBSCRIPTION, PULL_SUSPEND, RequestCode,
 from quorate.remoting.command import Command
 from quorate.remoting.message import host_to_bytes
 from quorate.remoting.message_codec import decode_stored_many, encode_record
-from tests.unit.broker.processor_rig import ProcessorRig, RigConnection
+from tests.support.broker.processor_rig import ProcessorRig, RigConnection
 
 PULL = RequestCode.PULL_MESSAGE
 PARKING: dict[str, Any] = {"sysFlag": PULL_SUBSCRIPTION | PULL_SUSPEND, "suspendTimeoutMillis": 15_000}

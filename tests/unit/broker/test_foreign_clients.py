@@ -9,7 +9,7 @@ import pytest
 
 from quorate.remoting.bodies import ConsumerConnection, decode_body
 from quorate.remoting.codes import RequestCode, ResponseCode
-from tests.unit.broker.processor_rig import ProcessorRig
+from tests.support.broker.processor_rig import ProcessorRig
 
 
 async def test_the_c_library_sends_enums_as_ordinals_and_numbers_as_text(tmp_path: Path) -> None:

@@ -12,7 +12,7 @@ import trio.testing
 from broker import forward
 from broker.forward import BUDGET_S, HELD_REQUESTS_MAX, HOLD_S
 from quorate.remoting.codes import RequestCode, ResponseCode
-from tests.unit.broker.processor_rig import ProcessorRig, RigConnection
+from tests.support.broker.processor_rig import ProcessorRig, RigConnection
 
 KEYED = "UNIQ_KEY\x010A0000051F901B6D7A4F0B1B2C3D0001\x02"
 

@@ -16,7 +16,7 @@ from broker.key_index import KeyIndex
 from broker.records import UNIT
 from broker.store_files import StoreFiles
 from quorate.runtime.faults import FaultyFiles
-from tests.unit.broker.state_kit import ManualClock, make_env, make_node
+from tests.support.broker.state_kit import ManualClock, make_env, make_node
 
 GREAT = 1 << 40
 

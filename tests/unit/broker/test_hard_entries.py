@@ -17,10 +17,10 @@ from broker.skipped import SKIPPED_FILE, skip_entry
 from broker.staging import Staged
 from broker.tables import InvariantBroken
 from quorate.remoting.bodies import SubscriptionGroupConfig, TopicConfig
-from quorate.runtime.testing import wait_until
-from tests.unit.broker.state_kit import Node, copy_entries, make_node, tables_of
-from tests.unit.broker.test_state_over_raft import running
-from tests.unit.cli.test_cli_verbs import invoke
+from tests.support.broker.state_kit import Node, copy_entries, make_node, tables_of
+from tests.support.broker.state_over_raft import running
+from tests.support.cli import invoke
+from tests.support.env import wait_until
 
 
 @pytest.fixture

@@ -13,8 +13,8 @@ import trio.testing
 
 from broker.forward import HELD_REQUESTS_MAX, OFFSET_QUERY_S
 from quorate.remoting.codes import RequestCode, ResponseCode
-from tests.unit.broker.processor_rig import ProcessorRig, RigConnection
-from tests.unit.broker.state_kit import log_offset
+from tests.support.broker.processor_rig import ProcessorRig, RigConnection
+from tests.support.broker.state_kit import log_offset
 
 QUERY = RequestCode.QUERY_CONSUMER_OFFSET
 ASKED = {"consumerGroup": "TOOLS_CONSUMER", "topic": "T", "queueId": 0}

@@ -12,9 +12,9 @@ from broker.queue_repair import UnitsLost
 from broker.records import UNIT, UNIT_BYTES
 from quorate.runtime.files import RealFiles
 from quorate.runtime.model import File
-from quorate.runtime.testing import wait_until
-from tests.unit.broker.test_queue_repair import OPTIONS, all_units, fill
-from tests.unit.broker.test_state_over_raft import running
+from tests.support.broker.queue_files import OPTIONS, all_units, fill
+from tests.support.broker.state_over_raft import running
+from tests.support.env import wait_until
 
 QUEUES = 30
 FILE_UNITS = 10

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from broker.records import keys_of
-from tests.unit.broker.state_kit import Node, copy_entries, make_node
+from tests.support.broker.state_kit import Node, copy_entries, make_node
 
 
 @pytest.mark.parametrize(

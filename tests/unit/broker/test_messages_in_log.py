@@ -12,7 +12,7 @@ from broker.records import UNIT
 from quorate.remoting.codes import RequestCode
 from quorate.remoting.message_codec import decode_stored_many
 from quorate.remoting.outbox import Stored
-from tests.unit.broker.processor_rig import ProcessorRig
+from tests.support.broker.processor_rig import ProcessorRig
 
 
 class _Log:

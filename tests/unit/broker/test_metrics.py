@@ -10,10 +10,9 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from broker.errors import StartupError
 from broker.node import BrokerNode
-from quorate.runtime.testing import test_env, wait_until
-from tests.unit.broker.node_rig import cluster_of
-from tests.unit.broker.processor_rig import broker_config
-from tests.unit.broker.test_broker_node import send_ext
+from tests.support.broker.node_rig import cluster_of, send_ext
+from tests.support.broker.processor_rig import broker_config
+from tests.support.env import test_env, wait_until
 
 Samples = dict[str, list[tuple[dict[str, str], float]]]
 

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from quorate.remoting.codes import RequestCode, ResponseCode
-from tests.unit.broker.pop_client import PopClient, pop_ext
+from tests.support.broker.pop_client import PopClient, pop_ext
 
 NUMBERS = ("queueId", "maxMsgNums", "invisibleTime", "pollTime", "bornTime", "initMode")
 

@@ -13,7 +13,7 @@ from typing import Any
 import trio
 from trio.testing import MockClock
 
-from tests.unit.broker.processor_rig import ProcessorRig, RigConnection
+from tests.support.broker.processor_rig import ProcessorRig, RigConnection
 
 NUMBERS = (
     "queueId", "queueOffset", "maxMsgNums", "sysFlag", "commitOffset", "suspendTimeoutMillis", "subVersion", "offset",

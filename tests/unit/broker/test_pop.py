@@ -19,9 +19,9 @@ from quorate.remoting.bodies import TopicConfig
 from quorate.remoting.codes import RequestCode, ResponseCode
 from quorate.remoting.fastjson import loads
 from quorate.remoting.message_codec import decode_stored
-from tests.unit.broker.pop_client import PopClient, ack_ext, pop_ext, popped
-from tests.unit.broker.processor_rig import ProcessorRig, RigConnection
-from tests.unit.broker.state_kit import copy_entries
+from tests.support.broker.pop_client import PopClient, ack_ext, pop_ext, popped
+from tests.support.broker.processor_rig import ProcessorRig, RigConnection
+from tests.support.broker.state_kit import copy_entries
 
 HOUR_S = 3_600
 

@@ -9,8 +9,8 @@ import trio
 
 from quorate.remoting.codes import RequestCode
 from quorate.remoting.command import Command
-from tests.unit.broker.node_rig import cluster_of
-from tests.unit.broker.pop_client import ack_ext, pop_ext, popped
+from tests.support.broker.node_rig import cluster_of
+from tests.support.broker.pop_client import ack_ext, pop_ext, popped
 
 INVISIBLE_MS = 1_000
 

@@ -12,7 +12,7 @@ import pytest
 import trio
 
 from quorate.remoting.codes import RequestCode
-from tests.unit.broker.pop_client import PopClient, ack_ext, pop_ext
+from tests.support.broker.pop_client import PopClient, ack_ext, pop_ext
 
 ODD_VALUES = [
     "",

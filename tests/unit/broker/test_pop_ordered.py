@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from quorate.remoting.codes import RequestCode, ResponseCode
-from tests.unit.broker.pop_client import PopClient, ack_ext, pop_ext, popped
-from tests.unit.broker.processor_rig import RigConnection
+from tests.support.broker.pop_client import PopClient, ack_ext, pop_ext, popped
+from tests.support.broker.processor_rig import RigConnection
 
 
 @pytest.fixture

@@ -19,7 +19,7 @@ from quorate.remoting.codes import (
 )
 from quorate.remoting.command import Command
 from quorate.remoting.message_codec import decode_stored_many
-from tests.unit.broker.processor_rig import ProcessorRig, RigConnection
+from tests.support.broker.processor_rig import ProcessorRig, RigConnection, heartbeat
 
 PULL = RequestCode.PULL_MESSAGE
 
@@ -33,14 +33,6 @@ async def rig(tmp_path: Path) -> ProcessorRig:
 
 def bodies(answer: Command) -> list[bytes]:
     return [bytes(message.body) for message in decode_stored_many(bytes(answer.body))]
-
-
-def heartbeat(group: str = "CG", expression: str = "*", version: int = 1, model: str = "CLUSTERING") -> bytes:
-    return (
-        f'{{"clientID":"c1","consumerDataSet":[{{"groupName":"{group}","consumeType":"CONSUME_PASSIVELY",'
-        f'"messageModel":"{model}","consumeFromWhere":"CONSUME_FROM_LAST_OFFSET","subscriptionDataSet":[{{"topic":"T",'
-        f'"subString":"{expression}","subVersion":{version}}}]}}],"producerDataSet":[]}}'
-    ).encode()
 
 
 async def test_messages_come_as_they_were_stored(rig: ProcessorRig) -> None:

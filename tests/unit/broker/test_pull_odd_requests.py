@@ -11,7 +11,7 @@ import pytest
 import trio
 
 from quorate.remoting.codes import RequestCode
-from tests.unit.broker.processor_rig import ProcessorRig
+from tests.support.broker.processor_rig import ProcessorRig
 
 HUGE = "A" * 70_000
 ODD_VALUES = ["", "x", "-1", "1.5", "null", "1" * 40, str(2**63 - 1), str(-(2**63)), "é\x01\x02", HUGE]

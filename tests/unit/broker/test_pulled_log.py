@@ -17,8 +17,8 @@ from quorate.remoting.command import Command
 from quorate.remoting.errors import ConnectionLost, ResponseError
 from quorate.remoting.message_codec import decode_stored_many
 from quorate.remoting.pool import Client
-from quorate.runtime.testing import wait_until
-from tests.unit.broker.node_rig import Cluster, cluster_of
+from tests.support.broker.node_rig import Cluster, cluster_of
+from tests.support.env import wait_until
 
 QUEUES = 3
 

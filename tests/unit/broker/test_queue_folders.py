@@ -16,12 +16,13 @@ from broker.key_index import KeysLost
 from broker.queue_repair import UnitsLost
 from broker.records import decode_record
 from broker.upkeep import Upkeep
-from quorate.runtime.testing import wait_until
-from tests.formats.unpack import unpack
-from tests.unit.broker.state_kit import Node, make_node
-from tests.unit.broker.test_state_over_raft import running
+from tests.support.broker.state_kit import Node, make_node
+from tests.support.broker.state_over_raft import running
+from tests.support.env import wait_until
+from tests.support.formats import unpack
+from tests.support.trees import TESTS
 
-RELEASED = Path(__file__).parents[2] / "formats" / "v2" / "long-names.tar.gz"
+RELEASED = TESTS / "formats" / "v2" / "long-names.tar.gz"
 
 
 @pytest.fixture

@@ -8,7 +8,7 @@ import pytest
 
 from quorate.remoting.bodies import SubscriptionGroupConfig, TopicConfig
 from quorate.remoting.codes import TOPIC_UNIT_SUBSCRIPTION
-from tests.unit.broker.state_kit import Node, copy_entries, make_node, send_fields, tables_of
+from tests.support.broker.state_kit import Node, copy_entries, make_node, send_fields, tables_of
 
 
 @pytest.fixture

@@ -14,12 +14,9 @@ from broker.key_index import KeysLost
 from broker.queue_repair import UnitsLost
 from broker.records import UNIT_BYTES
 from quorate.runtime.files import RealFile, identity_of
-from quorate.runtime.testing import wait_until
-from tests.unit.broker.test_state_over_raft import Broker, running
-
-FILE_UNITS = 400
-MESSAGES = 1100
-OPTIONS = {"segment_bytes": 65_536, "queue_flush_interval_ms": 5, "queue_file_units": FILE_UNITS}
+from tests.support.broker.queue_files import FILE_UNITS, MESSAGES, OPTIONS, all_units, fill
+from tests.support.broker.state_over_raft import running
+from tests.support.env import wait_until
 
 
 def make_unreadable(path: Path, patch: pytest.MonkeyPatch) -> None:
@@ -47,18 +44,6 @@ FAULTS: dict[str, Callable[[Path, pytest.MonkeyPatch], object]] = {
     "truncated": lambda path, _patch: os.truncate(path, 1001),
     "removed": lambda path, _patch: path.unlink(),
 }
-
-
-def all_units(broker: Broker) -> bytes:
-    return broker.state.queues.units("T", 0, 0, MESSAGES * 2)
-
-
-async def fill(broker: Broker, first: int) -> None:
-    """Messages of two queues take turns."""
-    for start in range(first, first + MESSAGES, 100):
-        bodies = [str(number).encode() for number in range(start, start + 100)]
-        await broker.put_all(bodies, properties=f"TAGS\x01t{start}\x02", queue_id=0)
-        await broker.put_all([b"other" + body for body in bodies[:20]], queue_id=1)
 
 
 @pytest.mark.parametrize("number", [0, 1, 2])

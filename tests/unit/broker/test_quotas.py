@@ -12,7 +12,7 @@ import trio.testing
 from broker.quotas import Rate, count_messages
 from quorate.remoting.codes import RequestCode, ResponseCode
 from quorate.remoting.message_codec import encode_batch_item
-from tests.unit.broker.processor_rig import ProcessorRig, RigConnection
+from tests.support.broker.processor_rig import ProcessorRig, RigConnection
 
 
 def send_ext(topic: str, *, batch: bool = False) -> dict[str, Any]:

@@ -17,7 +17,7 @@ from dledger.errors import LedgerError, NotLeader
 from dledger.store.checkpoint import unpack_checkpoint, write_checkpoint
 from quorate.remoting.codes import RequestCode, ResponseCode
 from quorate.remoting.command import Command
-from tests.unit.broker.processor_rig import ProcessorRig
+from tests.support.broker.processor_rig import ProcessorRig
 
 
 @pytest.fixture

@@ -14,7 +14,7 @@ from broker.routes import Effect, Lead
 from quorate.remoting.codes import RequestCode, ResponseCode
 from quorate.remoting.fastjson import loads
 from quorate.remoting.message import MessageQueue
-from tests.unit.broker.processor_rig import ProcessorRig, RigConnection
+from tests.support.broker.processor_rig import ProcessorRig, RigConnection
 
 QUEUE = {"topic": "T", "queueId": 0}
 READS: dict[RequestCode, dict[str, Any]] = {

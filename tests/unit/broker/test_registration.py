@@ -21,9 +21,9 @@ from quorate.remoting.codes import MASTER_ID, RequestCode
 from quorate.remoting.command import Command
 from quorate.remoting.pool import Client
 from quorate.remoting.topic_versions import version_text
-from quorate.runtime.testing import test_env, wait_until
-from tests.unit.broker.node_rig import Cluster, cluster_of
-from tests.unit.broker.state_kit import make_node
+from tests.support.broker.node_rig import Cluster, cluster_of
+from tests.support.broker.state_kit import make_node
+from tests.support.env import test_env, wait_until
 
 TOLD = (RequestCode.REGISTER_BROKER, RequestCode.QUERY_DATA_VERSION)
 

@@ -10,11 +10,12 @@ import pytest
 from quorate.remoting.codes import RequestCode, ResponseCode
 from quorate.remoting.command import Command
 from quorate.remoting.pool import Client
-from tests.formats.holdings import MESSAGES, holdings, lost
-from tests.formats.unpack import unpack
-from tests.unit.broker.node_rig import Cluster, cluster_of
+from tests.support.broker.node_rig import Cluster, cluster_of
+from tests.support.formats import unpack
+from tests.support.holdings import MESSAGES, holdings, lost
+from tests.support.trees import TESTS
 
-FORMATS = Path(__file__).parents[2] / "formats" / "v2"
+FORMATS = TESTS / "formats" / "v2"
 SENT = 5
 
 

@@ -11,7 +11,7 @@ import trio
 from quorate.remoting.codes import PULL_COMMIT_OFFSET, PULL_SUBSCRIPTION, PULL_SUSPEND, RequestCode, ResponseCode
 from quorate.remoting.command import Command
 from quorate.remoting.message_codec import decode_stored_many
-from tests.unit.broker.processor_rig import ProcessorRig, RigConnection
+from tests.support.broker.processor_rig import ProcessorRig, RigConnection
 
 PULL = RequestCode.PULL_MESSAGE
 GROUP = "TOOLS_CONSUMER"

@@ -10,7 +10,7 @@ import pytest
 from broker.checkpoints import decode_checkpoint
 from broker.tables import Operation, PendingTable
 from quorate.remoting.bodies import TopicConfig
-from tests.unit.broker.state_kit import Node, copy_entries, make_node
+from tests.support.broker.state_kit import Node, copy_entries, make_node
 
 
 class Notes(PendingTable[str, str]):

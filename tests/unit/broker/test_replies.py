@@ -18,7 +18,7 @@ from quorate.remoting.command import Command
 from quorate.remoting.errors import ConnectionLost, RequestTimeout
 from quorate.remoting.message import string_to_properties
 from quorate.remoting.message_codec import decode_stored
-from tests.unit.broker.processor_rig import ProcessorRig, RigConnection
+from tests.support.broker.processor_rig import ProcessorRig, RigConnection
 
 CLIENT = "10.0.0.5@1#2"
 TOPIC = "DefaultCluster_REPLY_TOPIC"

@@ -16,14 +16,15 @@ from broker.key_index import topic_seed
 from broker.known_keys import PROBES
 from broker.state import NOTHING_NEEDED, BrokerState
 from broker.tables import InvariantBroken
-from broker.testing import MemoryConnection, MemoryGroup
 from broker.timers.delay_service import DelayService
 from broker.upkeep import Upkeep
 from dledger.core.types import Role
 from dledger.errors import LogDamaged
 from quorate.remoting.bodies import TopicConfig
 from quorate.remoting.codes import SCHEDULE_TOPIC
-from tests.unit.broker.state_kit import (
+from tests.support.broker.memory import MemoryConnection, MemoryGroup
+from tests.support.broker.queue_files import SMALL, busy
+from tests.support.broker.state_kit import (
     Node,
     copy_entries,
     known_keys,
@@ -32,7 +33,6 @@ from tests.unit.broker.state_kit import (
     make_node,
     tables_of,
 )
-from tests.unit.broker.test_state_files import SMALL, busy
 
 
 def take_over(node: Node, source: Node, blob: bytes | None, first_index: int = 1) -> int:

@@ -8,7 +8,7 @@ import pytest
 
 from quorate.remoting.codes import RequestCode
 from quorate.remoting.errors import RemoteProtocolError
-from tests.unit.broker.processor_rig import ProcessorRig
+from tests.support.broker.processor_rig import ProcessorRig
 
 
 async def test_a_turn_follows_each_read_and_also_one_that_ends_in_garbage(tmp_path: Path) -> None:

@@ -15,15 +15,16 @@ from broker.key_index import index_key
 from broker.processors.send_back import SendBackProcessor
 from broker.records import decode_record
 from broker.staging import Staged
-from broker.testing import MemoryConnection
 from quorate.remoting.bodies import SubscriptionGroupConfig, TopicConfig
 from quorate.remoting.command import Command
 from quorate.remoting.frames import FrameReader, decode_frame
 from quorate.remoting.message import tags_code
 from quorate.remoting.message_codec import decode_stored, encode_batch_item
-from tests.unit.broker.state_kit import START_MS, Node, copy_entries, frame_of, make_node, send_fields, tables_of
+from tests.support.broker.memory import MemoryConnection
+from tests.support.broker.state_kit import START_MS, Node, copy_entries, frame_of, make_node, send_fields, tables_of
+from tests.support.trees import TESTS
 
-VECTORS = Path(__file__).parents[2] / "vectors" / "transcripts.json"
+VECTORS = TESTS / "vectors" / "transcripts.json"
 
 
 @pytest.fixture

@@ -15,12 +15,12 @@ from hypothesis import strategies as st
 
 from broker.dedup import DedupFiles, SavedGeneration
 from broker.forward import ForwardedConnection
-from broker.testing import MemoryConnection
 from broker.upkeep import Upkeep
 from quorate.remoting.command import Command
 from quorate.remoting.frames import FrameReader, decode_frame
 from quorate.remoting.message_codec import encode_batch_item
-from tests.unit.broker.state_kit import START_MS, ManualClock, Node, copy_entries, frame_of, make_node, send_fields
+from tests.support.broker.memory import MemoryConnection
+from tests.support.broker.state_kit import START_MS, ManualClock, Node, copy_entries, frame_of, make_node, send_fields
 
 KEY = "UNIQ_KEY\x01OBJECT\x02WAIT\x01true\x02"
 _ports = itertools.count(50_100)

@@ -7,11 +7,11 @@ from pathlib import Path
 import pytest
 
 from broker.processors.parked_sends import RELEASED_SENDS
-from broker.testing import MemoryConnection
 from quorate.remoting.bodies import TopicConfig
 from quorate.remoting.frames import FrameReader, decode_frame
 from quorate.remoting.message_codec import decode_stored, encode_batch_item
-from tests.unit.broker.state_kit import Node, make_node
+from tests.support.broker.memory import MemoryConnection
+from tests.support.broker.state_kit import Node, make_node
 
 
 @pytest.fixture

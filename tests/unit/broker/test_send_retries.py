@@ -13,8 +13,8 @@ from quorate.remoting.command import Command
 from quorate.remoting.frames import FrameReader, decode_frame
 from quorate.remoting.message import MessageExt, MessageQueue
 from quorate.remoting.message_codec import decode_stored, encode_batch_item
-from tests.unit.broker.processor_rig import ProcessorRig, RigConnection
-from tests.unit.broker.state_kit import Node, make_node
+from tests.support.broker.processor_rig import ProcessorRig, RigConnection
+from tests.support.broker.state_kit import Node, make_node
 
 
 @pytest.fixture

@@ -9,7 +9,7 @@ import pytest
 
 from quorate.remoting.codes import RequestCode, ResponseCode
 from quorate.remoting.fastjson import loads
-from tests.unit.broker.processor_rig import ProcessorRig
+from tests.support.broker.processor_rig import ProcessorRig
 
 GROUP = {
     "groupName": "G",

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import sys
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -16,8 +15,9 @@ from broker.sql92.errors import WrongExpression
 from broker.sql92.filters import CACHED_LENGTH_MAX, LENGTH_MAX, Filter, FilterCache
 from broker.sql92.parser import Parser
 from broker.sql92.terms import DEPTH_MAX
+from tests.support.trees import TESTS
 
-VECTORS = json.loads((Path(__file__).parents[2] / "vectors" / "sql92.json").read_text())
+VECTORS = json.loads((TESTS / "vectors" / "sql92.json").read_text())
 PROPERTIES: dict[str, str] = VECTORS["properties"]
 MORE_PROPERTIES = PROPERTIES | {"real": "1e3", "blank": " 5 ", "zeros": "007", "float": "5f", "nan": "NaN"}
 

@@ -22,8 +22,8 @@ from quorate.remoting.bodies import SubscriptionGroupConfig, TopicConfig
 from quorate.remoting.codes import SCHEDULE_TOPIC
 from quorate.remoting.message import MessageQueue
 from quorate.remoting.message_codec import decode_stored, encode_batch_item
-from quorate.runtime.testing import wait_until
-from tests.unit.broker.state_kit import ManualClock, Node, copy_entries, log_offset, make_node, tables_of
+from tests.support.broker.state_kit import ManualClock, Node, copy_entries, log_offset, make_node, tables_of
+from tests.support.env import wait_until
 
 
 @pytest.fixture

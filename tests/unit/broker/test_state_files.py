@@ -38,28 +38,29 @@ from broker.records import (
     store_timestamp_of,
 )
 from broker.state import BrokerState
-from broker.testing import MemoryConnection, MemoryGroup
 from broker.upkeep import Upkeep
-from quorate.remoting.bodies import SubscriptionGroupConfig, TopicConfig
+from quorate.remoting.bodies import TopicConfig
 from quorate.remoting.codes import SCHEDULE_TOPIC
-from quorate.remoting.message import MessageQueue, string_to_properties
+from quorate.remoting.message import string_to_properties
 from quorate.runtime.files import RealFile, RealFiles
 from quorate.runtime.model import File
-from tests.unit.broker.state_kit import (
+from tests.support.broker.memory import MemoryConnection, MemoryGroup
+from tests.support.broker.queue_files import SMALL, busy
+from tests.support.broker.state_kit import (
     Log,
     ManualClock,
     Node,
     copy_entries,
     known_keys,
-    log_offset,
     make_config,
     make_env,
     make_node,
     tables_of,
 )
-from tests.unit.dledger.store.crash_files import CrashFiles
+from tests.support.dledger.crash_files import CrashFiles
+from tests.support.trees import TESTS
 
-VECTORS = Path(__file__).parents[2] / "vectors"
+VECTORS = TESTS / "vectors"
 STORE = json.loads((VECTORS / "store.json").read_text())
 HASHES = json.loads((VECTORS / "hashes.json").read_text())
 
@@ -535,28 +536,6 @@ def make_again(folder: Path, clock: ManualClock) -> Node:
     group = MemoryGroup(state, leading=False)
     state.attach(group)  # type: ignore[arg-type]
     return Node(state, group, SendProcessor(state), clock, log, MemoryConnection())
-
-
-SMALL: dict[str, Any] = {"queue_file_units": 7, "queue_flush_bytes": 60, "index_segment_keys": 16, "dedup_keys": 40}
-
-
-def busy(node: Node, count: int, start: int = 0) -> None:
-    """Sends of all kinds and operations, committed."""
-    for number in range(start, start + count):
-        properties = f"UNIQ_KEY\x01N{number}\x02KEYS\x01k{number % 5}\x02TAGS\x01t\x02"
-        node.put("T" if number % 3 else "U", b"%d" % number, properties, queue_id=number % 4)
-        if number % 7 == 0:
-            node.put("T", b"late", f"DELAY\x012\x02UNIQ_KEY\x01L{number}\x02")
-        if number % 10 == 0:
-            node.clock.advance(900)
-            log_offset(node.state, "g", number)
-            node.state.propose_op(("delay", 2, number // 7), lambda ok, reason: None)
-            queue = MessageQueue(topic="T", broker_name="b", queue_id=number % 3)
-            node.state.locks.lock("g", f"c{number}", [queue], lambda granted: None)
-            group = SubscriptionGroupConfig(group_name=f"g{number}")
-            node.state.propose_op(("group_put", group), lambda ok, reason: None)
-            node.settle()
-    node.settle()
 
 
 @pytest.mark.parametrize("covered", [0, 1, 60, 100])

@@ -15,12 +15,13 @@ from typing import Any
 import cbor2
 import trio
 
-from broker.testing import MemoryEntry
 from quorate.remoting.bodies import SubscriptionGroupConfig, TopicConfig, decode_body
 from quorate.remoting.message import MessageQueue
-from tests.unit.broker.state_kit import START_MS, Node, copy_entries, make_node, tables_of
+from tests.support.broker.memory import MemoryEntry
+from tests.support.broker.state_kit import START_MS, Node, copy_entries, make_node, tables_of
+from tests.support.trees import TESTS
 
-FORMATS = Path(__file__).parents[2] / "formats" / "v2"
+FORMATS = TESTS / "formats" / "v2"
 RECORDED = FORMATS / "tables.cbor"
 RELEASED = FORMATS / "tables-released.cbor"
 POLICY = b"""{"groupName": "G2", "retryMaxTimes": 3, "retryQueueNums": 3, "attributes": {"+a": "b"}, "groupRetryPolicy":

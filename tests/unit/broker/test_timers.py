@@ -21,9 +21,9 @@ from broker.timers.wheel import NEVER_MS, TimerWheel
 from broker.topics import TIMER_TOPIC
 from quorate.remoting.codes import RequestCode, ResponseCode
 from quorate.remoting.command import Command
-from tests.unit.broker.processor_rig import ProcessorRig, RigConnection
-from tests.unit.broker.state_kit import START_MS, Node, copy_entries, make_node, send_fields
-from tests.unit.broker.test_delay_clocks import HOUR_MS, HostClock, node_of, seconds_until
+from tests.support.broker.clocks import HOUR_MS, HostClock, node_of, seconds_until
+from tests.support.broker.processor_rig import ProcessorRig, RigConnection
+from tests.support.broker.state_kit import START_MS, Node, copy_entries, make_node, send_fields
 
 PROPERTIES = (
     "TIMER_DELAY_SEC", "TIMER_DELAY_MS", "TIMER_DELIVER_MS", "TIMER_OUT_MS", "DELAY", "REAL_TOPIC", "REAL_QID",

@@ -20,9 +20,9 @@ from broker.transactions.questions import TransactionQuestions
 from quorate.remoting.codes import RequestCode
 from quorate.remoting.command import Command
 from quorate.remoting.message_codec import decode_stored_many
-from quorate.runtime.testing import wait_until
-from tests.unit.broker.processor_rig import ProcessorRig, RigConnection
-from tests.unit.broker.test_transactions import COMMIT, ROLL_BACK, end, half_ext, send_half, stored
+from tests.support.broker.processor_rig import ProcessorRig, RigConnection
+from tests.support.broker.transactions import COMMIT, ROLL_BACK, end, half_ext, send_half, stored
+from tests.support.env import wait_until
 
 QUICK = {"transaction_check_interval_ms": 40, "transaction_timeout_ms": 4}
 

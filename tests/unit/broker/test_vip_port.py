@@ -8,13 +8,13 @@ from typing import Any
 import trio
 
 from broker.node import BrokerNode
-from broker.testing import node_config
 from quorate.remoting.codes import RequestCode
 from quorate.remoting.errors import ConnectFailed
 from quorate.remoting.pool import open_client
 from quorate.runtime.logs import get_logger
 from quorate.runtime.model import Env
-from quorate.runtime.testing import test_env
+from tests.support.broker.memory import node_config
+from tests.support.env import test_env
 
 LOG = get_logger("test")
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from chaos.live.afterwards import OPENED_MAX, _count_open, digest_of_log
-from quorate.runtime.testing import test_env as make_env
+from tests.support.env import test_env as make_env
 
 FILES = make_env().files
 

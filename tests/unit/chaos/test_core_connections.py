@@ -11,7 +11,7 @@ from chaos.sim.core.world import World
 from dledger.core.events import PeerLost, PeerUp, Receive
 from dledger.core.messages import Append, AppendReply, PreVote
 from dledger.core.types import EntryType, frame_entry
-from tests.unit.chaos.test_core_disk import quiet_plan
+from tests.support.simulator import quiet_plan
 
 
 class Pair:

@@ -5,24 +5,10 @@ from __future__ import annotations
 import attrs
 
 from chaos.sim.core.entry_disk import SimDisk
-from chaos.sim.core.plan import Plan, draw_plan
+from chaos.sim.core.plan import Plan
 from chaos.sim.core.world import World
 from dledger.core.types import HEADER_BYTES, Entry, EntryType, HardState, frame_entry, next_position
-
-SEGMENT_BYTES = 4096
-
-
-def quiet_plan(seed: int = 1, **changes: object) -> Plan:
-    """A plan on which nothing happens by itself."""
-    calm = {
-        "nodes": 3,
-        "spares": 0,
-        "sync": True,
-        "threaded_writes": False,
-        "segment_bytes": SEGMENT_BYTES,
-        "drift": 0.0,
-    }
-    return attrs.evolve(draw_plan(seed), **{**calm, **changes})
+from tests.support.simulator import SEGMENT_BYTES, quiet_plan
 
 
 def disk_with(entries: int, *, durable: int | None = None, plan: Plan | None = None) -> SimDisk:

@@ -10,7 +10,7 @@ import pytest
 from click.testing import CliRunner
 
 from chaos.commands import chaos_group
-from tests.trees import product_modules, within
+from tests.support.trees import product_modules, within
 
 WRITTEN_BEFORE = Path(__file__).parent / "scenarios"
 """One file of each engine, as earlier versions wrote them."""

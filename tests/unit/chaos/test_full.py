@@ -36,7 +36,7 @@ from chaos.sim.scenario import Scenario, draw_schedule
 from chaos.sim.scenario_file import BadScenario, read_scenario, write_scenario
 from dledger import lifecycle
 from dledger.group import RaftGroup
-from tests.trees import ROOT
+from tests.support.trees import ROOT
 
 
 def short(seed: int, **changes: Any) -> FullPlan:

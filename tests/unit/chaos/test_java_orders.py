@@ -21,7 +21,7 @@ from chaos.workloads.workload import Stage
 from quorate.cluster.layout import ClusterError
 from quorate.runtime.piped_programs import piped_program
 from quorate.runtime.real import real_env
-from quorate.runtime.testing import wait_until
+from tests.support.env import wait_until
 
 READY = """
 import json, sys

@@ -16,8 +16,8 @@ from chaos.live.scenario import Topology
 from quorate.cluster.config import Address
 from quorate.runtime.free_ports import take_ports
 from quorate.runtime.model import Stream
-from quorate.runtime.testing import test_env as make_env
-from quorate.runtime.testing import wait_until
+from tests.support.env import test_env as make_env
+from tests.support.env import wait_until
 
 OUT, BACK = ("n0", "n1"), ("n1", "n0")
 

@@ -9,7 +9,7 @@ import trio
 
 from chaos.sim.machines import clock
 from chaos.sim.machines.clock import EPOCH_MS, NodeClock, VirtualTime
-from tests.unit.chaos.machines_kit import Kit, play
+from tests.support.simulator import Kit, play
 
 
 def clock_of(kit: Kit, *, rate: float = 1.0) -> NodeClock:

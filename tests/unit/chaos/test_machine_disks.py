@@ -14,7 +14,7 @@ from chaos.sim.machines.disk import DIRTY_WRITES_MAX, Disk
 from chaos.sim.machines.life import Dead
 from chaos.sim.machines.process import Process
 from quorate.runtime.files import Locked
-from tests.unit.chaos.machines_kit import Kit, play
+from tests.support.simulator import Kit, play
 
 SEEDS = range(20)
 

@@ -11,7 +11,7 @@ import trio
 from chaos.sim.machines.life import Dead
 from chaos.sim.machines.network import WINDOW_BYTES, SimStream
 from chaos.sim.machines.process import Process
-from tests.unit.chaos.machines_kit import LATENCY, Kit, play
+from tests.support.simulator import LATENCY, Kit, play
 
 PORT = 7000
 SLACK = 1e-6

@@ -13,7 +13,7 @@ from chaos.live import nemesis
 from chaos.live.faults.fault import Fault, NoEffect
 from chaos.live.nemesis import Nemesis
 from chaos.live.scenario import Step
-from quorate.runtime.testing import test_env as make_env
+from tests.support.env import test_env as make_env
 
 NODES = ("n0", "n1", "n2")
 

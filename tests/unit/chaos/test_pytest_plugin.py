@@ -13,7 +13,7 @@ import trio
 
 import quorate
 from chaos.sim.full.guest import NotAsPromised, SimulatedCluster
-from tests.trees import ROOT
+from tests.support.trees import ROOT
 
 (EXAMPLE,) = re.findall(r"```python\n(# test_shop.py.*?)```", (ROOT / "docs/chaos.md").read_text("utf-8"), re.DOTALL)
 TOO_EARLY = "        self.accepted.add(number)\n"

@@ -12,7 +12,7 @@ from chaos.live.links import CLIENTS, Shape
 from chaos.live.scenario import Topology
 from chaos.live.switch import BUFFERED_S, Switch
 from quorate.runtime import namespaces
-from quorate.runtime.testing import test_env as make_env
+from tests.support.env import test_env as make_env
 
 OUT, BACK = ("n0", "n1"), ("n1", "n0")
 PACKET = 1000

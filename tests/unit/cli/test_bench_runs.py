@@ -9,7 +9,7 @@ import pytest
 
 from quorate.cli.bench_runs import lines_of, ratios, read_run
 from quorate.cli.exits import Failure
-from quorate.runtime.testing import test_env as make_env
+from tests.support.env import test_env as make_env
 
 RUN = {
     "topic": "bench",

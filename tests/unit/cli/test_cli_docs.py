@@ -14,9 +14,9 @@ from broker.settings import BrokerSettings, RefusedChange
 from namesrv.config import Settings as NamesrvSettings
 from quorate.cli.main import VERBS
 from quorate.cluster.config import ClusterSection, GroupSection, NamesrvSection, NodeSection, parse
-from tests.unit.broker.processor_rig import broker_config
+from tests.support.broker.processor_rig import broker_config
+from tests.support.trees import ROOT
 
-ROOT = Path(__file__).parents[3]
 PAGE = (ROOT / "docs" / "cli.md").read_text(encoding="utf-8")
 SETTINGS = (ROOT / "docs" / "configuration.md").read_text(encoding="utf-8")
 OPERATIONS = (ROOT / "docs" / "operations.md").read_text(encoding="utf-8")

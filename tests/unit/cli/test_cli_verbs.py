@@ -11,23 +11,15 @@ from pathlib import Path
 
 import pytest
 import trio
-from click.testing import CliRunner, Result
 
 import quorate.__main__
-from quorate.cli.main import VERBS, cli
+from quorate.cli.main import VERBS
 from quorate.cli.run import run
 from quorate.cluster.config import default_text
 from quorate.cluster.layout import Layout, UpState, write_up_state
 from quorate.runtime.processes import own_process_id
 from quorate.runtime.real import real_env
-
-
-def invoke(*arguments: str, stdin: str | None = None) -> Result:
-    """Our own exceptions must end as one line: anything else is re-raised here."""
-    result = CliRunner().invoke(cli, arguments, prog_name="quorate", input=stdin)
-    if result.exception is not None and not isinstance(result.exception, SystemExit):
-        raise result.exception
-    return result
+from tests.support.cli import invoke
 
 
 def test_help_lists_every_verb_and_examples() -> None:

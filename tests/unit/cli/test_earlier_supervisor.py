@@ -8,8 +8,8 @@ import sys
 from pathlib import Path
 
 from quorate.cli.exits import USAGE
-from tests.formats.unpack import unpack
-from tests.trees import ROOT
+from tests.support.formats import unpack
+from tests.support.trees import ROOT
 
 
 def test_its_command_starts_a_node_on_the_configuration_it_wrote(tmp_path: Path) -> None:

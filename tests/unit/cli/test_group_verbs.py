@@ -17,7 +17,7 @@ import quorate
 from quorate.cli.main import cli
 from quorate.cli.times import TIME
 from quorate.runtime.real import real_env
-from tests.unit.quorate.whole_cluster import whole_cluster
+from tests.support.client.whole_cluster import whole_cluster
 
 Command = Callable[..., Awaitable[Result]]
 

@@ -14,7 +14,7 @@ from quorate.cli.live import LiveView
 from quorate.cluster.config import default_text, parse
 from quorate.cluster.status import NodeStatus
 from quorate.cluster.supervisor import Event
-from quorate.runtime.testing import test_env
+from tests.support.env import test_env
 
 
 def status(name: str, role: str, messages: int) -> NodeStatus:

@@ -16,8 +16,8 @@ from dledger.store.meta import MetaFile, boot_tag
 from quorate.remoting.message_codec import encode_record
 from quorate.runtime.files import RealFiles
 from quorate.runtime.real import real_env
-from quorate.runtime.testing import test_env
-from tests.unit.cli.test_cli_verbs import invoke
+from tests.support.cli import invoke
+from tests.support.env import test_env
 
 SEGMENT = 65_536
 IDENTITY = Format(

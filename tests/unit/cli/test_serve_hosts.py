@@ -9,7 +9,7 @@ import pytest
 from quorate.cli.serve import Assignment, _BrokerService
 from quorate.cluster.config import default_text, parse
 from quorate.cluster.layout import Layout
-from quorate.runtime.testing import test_env
+from tests.support.env import test_env
 
 
 @pytest.mark.parametrize(

@@ -18,8 +18,8 @@ from quorate.cluster.supervisor import Event, Supervisor
 from quorate.runtime.files import RealFiles
 from quorate.runtime.model import File
 from quorate.runtime.real import real_env
-from quorate.runtime.testing import wait_until
-from tests.unit.cluster.test_supervisor import free_config, running
+from tests.support.cluster.supervisor import free_config, running
+from tests.support.env import wait_until
 
 
 class FullDisk(RealFiles):

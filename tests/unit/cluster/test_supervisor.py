@@ -7,64 +7,26 @@ import os
 import re
 import signal
 import socket
-import sys
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
 import trio
 from attrs import evolve
 
-from quorate.cluster.config import ClusterConfig, NodeSection, default_text, parse
+from quorate.cluster.config import ClusterConfig, NodeSection
 from quorate.cluster.layout import Layout, UpRefused, lock_data, prepare, read_identity, read_up_state, write_identity
 from quorate.cluster.raft_groups import GroupView, NodeView
 from quorate.cluster.supervisor import Event, NotReadyInTime, StartFailed, Supervisor
 from quorate.runtime.local_socket import ask_local
 from quorate.runtime.model import Env
 from quorate.runtime.real import real_env
-from quorate.runtime.testing import wait_until
-
-FAKE = (sys.executable, "-S", "-E", str(Path(__file__).with_name("fake_node.py")))
+from tests.support.cluster.supervisor import FAKE, free_config, running
+from tests.support.env import wait_until
 
 
 @pytest.fixture
 def env() -> Env:
     return real_env()
-
-
-async def free_config(env: Env) -> ClusterConfig:
-    """The default cluster, on ports that were free a moment ago."""
-    config = parse(default_text(), "cluster.toml")
-    listeners = [await env.net.listen("127.0.0.1", 0) for _ in range(7)]
-    ports = [listener.address[1] for listener in listeners]
-    for listener in listeners:
-        await listener.aclose()
-    nodes = tuple(
-        evolve(node, listen=node.listen.at(ports[1 + 2 * k]), peer=node.peer.at(ports[2 + 2 * k]))
-        for k, node in enumerate(config.groups[0].nodes)
-    )
-    namesrvs = (evolve(config.namesrvs[0], listen=config.namesrvs[0].listen.at(ports[0])),)
-    return evolve(config, namesrvs=namesrvs, groups=(evolve(config.groups[0], nodes=nodes),))
-
-
-@asynccontextmanager
-async def running(env: Env, folder: Path, events: list[Event], *, restarts: bool = True) -> AsyncIterator[Supervisor]:
-    (folder / "leader").write_text("n1 1")
-    supervisor = Supervisor(
-        env,
-        await free_config(env),
-        Layout(str(folder)),
-        restarts_dead_nodes=restarts,
-        on_event=events.append,
-        command=FAKE,
-    )
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(supervisor.run)
-        with trio.fail_after(10):
-            await supervisor.ready.wait()
-        yield supervisor
-        supervisor.request_stop()
 
 
 def up_nodes(supervisor: Supervisor) -> set[str]:

@@ -11,8 +11,8 @@ import trio
 
 from dledger.core.membership import AddLearner, Promote
 from dledger.errors import LedgerError
-from quorate.runtime.testing import wait_until
-from tests.unit.dledger.dledger_toy import ToyCluster, toy_cluster
+from tests.support.dledger.toy import ToyCluster, toy_cluster
+from tests.support.env import wait_until
 
 
 def cluster(tmp_path: Path, size: int, **settings: Any) -> AbstractAsyncContextManager[ToyCluster]:

@@ -10,7 +10,7 @@ import pytest
 from dledger.ages import DOUBT_SECONDS, LogAges
 from quorate.runtime.clock import RealClock
 from quorate.runtime.logs import get_logger
-from tests.unit.dledger.test_retention import HOUR_MS, cluster, decided, fill
+from tests.support.dledger.retention import HOUR_MS, cluster, decided, fill
 
 YEAR_MS = 365 * 24 * HOUR_MS
 

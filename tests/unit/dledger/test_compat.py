@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hashlib
 import hmac
-import json
 import lzma
 from collections import Counter
 from pathlib import Path
@@ -19,7 +18,7 @@ from dledger.config import GroupConfig
 from dledger.core.messages import Append, AppendReply, SegmentsOffer
 from dledger.core.types import Buffer, EntryType
 from dledger.errors import LedgerError
-from dledger.group import AddLearner, RaftGroup
+from dledger.group import AddLearner
 from dledger.peers import Peers
 from dledger.store.checkpoint import read_checkpoint
 from dledger.store.format import Format, read_format
@@ -42,37 +41,14 @@ from dledger.wire import (
     hello_fields,
     prove,
 )
-from quorate.runtime.logs import get_logger
-from quorate.runtime.model import Env, Stream
-from quorate.runtime.testing import wait_until
-from tests.formats.unpack import unpack
-from tests.unit.dledger.dledger_toy import ToyMachine, toy_cluster, toy_env
-from tests.unit.dledger.test_peers import Recorder
+from quorate.runtime.model import Stream
+from tests.support.dledger.peers import Recorder
+from tests.support.dledger.released import FOLDERS, V1, served, unpacked
+from tests.support.dledger.toy import ToyMachine, toy_cluster, toy_env
+from tests.support.env import wait_until
 
-V1 = Path(__file__).parents[2] / "formats" / "v1"
 TRACE_2 = V1.parent / "v2" / "trace.cbor.xz"
-FOLDERS = ["folder-stopped", "folder-killed"]
 KIND_OF_TOMORROW = 30
-
-
-def unpacked(name: str, into: Path) -> tuple[Path, dict[str, Any]]:
-    unpack(V1 / f"{name}.tar.gz", into)
-    return into, json.loads((V1 / f"{name}.json").read_text())
-
-
-async def served(env: Env, folder: Path, recorded: dict[str, Any], machine: ToyMachine, **settings: Any) -> RaftGroup:
-    """The group of such a folder, ready to run."""
-    config = GroupConfig(
-        cluster="released",
-        cluster_uuid="c" * 32,
-        group="g0",
-        node_id=recorded["node_id"],
-        peers={f"n{number}": ("127.0.0.1", 1) for number in range(3)},
-        data_dir=str(folder),
-        segment_bytes=65_536,
-        **settings,
-    )
-    return RaftGroup(env, config, machine, get_logger("toy"), listener=await env.net.listen("127.0.0.1", 0))
 
 
 def digests(store: LogStore) -> list[list[Any]]:

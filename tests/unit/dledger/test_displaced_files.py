@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from quorate.runtime.testing import wait_until
-from tests.unit.dledger.dledger_toy import Node
-from tests.unit.dledger.test_repair import assert_identical, cluster, fill, segments
+from tests.support.dledger.damage import assert_identical, cluster, fill, segments
+from tests.support.dledger.toy import Node
+from tests.support.env import wait_until
 
 
 def truncate(path: Path) -> None:

@@ -21,10 +21,10 @@ from dledger.store.faults import EntryDamaged, FaultyRange
 from dledger.store.format import Format
 from dledger.store.meta import MetaFile, format_meta
 from quorate.runtime.files import RealFile
-from quorate.runtime.testing import wait_until
-from tests.unit.dledger.dledger_toy import Node, ToyCluster, driver_of
-from tests.unit.dledger.dledger_toy import toy_cluster as cluster
-from tests.unit.dledger.store.crash_files import CrashFiles, PowerLoss
+from tests.support.dledger.crash_files import CrashFiles, PowerLoss
+from tests.support.dledger.toy import Node, ToyCluster, driver_of
+from tests.support.dledger.toy import toy_cluster as cluster
+from tests.support.env import wait_until
 
 IDENTITY = Format(cluster="c", cluster_uuid="cu", group="g", group_uuid="gu", node_id="n0", segment_bytes=65_536)
 

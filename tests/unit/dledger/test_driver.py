@@ -6,7 +6,6 @@ from __future__ import annotations
 import errno
 import threading
 import time
-from contextlib import AbstractAsyncContextManager
 from pathlib import Path
 from typing import Any
 
@@ -17,22 +16,12 @@ from attrs import evolve
 from dledger import flusher
 from dledger.core.membership import AddLearner, Change, Promote, Remove
 from dledger.core.types import Role
-from dledger.driver import APP_MESSAGES_MAX, INBOX_MAX, Driver
+from dledger.driver import APP_MESSAGES_MAX, INBOX_MAX
 from dledger.errors import LogDamaged, Overloaded, Reopen
-from dledger.store.meta import MetaFile
 from quorate.runtime.files import RealFile, RealFiles
-from quorate.runtime.testing import wait_until
-from tests.unit.dledger.dledger_toy import Boot, Node, ToyCluster, driver_of, toy_cluster
-
-FAST = {"heartbeat_ms": 20, "election_timeout_ms_min": 150, "election_timeout_ms_max": 300}
-
-
-def cluster(tmp_path: Path, size: int = 3, *names: str, **settings: Any) -> AbstractAsyncContextManager[ToyCluster]:
-    return toy_cluster(tmp_path, size, *names, **{**FAST, **settings})
-
-
-def meta_of(driver: Driver) -> MetaFile:
-    return driver._hard_state._meta
+from tests.support.dledger.driver import cluster, meta_of
+from tests.support.dledger.toy import Boot, Node, ToyCluster, driver_of
+from tests.support.env import wait_until
 
 
 def others(toy: ToyCluster, node: Node) -> list[Node]:

@@ -10,12 +10,11 @@ from typing import Any, cast
 import pytest
 import trio
 import trio.testing
-from attrs import define
 from trio.testing import MockClock
 
 from dledger.core.messages import PreVoteReply
 from dledger.core.raft import Raft
-from dledger.core.types import HEADER_BYTES, Entry, EntryType, frame_entry, next_position
+from dledger.core.types import Entry, EntryType
 from dledger.disk_watch import CUT, LOG_SYNC, LOG_WRITE, DiskWatch
 from dledger.errors import LogDamaged
 from dledger.feed import RUNS_MAX, LogFeed
@@ -28,8 +27,9 @@ from dledger.store.log_store import LogStore
 from dledger.wake_up import WakeUp
 from quorate.runtime.logs import get_logger
 from quorate.runtime.model import Env
-from quorate.runtime.testing import test_env
-from tests.unit.dledger.dledger_toy import lone_config
+from tests.support.dledger.driver import SEGMENT, OldLog, watch
+from tests.support.dledger.toy import lone_config
+from tests.support.env import test_env
 
 
 class Told:
@@ -204,40 +204,6 @@ async def test_4_2_no_mark_is_saved_while_a_cut_may_take_it_down(autojump_clock:
 # The disk's watch
 
 
-class Clock:
-    def __init__(self) -> None:
-        self.now = 100.0
-
-    def monotonic(self) -> float:
-        return self.now
-
-
-class Space:
-    def __init__(self) -> None:
-        self.free, self.total = 50, 100
-        self.error: OSError | None = None
-
-    def free_space(self, path: str) -> tuple[int, int]:
-        if self.error is not None:
-            raise self.error
-        return self.free, self.total
-
-
-@define
-class World:
-    clock: Clock
-    files: Space
-
-    async def run_in_thread(self, function: Callable[..., Any], *args: Any) -> Any:
-        await trio.lowlevel.checkpoint()
-        return function(*args)
-
-
-def watch(**settings: Any) -> tuple[DiskWatch, World]:
-    world = World(Clock(), Space())
-    return DiskWatch(cast(Env, world), lone_config(**settings), get_logger("test")), world
-
-
 @pytest.mark.parametrize(
     ("flush", "what", "seconds"),
     [("sync", LOG_SYNC, 2.0), ("sync", LOG_WRITE, 2.0), ("async", LOG_WRITE, 2.0), ("async", CUT, 2.0)],
@@ -342,59 +308,6 @@ async def test_above_the_third_watermark_client_proposals_are_refused() -> None:
 
 
 # Old entries for a peer
-
-SEGMENT = 65_536
-
-
-class OldLog:
-    """A `LogStore` with only its last entries in memory."""
-
-    def __init__(self, count: int, body_bytes: int, recent_from: int) -> None:
-        self.all: list[Entry] = []
-        data = bytearray()
-        end = crc = 0
-        for index in range(1, count + 1):
-            position = next_position(end, HEADER_BYTES + body_bytes, SEGMENT)
-            entry = frame_entry(index, 1, position, EntryType.DATA, 1, [bytes([index % 251]) * body_bytes], crc, 0)
-            data.extend(bytes(position - len(data)))
-            data.extend(entry.frame)
-            end, crc = entry.end, entry.head_crc
-            self.all.append(entry)
-        self.data = data
-        self.recent_from = recent_from
-        self.first_index = 1
-        self.last_index = self.written_index = count
-        self.last_term = 1
-        self.position_end = end
-        self.read_from: list[int] = []
-        self.gate: trio.Event | None = None
-
-    def is_recent(self, index: int) -> bool:
-        return index >= self.recent_from
-
-    def entries(self, from_index: int, max_bytes: int) -> list[Entry]:
-        assert self.is_recent(from_index) or not 1 <= from_index <= self.last_index, "a read on the loop"
-        return self.all[from_index - 1 : from_index]
-
-    def term_at(self, index: int) -> int | None:
-        return 1
-
-    def head_crc_at(self, index: int) -> int | None:
-        return self.all[index - 1].head_crc
-
-    def position_of(self, index: int) -> int | None:
-        return self.all[index - 1].position if index >= self.first_index else None
-
-    def end_of(self, index: int) -> int:
-        return self.all[index - 1].end
-
-    async def read_in_thread(self, position: int, nbytes: int) -> bytes | None:
-        assert position // SEGMENT == (position + nbytes - 1) // SEGMENT, "no segment holds that"
-        self.read_from.append(position)
-        if self.gate is not None:
-            await self.gate.wait()
-        await trio.lowlevel.checkpoint()
-        return bytes(self.data[position : position + nbytes])
 
 
 async def feeding(log: OldLog, body: Callable[[LogFeed, list[str]], Awaitable[None]]) -> None:

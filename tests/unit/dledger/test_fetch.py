@@ -45,8 +45,8 @@ from dledger.wire import (
     encode_fetch,
     encode_fetched,
 )
-from quorate.runtime.testing import test_env, wait_until
-from tests.unit.dledger.test_peers import Member, connected, members
+from tests.support.dledger.peers import Member, Narrow, connected, members
+from tests.support.env import test_env, wait_until
 
 
 class Shelf:
@@ -156,27 +156,6 @@ async def test_who_asks_for_too_much_at_once_is_cut_off(tmp_path: Path) -> None:
             found[0].peers.send_fetch("n1", Fetch(100 + number, FetchKind.MANIFEST))
         await wait_until(lambda: found[0].seen.ups == ["n1", "n1"], what="the reconnect")
         nursery.cancel_scope.cancel()
-
-
-class Narrow:
-    """A stream whose socket never takes anything at once. What is sent waits for `send_parts`, one message at a
-    time."""
-
-    peer = local = ("127.0.0.1", 1)
-
-    def __init__(self) -> None:
-        self.sent: list[bytes] = []
-        self.room = trio.Semaphore(0)
-
-    def send_nowait(self, parts: Any) -> int:
-        return 0
-
-    async def send_parts(self, parts: Any) -> None:
-        await self.room.acquire()
-        self.sent.append(b"".join(bytes(part) for part in parts))
-
-    def abort(self) -> None:
-        return
 
 
 async def test_heartbeats_wait_for_one_piece_of_bulk_at_most(tmp_path: Path) -> None:

@@ -16,9 +16,9 @@ from dledger.store.format import read_format
 from dledger.store.meta import MetaFile
 from dledger.store.segments import segment_name
 from quorate.runtime.model import Env
-from quorate.runtime.testing import wait_until
-from tests.unit.dledger.dledger_toy import Boot, Node, ToyCluster, ToyMachine, toy_cluster, toy_env
-from tests.unit.dledger.test_compat import FOLDERS, served, unpacked
+from tests.support.dledger.released import FOLDERS, served, unpacked
+from tests.support.dledger.toy import Boot, Node, ToyCluster, ToyMachine, toy_cluster, toy_env
+from tests.support.env import wait_until
 
 
 @asynccontextmanager

@@ -30,10 +30,9 @@ from dledger.store.log_store import LogStore
 from dledger.store.manifest import SegmentSpan
 from dledger.store.meta import Meta, MetaFile
 from quorate.runtime.logs import get_logger
-from quorate.runtime.testing import test_env, wait_until
-from tests.unit.dledger.dledger_toy import Node, ToyMachine, driver_of, lone_config, toy_env
-from tests.unit.dledger.test_driver import cluster, meta_of
-from tests.unit.dledger.test_driver_parts import OldLog
+from tests.support.dledger.driver import OldLog, cluster, meta_of
+from tests.support.dledger.toy import Node, ToyMachine, driver_of, lone_config, toy_env
+from tests.support.env import test_env, wait_until
 
 SEGMENT = 65_536
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import random
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -12,14 +11,12 @@ from typing import Any, cast
 import msgspec
 import pytest
 import trio
-from attrs import evolve
 from trio.testing import MockClock
 
 from dledger.config import GroupConfig
 from dledger.core.messages import AppendReply
-from dledger.core.types import Entry
 from dledger.errors import CoreStopped, LedgerError
-from dledger.fetch import Answer, FetchClient, LogSource
+from dledger.fetch import FetchClient, LogSource
 from dledger.install import Installer, Pulled, _Failed, adds_to
 from dledger.peers import Link, Peers, Refused
 from dledger.repair import INSTALL_AFTER_SECONDS, Mended, RepairPhase, _Found
@@ -52,15 +49,12 @@ from dledger.wire import (
     prove,
 )
 from quorate.runtime.logs import get_logger
-from quorate.runtime.testing import test_env, wait_until
-from tests.unit.dledger.store.crash_files import CrashFiles
-from tests.unit.dledger.store.store_kit import SEGMENT, Framer, opened, some_entries, write_log
-from tests.unit.dledger.store.test_guards_store import other_than
-from tests.unit.dledger.test_driver import cluster
-from tests.unit.dledger.test_fetch import Narrow
-from tests.unit.dledger.test_peers import Recorder, connected, members
+from tests.support.dledger.driver import cluster
+from tests.support.dledger.peers import Narrow, Recorder, connected, members
+from tests.support.dledger.repair_phase import ENTRIES, FAULT, Answers, a_phase
+from tests.support.dledger.store_kit import SEGMENT, opened, other_than, write_log
+from tests.support.env import test_env, wait_until
 
-ENTRIES = some_entries(Framer(), random.Random(21), 30, 1)
 PEERS = dict.fromkeys(("n0", "n1", "n2"), ("127.0.0.1", 1))
 
 
@@ -311,48 +305,6 @@ async def test_4_7_only_committed_segments_are_offered(tmp_path: Path) -> None:
 
 
 # Repair
-
-
-class Answers:
-    """Peers that answer with these entries, or with a status."""
-
-    def __init__(self, **given: list[Entry] | FetchStatus | bytes) -> None:
-        self.given = given
-        self.old: list[str] = []
-
-    def sources(self) -> list[str]:
-        return sorted(self.given)
-
-    def too_old(self) -> list[str]:
-        return self.old
-
-    async def ask(self, peer: str, kind: FetchKind, first: int = 0, last: int = 0, number: int = 0) -> Answer:
-        await trio.lowlevel.checkpoint()
-        given = self.given[peer]
-        if isinstance(given, FetchStatus):
-            return Answer(given, reason="says so")
-        if isinstance(given, bytes):
-            return Answer(FetchStatus.OK, given)
-        return Answer(FetchStatus.OK, b"".join(entry.frame for entry in given))
-
-
-FAULT = FaultyRange(5, 6, ENTRIES[3].end, ENTRIES[6].position, ENTRIES[3].head_crc, ENTRIES[5].head_crc, "a test")
-
-
-def a_phase(client: Answers, voters: tuple[str, ...] = ("n0", "n1", "n2")) -> RepairPhase:
-    files = CrashFiles()
-    files.make_dirs("/nowhere")
-    return RepairPhase(
-        evolve(test_env(), files=files),
-        "/nowhere",
-        SEGMENT,
-        cast(Any, None),
-        [FAULT],
-        voters,
-        "n0",
-        cast(FetchClient, client),
-        get_logger("test"),
-    )
 
 
 async def test_4_6_a_peers_entries_continue_what_is_there() -> None:

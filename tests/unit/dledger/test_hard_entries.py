@@ -9,8 +9,8 @@ import pytest
 
 from dledger.core.types import EntryType
 from dledger.errors import LogDamaged
-from quorate.runtime.testing import wait_until
-from tests.unit.dledger.dledger_toy import ToyMachine, driver_of, toy_cluster
+from tests.support.dledger.toy import ToyMachine, driver_of, toy_cluster
+from tests.support.env import wait_until
 
 
 async def test_a_trim_of_another_form_is_passed_over_by_all(tmp_path: Path) -> None:

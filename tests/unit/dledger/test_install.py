@@ -22,10 +22,10 @@ from dledger.store.log_store import LogStore, format_folder
 from dledger.store.meta import MetaFile
 from dledger.wire import Fetch, Fetched, FetchKind
 from quorate.runtime.files import RealFile
-from quorate.runtime.testing import wait_until
-from tests.unit.dledger.dledger_toy import Node, ToyCluster, toy_env
-from tests.unit.dledger.test_log_store import IDENTITY
-from tests.unit.dledger.test_repair import SEGMENT, assert_identical, cluster, fill, flip_body
+from tests.support.dledger.damage import SEGMENT, assert_identical, cluster, fill, flip_body
+from tests.support.dledger.store_kit import IDENTITY
+from tests.support.dledger.toy import Node, ToyCluster, a_follower, toy_env
+from tests.support.env import wait_until
 
 
 def first_indexes(toy: ToyCluster) -> list[int]:
@@ -45,10 +45,6 @@ async def trim(toy: ToyCluster) -> None:
     leader = await toy.leader()
     leader.running.trim_to(leader.running.committed_position)
     await wait_until(lambda: min(first_indexes(toy)) > 1, what="trimmed logs")
-
-
-def a_follower(toy: ToyCluster) -> Node:
-    return next(node for node in toy.alive() if node.running.leader_id not in (None, node.node_id))
 
 
 def retained(toy: ToyCluster) -> int:

@@ -27,7 +27,7 @@ from dledger.store.rows import row_of
 from dledger.store.segments import Segment, segment_name
 from quorate.runtime.files import RealFile, RealFiles
 from quorate.runtime.model import Env
-from quorate.runtime.testing import test_env
+from tests.support.env import test_env
 
 SEGMENT = 65_536
 IDENTITY = Format(

@@ -5,8 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 
 from dledger.group import AddLearner, Promote, Remove
-from tests.unit.dledger.dledger_toy import listen_for_good
-from tests.unit.dledger.test_install import a_follower, cluster
+from tests.support.dledger.damage import cluster
+from tests.support.dledger.toy import a_follower, listen_for_good
 
 
 async def test_members_that_all_have_moved_are_found_where_the_configuration_says(tmp_path: Path) -> None:

@@ -13,8 +13,8 @@ import trio
 from dledger.core.messages import Append, AppendReply, Message
 from dledger.group import EntryView
 from dledger.wake_up import WakeUp
-from quorate.runtime.testing import wait_until
-from tests.unit.dledger.dledger_toy import Node, ToyCluster, driver_of, toy_cluster
+from tests.support.dledger.toy import Node, ToyCluster, driver_of, toy_cluster
+from tests.support.env import wait_until
 
 
 @asynccontextmanager

@@ -12,9 +12,8 @@ from dledger import pace as dledger_pace
 from dledger.core.progress import Progress
 from dledger.core.transitions import PeerState
 from dledger.pace import BEHIND_BYTES_MAX, PATIENCE_SECONDS, SILENT_SECONDS_MAX, STALLED_SECONDS_MAX, Pace
-from quorate.runtime.testing import wait_until
-from tests.unit.dledger.dledger_toy import toy_cluster
-from tests.unit.dledger.test_raft_group import full_folders
+from tests.support.dledger.toy import full_folders, toy_cluster
+from tests.support.env import wait_until
 
 ENTRY_BYTES = 1 << 20
 FAR = BEHIND_BYTES_MAX // ENTRY_BYTES + 1

@@ -8,8 +8,8 @@ import pytest
 
 from dledger import flusher
 from quorate.runtime.files import RealFile
-from quorate.runtime.testing import wait_until
-from tests.unit.dledger.dledger_toy import RECORD_BYTES, Node, toy_cluster
+from tests.support.dledger.toy import RECORD_BYTES, Node, toy_cluster
+from tests.support.env import wait_until
 
 SEGMENT_BYTES = 65_536
 KEPT_BYTES = 40_000

@@ -17,9 +17,9 @@ from dledger.errors import FormatError, NotLeader, Overloaded, StoreFailed
 from dledger.group import RaftGroup
 from quorate.runtime.files import Locked, RealFile
 from quorate.runtime.logs import get_logger
-from quorate.runtime.testing import wait_until
-from tests.unit.dledger.dledger_toy import RECORD_BYTES, Boot, ToyCluster, ToyMachine, driver_of
-from tests.unit.dledger.dledger_toy import toy_cluster as cluster
+from tests.support.dledger.toy import RECORD_BYTES, Boot, ToyCluster, ToyMachine, driver_of, full_folders
+from tests.support.dledger.toy import toy_cluster as cluster
+from tests.support.env import wait_until
 
 
 def assert_identical(toy: ToyCluster) -> None:
@@ -416,20 +416,6 @@ async def test_random_kills_lose_nothing_that_was_acknowledged(tmp_path: Path, s
         assert acknowledged and set(acknowledged) <= set(stored)
         assert not refused & set(stored)
         print(f"sent {sent} acknowledged {len(acknowledged)} unknown {len(unknown)} refused {len(refused)}")
-
-
-def full_folders(monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    """A list of folders, empty at first, in which there is no space for another segment."""
-    allocate = RealFile.allocate
-    full: list[str] = []
-
-    def maybe_full(file: RealFile, nbytes: int) -> None:
-        if any(file.path.startswith(folder) for folder in full):
-            raise OSError(errno.ENOSPC, "No space left on device")
-        allocate(file, nbytes)
-
-    monkeypatch.setattr(RealFile, "allocate", maybe_full)
-    return full
 
 
 @pytest.mark.chaos

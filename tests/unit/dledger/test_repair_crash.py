@@ -23,9 +23,9 @@ from dledger.store.rows import ROW_BYTES
 from dledger.store.segments import segment_name
 from dledger.wire import Fetch, FetchKind, FetchStatus
 from quorate.runtime.logs import get_logger
-from tests.unit.dledger.store.crash_files import CrashFiles
-from tests.unit.dledger.store.store_kit import IDENTITY, SEGMENT, Framer, append, read_all, some_entries
-from tests.unit.dledger.store.test_store_crash import FOLDER, at_every_operation, built, env_of, opened
+from tests.support.dledger.crash_files import CrashFiles
+from tests.support.dledger.crash_points import FOLDER, at_every_operation, built, env_of, opened
+from tests.support.dledger.store_kit import IDENTITY, SEGMENT, Framer, append, read_all, some_entries
 
 ENTRIES = some_entries(Framer(), random.Random(11), 27, 1, largest=900)
 LAST = len(ENTRIES)

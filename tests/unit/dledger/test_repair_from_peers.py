@@ -21,10 +21,9 @@ from dledger.store.rows import ROW_BYTES, row_of
 from dledger.store.segments import segment_bases, segment_name
 from dledger.wire import Fetch, FetchKind, FetchStatus
 from quorate.runtime.logs import get_logger
-from quorate.runtime.testing import test_env, wait_until
-from tests.unit.dledger.store.store_kit import SEGMENT, append, copied, log_files, opened, read_all
-from tests.unit.dledger.store.test_store_recovery import Logs, inflict
-from tests.unit.dledger.test_repair import assert_identical, cluster, fill, frames, segments
+from tests.support.dledger.damage import assert_identical, cluster, fill, frames, segments
+from tests.support.dledger.store_kit import SEGMENT, Logs, append, copied, inflict, log_files, opened, read_all
+from tests.support.env import test_env, wait_until
 
 Damage = tuple[str, int, str, int, int]
 VOTERS = ("n0", "n1", "n2")

@@ -20,11 +20,11 @@ from dledger.repair import Mended, RepairPhase, _Found
 from dledger.store.faults import EntryDamaged, FaultyRange
 from dledger.store.meta import Meta
 from dledger.wire import FetchKind, FetchStatus
-from quorate.runtime.testing import test_env, wait_until
-from tests.unit.dledger.dledger_toy import Node, ToyCluster
-from tests.unit.dledger.store.store_kit import Framer, opened, some_entries, write_log
-from tests.unit.dledger.test_guards_peers import ENTRIES, Answers, a_phase
-from tests.unit.dledger.test_repair import assert_identical, cluster, fill, flip, frames, segments
+from tests.support.dledger.damage import assert_identical, cluster, fill, flip, frames, segments
+from tests.support.dledger.repair_phase import ENTRIES, Answers, a_phase
+from tests.support.dledger.store_kit import Framer, opened, some_entries, write_log
+from tests.support.dledger.toy import Node, ToyCluster
+from tests.support.env import test_env, wait_until
 
 
 class Logs(Answers):

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Sequence
-from contextlib import AbstractAsyncContextManager
 from pathlib import Path
 from typing import Any
 
@@ -21,13 +20,12 @@ from dledger.peers import Peers
 from dledger.retention import Closed, Plan, Situation, decide, decode_trim, encode_trim, trim_base
 from dledger.store.checkpoint import read_checkpoint
 from quorate.runtime.files import RealFile, RealFiles
-from quorate.runtime.testing import wait_until
-from tests.unit.dledger.dledger_toy import Node, ToyCluster, driver_of, toy_cluster
-from tests.unit.dledger.dledger_toy import lone_config as config
+from tests.support.dledger.retention import HOUR_MS, SEGMENT, cluster, decided, fill
+from tests.support.dledger.toy import Node, ToyCluster, driver_of
+from tests.support.dledger.toy import lone_config as config
+from tests.support.env import wait_until
 
-HOUR_MS = 3_600_000
 NOW_MS = 1_700_000_000_000
-SEGMENT = 65_536
 
 
 def situation(ages_hours: Sequence[float | None], **changes: Any) -> Situation:
@@ -124,34 +122,9 @@ def test_a_trim_keeps_the_segment_of_its_byte_and_its_own() -> None:
 # Whole groups
 
 
-def cluster(tmp_path: Path, size: int = 3, **settings: Any) -> AbstractAsyncContextManager[ToyCluster]:
-    fast = {
-        "heartbeat_ms": 20,
-        "election_timeout_ms_min": 150,
-        "election_timeout_ms_max": 300,
-        "segment_bytes": SEGMENT,
-        "delete_hour": -1,
-    }
-    return toy_cluster(tmp_path, size, **{**fast, **settings})
-
-
 @pytest.fixture(autouse=True)
 def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(retention, "REMOVE_SECONDS", 0.02)
-
-
-async def fill(toy: ToyCluster, segments: int, stamp_ms: int = 0) -> None:
-    """Put stamped records until the log has grown by this many segments."""
-    leader = await toy.leader()
-    end = leader.running.end_position + segments * SEGMENT
-    number = 0
-    while leader.running.end_position < end:
-        outcomes: list[str] = []
-        for _ in range(200):
-            number += 1
-            leader.machine.put(leader.running, b"%013d.%d" % (stamp_ms, number), outcomes.append)
-        await wait_until(lambda told=outcomes: len(told) == 200, what="commits")  # type: ignore[misc]
-    await toy.level()
 
 
 def save_checkpoints(toy: ToyCluster) -> None:
@@ -170,24 +143,6 @@ async def all_but_one_killed(toy: ToyCluster, segments: int = 6) -> list[Node]:
     for node in rest:
         await node.kill()
     return [lone, *rest]
-
-
-async def decided(toy: ToyCluster, *nodes: Node) -> None:
-    """Make nodes decide what has to go. Wait until they have, and until the result is applied."""
-    for node in nodes:
-        kept, is_done = driver_of(node).retention, trio.Event()
-        decide = kept._decide
-
-        async def noted(decide: Any = decide, is_done: trio.Event = is_done) -> None:
-            await decide()
-            is_done.set()
-
-        kept._decide = noted  # type: ignore[method-assign]
-        kept.ask()
-        await is_done.wait()
-        kept._decide = decide  # type: ignore[method-assign]
-    for _ in range(2):  # in one turn a TRIM is logged after what clients proposed
-        await toy.put(b"behind it")
 
 
 async def tried(node: Node, position: int | None) -> None:

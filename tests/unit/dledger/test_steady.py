@@ -9,10 +9,10 @@ import pytest
 from dledger.disk_watch import LOG_WRITE, STEADY_SECONDS, DiskWatch
 from dledger.steady import Steady
 from quorate.runtime.files import RealFiles
-from quorate.runtime.testing import wait_until
-from tests.unit.dledger.dledger_toy import driver_of
-from tests.unit.dledger.dledger_toy import toy_cluster as cluster
-from tests.unit.dledger.test_driver_parts import World, watch
+from tests.support.dledger.driver import World, watch
+from tests.support.dledger.toy import driver_of
+from tests.support.dledger.toy import toy_cluster as cluster
+from tests.support.env import wait_until
 
 
 async def steady_after(disk: DiskWatch, world: World, free: int, seconds: float) -> list[bool]:

@@ -6,27 +6,13 @@ from pathlib import Path
 
 import pytest
 
-from dledger.store.rows import ROW_BYTES, last_row
-from quorate.runtime.files import RealFile, RealFiles
+from quorate.runtime.files import RealFile
 from quorate.runtime.witness import MEMORY_FOLDER
-from tests.unit.dledger.dledger_toy import Node, ToyCluster
-from tests.unit.dledger.dledger_toy import toy_cluster as cluster
+from tests.support.dledger.damage import lose_unsynced
+from tests.support.dledger.toy import Node, ToyCluster
+from tests.support.dledger.toy import toy_cluster as cluster
 
 pytestmark = pytest.mark.skipif(not Path(MEMORY_FOLDER).is_dir(), reason="the system has no shared memory folder")
-
-
-def lose_unsynced(folder: Path) -> None:
-    """What a volume has after it was detached by force: each segment up to the last entry that was synced."""
-    for path in sorted((folder / "log").iterdir()):
-        rows = RealFiles().open(str(folder / "rows" / path.name), create=True)
-        row = last_row(rows)
-        rows.truncate(rows.size() // ROW_BYTES * ROW_BYTES)
-        rows.close()
-        kept = row.end - int(path.name) if row is not None else 0
-        with path.open("r+b") as file:
-            size = file.seek(0, 2)
-            file.truncate(kept)
-            file.truncate(size)
 
 
 def forget_record(folder: Path) -> None:

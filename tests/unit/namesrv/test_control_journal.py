@@ -13,8 +13,8 @@ from namesrv.mirror import MirrorDamaged
 from namesrv.registry_pysyncobj import _loads
 from quorate.runtime.files import RealFile
 from quorate.runtime.logs import get_logger
-from quorate.runtime.testing import test_env
-from tests.unit.dledger.store.crash_files import CrashFiles, PowerLoss
+from tests.support.dledger.crash_files import CrashFiles, PowerLoss
+from tests.support.env import test_env
 
 LOG = get_logger("namesrv")
 PATH = "/ns/control.log"

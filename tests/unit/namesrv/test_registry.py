@@ -19,7 +19,7 @@ from namesrv.registry import (
     Outcome,
     RegistryUnavailable,
 )
-from quorate.runtime.testing import test_env
+from tests.support.env import test_env
 
 names = st.sampled_from(["a", "b", "c", "ä"])
 commands = st.one_of(

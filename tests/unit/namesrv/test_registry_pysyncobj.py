@@ -19,7 +19,7 @@ from namesrv.config import NamesrvConfig
 from namesrv.mirror import Mirror, MirrorDamaged, pack
 from namesrv.registry import Outcome, OutcomeUnknown, RegistryUnavailable
 from namesrv.registry_pysyncobj import FAIL_REASON, ReplicatedRegistry, _loads, _Machine, password_for, read_dump_file
-from quorate.runtime.testing import test_env, wait_until
+from tests.support.env import test_env, wait_until
 
 pytestmark = pytest.mark.filterwarnings("ignore::ResourceWarning")  # the library leaves sockets to the collector
 

@@ -5,8 +5,6 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
@@ -17,98 +15,18 @@ from namesrv.config import NamesrvConfig
 from namesrv.server import NameServer
 from quorate.remoting.bodies import (
     DataVersion,
-    RegisterBrokerBody,
-    TopicConfig,
     TopicConfigSerializeWrapper,
     decode_topic_route,
     encode_body,
-    encode_register_broker,
-    register_body_crc,
 )
-from quorate.remoting.command import Command, encode_request
+from quorate.remoting.command import Command
 from quorate.remoting.fastjson import loads
-from quorate.remoting.frames import FrameReader, decode_frame
 from quorate.runtime.files import Locked
-from quorate.runtime.model import Env, Stream
-from quorate.runtime.testing import test_env, wait_until
+from tests.support.env import test_env, wait_until
+from tests.support.namesrv import NAME_SERVER_CODES, VERSION, name_server, topic
+from tests.support.trees import TESTS
 
-TRANSCRIPTS = json.loads((Path(__file__).parents[2] / "vectors" / "transcripts.json").read_text(encoding="utf-8"))
-VERSION = DataVersion(counter=1, state_version=1, timestamp=1)
-
-
-class Peer:
-    """A client of the name server that asks one question at a time."""
-
-    def __init__(self, stream: Stream) -> None:
-        self.stream = stream
-        self._reader = FrameReader()
-        self._opaque = 0
-
-    async def ask(self, code: int, body: bytes = b"", *, version: int = 479, **ext: object) -> Command:
-        self._opaque += 1
-        fields = {name: str(value) for name, value in ext.items()}
-        await self.stream.send_parts([encode_request(code, self._opaque, fields, body, version=version)])
-        while True:
-            data = await self.stream.receive_some()
-            assert data, "the name server closed the connection"
-            for frame in self._reader.cut(data):
-                answer = decode_frame(frame)
-                assert answer.opaque == self._opaque
-                return answer
-
-    async def register(
-        self,
-        topics: dict[str, TopicConfig] | None = None,
-        *,
-        version: DataVersion = VERSION,
-        compressed: bool = False,
-        **ext: object,
-    ) -> Command:
-        table = {"T": topic("T"), "U": topic("U")} if topics is None else topics
-        wrapper = TopicConfigSerializeWrapper(topic_config_table=table, data_version=version)
-        body = encode_register_broker(RegisterBrokerBody(topic_config_serialize_wrapper=wrapper), compressed=compressed)
-        fields: dict[str, object] = {
-            "brokerName": "broker-a",
-            "brokerAddr": "127.0.0.1:39911",
-            "clusterName": "DefaultCluster",
-            "haServerAddr": "127.0.0.1:39912",
-            "brokerId": 0,
-            "bodyCrc32": register_body_crc(body),
-            **ext,
-        }
-        return await self.ask(103, body, **fields)
-
-
-def topic(name: str, queues: int = 4, perm: int = 6) -> TopicConfig:
-    return TopicConfig(topic_name=name, read_queue_nums=queues, write_queue_nums=queues, perm=perm)
-
-
-class Running:
-    def __init__(self, env: Env, server: NameServer) -> None:
-        self.env = env
-        self.server = server
-        self.peers: list[Peer] = []
-
-    async def connect(self) -> Peer:
-        assert self.server.address is not None
-        peer = Peer(await self.env.net.dial(*self.server.address))
-        self.peers.append(peer)
-        return peer
-
-
-@asynccontextmanager
-async def name_server(folder: Path, env: Env | None = None) -> AsyncIterator[Running]:
-    env = env or test_env(folder)
-    server = NameServer(env, NamesrvConfig(listen=("127.0.0.1", 0), data_dir=str(folder / "ns0")))
-    async with trio.open_nursery() as nursery:
-        await nursery.start(server.run)
-        running = Running(env, server)
-        try:
-            yield running
-        finally:
-            for peer in running.peers:
-                peer.stream.abort()
-            nursery.cancel_scope.cancel()
+TRANSCRIPTS = json.loads((TESTS / "vectors" / "transcripts.json").read_text(encoding="utf-8"))
 
 
 def same(actual: Command, expected: dict[str, Any]) -> None:
@@ -124,9 +42,6 @@ def same(actual: Command, expected: dict[str, Any]) -> None:
         if isinstance(answer, dict) and "topicList" in answer:
             answer["topicList"] = sorted(answer["topicList"])
     assert body == wanted
-
-
-NAME_SERVER_CODES = {100, 101, 102, 105, 106, 205, 206, 216, 219, 224, 304, 318, 319, 322, 327, 901}
 
 
 async def test_recorded_requests_get_the_answers_of_the_real_name_server(tmp_path: Path) -> None:

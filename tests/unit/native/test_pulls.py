@@ -22,8 +22,8 @@ from quorate.remoting.command import Command, encode_command
 from quorate.remoting.frames import Frame, FrameReader, decode_frame
 from quorate.remoting.hot_headers import decode_pull
 from quorate.runtime.clock import RealClock
-from tests.unit.broker.processor_rig import ProcessorRig, RigConnection
-from tests.unit.broker.test_pull import heartbeat
+from tests.support.broker.processor_rig import ProcessorRig, RigConnection, heartbeat
+from tests.support.trees import TESTS
 
 pytestmark = pytest.mark.skipif(
     native.hot is None,
@@ -382,7 +382,7 @@ def test_what_is_no_header_has_no_key(serialization: int, header: bytes) -> None
 
 def test_pulls_of_apaches_clients_have_a_key() -> None:
     assert native.hot is not None
-    vectors = json.loads((Path(__file__).parents[2] / "vectors" / "remoting_frames.json").read_text(encoding="utf-8"))
+    vectors = json.loads((TESTS / "vectors" / "remoting_frames.json").read_text(encoding="utf-8"))
     pulls = [bytes.fromhex(vector["frame_hex"]) for vector in vectors if vector["code"] == RequestCode.PULL_MESSAGE]
     assert len(pulls) == 2  # one in each serialization
     for data in pulls:

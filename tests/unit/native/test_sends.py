@@ -16,8 +16,8 @@ from quorate.remoting.command import Command, encode_command, encode_request
 from quorate.remoting.errors import RemoteProtocolError
 from quorate.remoting.frames import Frame, FrameReader
 from quorate.remoting.message_codec import encode_batch_item
-from tests.unit.broker.processor_rig import ProcessorRig
-from tests.unit.broker.state_kit import Node, frame_of, make_node, send_fields, tables_of
+from tests.support.broker.processor_rig import ProcessorRig
+from tests.support.broker.state_kit import Node, frame_of, make_node, send_fields, tables_of
 
 pytestmark = pytest.mark.skipif(
     native.hot is None,

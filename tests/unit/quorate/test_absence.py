@@ -6,7 +6,6 @@ import time
 
 import attrs
 import pytest
-from fake_cluster import FakeCluster, fake_cluster
 from test_consumer import fill, offsets, take
 from trio.testing import wait_all_tasks_blocked
 
@@ -15,8 +14,9 @@ from quorate import membership
 from quorate.remoting.codes import PULL_COMMIT_OFFSET, RequestCode
 from quorate.runtime.clock import RealClock
 from quorate.runtime.model import Env
-from quorate.runtime.testing import test_env as make_env
-from quorate.runtime.testing import wait_until
+from tests.support.client.fake_cluster import FakeCluster, fake_cluster
+from tests.support.env import test_env as make_env
+from tests.support.env import wait_until
 
 LIMIT_S = 0.3
 

@@ -6,13 +6,13 @@ from datetime import timedelta
 
 import pytest
 import trio
-from fake_cluster import fake_cluster
 from test_consumer import fill, offsets
 
 import quorate
 from quorate.arguments import level_of
-from quorate.runtime.testing import test_env as make_env
-from quorate.runtime.testing import wait_until
+from tests.support.client.fake_cluster import fake_cluster
+from tests.support.env import test_env as make_env
+from tests.support.env import wait_until
 
 
 async def test_messages_are_acknowledged_or_given_back_by_themselves() -> None:

@@ -9,14 +9,14 @@ from typing import Any
 
 import pytest
 import trio
-from fake_cluster import fake_cluster
 from test_consumer import fill, offsets
 
 import quorate
 from quorate import aio
 from quorate.remoting.codes import RequestCode
-from quorate.runtime.testing import test_env as make_env
-from quorate.runtime.testing import wait_until
+from tests.support.client.fake_cluster import fake_cluster
+from tests.support.env import test_env as make_env
+from tests.support.env import wait_until
 
 Program = Callable[[], Awaitable[Any]]
 

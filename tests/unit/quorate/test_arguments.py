@@ -6,13 +6,13 @@ from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import pytest
-from fake_cluster import fake_cluster
 from test_consumer import fill, take
 
 import quorate
 from quorate.arguments import filters_of, start_of
 from quorate.remoting.message_codec import decode_stored
-from quorate.runtime.testing import test_env as make_env
+from tests.support.client.fake_cluster import fake_cluster
+from tests.support.env import test_env as make_env
 
 
 async def test_what_is_plain_is_taken() -> None:

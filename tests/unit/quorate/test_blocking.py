@@ -11,13 +11,13 @@ from typing import TypeVar
 
 import pytest
 import trio
-from fake_cluster import fake_cluster
 from test_consumer import fill, offsets
 
 import quorate
 from quorate import blocking
-from quorate.runtime.testing import test_env as make_env
-from quorate.runtime.testing import wait_until
+from tests.support.client.fake_cluster import fake_cluster
+from tests.support.env import test_env as make_env
+from tests.support.env import wait_until
 
 T = TypeVar("T")
 

@@ -6,7 +6,6 @@ from collections.abc import Sequence
 
 import pytest
 import trio
-from fake_cluster import FakeCluster, GroupState, fake_cluster
 from trio.testing import wait_all_tasks_blocked
 
 import quorate
@@ -15,8 +14,9 @@ from quorate.remoting.codes import RequestCode
 from quorate.remoting.command import Command
 from quorate.remoting.message import MessageQueue, string_to_properties
 from quorate.remoting.message_codec import decode_stored, iter_batch
-from quorate.runtime.testing import test_env as make_env
-from quorate.runtime.testing import wait_until
+from tests.support.client.fake_cluster import FakeCluster, GroupState, fake_cluster
+from tests.support.env import test_env as make_env
+from tests.support.env import wait_until
 
 
 def sizes(cluster: FakeCluster, group: str = "broker-a") -> list[int]:

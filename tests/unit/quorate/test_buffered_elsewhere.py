@@ -10,13 +10,13 @@ import pytest
 import test_aio
 import test_blocking
 import trio
-from fake_cluster import FakeCluster, fake_cluster
 from test_buffered import in_queue, sizes
 
 import quorate
 from quorate import aio, blocking, buffered, intake
-from quorate.runtime.testing import test_env as make_env
-from quorate.runtime.testing import wait_until
+from tests.support.client.fake_cluster import FakeCluster, fake_cluster
+from tests.support.env import test_env as make_env
+from tests.support.env import wait_until
 
 
 def refuse_bad_ones(cluster: FakeCluster) -> None:

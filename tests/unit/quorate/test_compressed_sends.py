@@ -9,7 +9,7 @@ import pytest
 
 import quorate
 from quorate.remoting.message_codec import decode_stored_many
-from tests.unit.quorate.whole_cluster import whole_cluster
+from tests.support.client.whole_cluster import whole_cluster
 
 TEXT = b"".join(b'{"id": %d, "shop": "north"}' % number for number in range(20_000))
 NOISE = random.Random(1).randbytes(10_000)

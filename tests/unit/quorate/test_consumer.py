@@ -9,7 +9,6 @@ from typing import Any
 
 import pytest
 import trio
-from fake_cluster import FakeCluster, Parked, fake_cluster
 
 import quorate
 from quorate import attempts, consumer, membership
@@ -26,8 +25,9 @@ from quorate.remoting.frames import decode_frame
 from quorate.remoting.message import SYSFLAG_COMPRESSED, MessageQueue
 from quorate.remoting.message_codec import decode_stored
 from quorate.runtime.model import Env
-from quorate.runtime.testing import test_env as make_env
-from quorate.runtime.testing import wait_until
+from tests.support.client.fake_cluster import FakeCluster, Parked, fake_cluster
+from tests.support.env import test_env as make_env
+from tests.support.env import wait_until
 
 
 def fill(cluster: FakeCluster, count: int, *, queues: int = 4, tag: str = "", group: str = "broker-a") -> None:

@@ -12,7 +12,7 @@ import quorate
 from quorate import blocking, dead_letters
 from quorate.producer import Producer
 from quorate.remoting.codes import PERM_WRITE
-from tests.unit.quorate.whole_cluster import whole_cluster
+from tests.support.client.whole_cluster import whole_cluster
 
 
 async def receive(mq: quorate.Client, group: str, count: int, *, topic: str = "t", reject: bool = False) -> list[str]:

@@ -21,7 +21,7 @@ from quorate.recall import recall
 from quorate.remoting.codes import ResponseCode
 from quorate.remoting.message import Message
 from quorate.remoting.recall_handle import recall_handle
-from tests.unit.quorate.whole_cluster import whole_cluster
+from tests.support.client.whole_cluster import whole_cluster
 
 HOUR_S = 3600
 

@@ -11,7 +11,7 @@ import trio
 
 import quorate
 from quorate import aio, blocking
-from tests.unit.quorate.whole_cluster import whole_cluster
+from tests.support.client.whole_cluster import whole_cluster
 
 WRONG = "wrong at character 10: > compares numbers only"
 

@@ -11,8 +11,8 @@ import trio
 import quorate
 from quorate.remoting.codes import RequestCode, ResponseCode
 from quorate.remoting.command import Command, encode_response
-from quorate.runtime.testing import wait_until
-from tests.unit.quorate.whole_cluster import whole_cluster
+from tests.support.client.whole_cluster import whole_cluster
+from tests.support.env import wait_until
 
 QUEUES = 2
 

@@ -9,15 +9,15 @@ from typing import Any
 
 import pytest
 import trio
-from fake_cluster import FakeCluster, fake_cluster
 from test_blocking import run as run_in_thread
 from test_consumer import fill, offsets
 
 import quorate
 from quorate import aio, blocking
 from quorate.process_queue import CACHE_MESSAGES
-from quorate.runtime.testing import test_env as make_env
-from quorate.runtime.testing import wait_until
+from tests.support.client.fake_cluster import FakeCluster, fake_cluster
+from tests.support.env import test_env as make_env
+from tests.support.env import wait_until
 
 
 def fill_keys(cluster: FakeCluster, keys: str, *, queues: int = 1) -> None:

@@ -12,7 +12,6 @@ from typing import Any
 
 import pytest
 import trio
-from fake_cluster import fake_cluster
 from prometheus_client import REGISTRY
 
 import quorate
@@ -22,7 +21,8 @@ from quorate.producer import Producer
 from quorate.remoting.codes import RequestCode, ResponseCode
 from quorate.remoting.message import Message
 from quorate.runtime.logs import get_logger
-from quorate.runtime.testing import test_env as make_env
+from tests.support.client.fake_cluster import fake_cluster
+from tests.support.env import test_env as make_env
 
 SPAN: ContextVar[str] = ContextVar("SPAN", default="none")
 

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import pytest
 import trio
-from fake_cluster import fake_cluster
 from trio.testing import wait_all_tasks_blocked
 
 import quorate
 from quorate import in_flight
 from quorate.in_flight import InFlight
-from quorate.runtime.testing import test_env as make_env
-from quorate.runtime.testing import wait_until
+from tests.support.client.fake_cluster import fake_cluster
+from tests.support.env import test_env as make_env
+from tests.support.env import wait_until
 
 
 @pytest.mark.parametrize(("limit", "value"), [("MESSAGES", 10), ("BYTES", 1000)])

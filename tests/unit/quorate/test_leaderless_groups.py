@@ -6,7 +6,6 @@ import json
 
 import pytest
 import trio
-from fake_cluster import fake_cluster
 from test_consumer import take, without_leader
 
 import quorate
@@ -14,8 +13,9 @@ from quorate import membership
 from quorate.cli.exits import NOBODY_REACHED, Failure
 from quorate.cli.topic import _status
 from quorate.remoting.codes import RequestCode
-from quorate.runtime.testing import test_env as make_env
-from quorate.runtime.testing import wait_until
+from tests.support.client.fake_cluster import fake_cluster
+from tests.support.env import test_env as make_env
+from tests.support.env import wait_until
 
 TOPICS = ["t1", "t2", "t3"]
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 
 import pytest
-from fake_cluster import fake_cluster
 from test_consumer import fill, take
 
 import quorate
@@ -13,8 +12,9 @@ from quorate import assignment, membership, pull
 from quorate.pull import PullResult
 from quorate.remoting.codes import RequestCode
 from quorate.remoting.command import Command
-from quorate.runtime.testing import test_env as make_env
-from quorate.runtime.testing import wait_until
+from tests.support.client.fake_cluster import fake_cluster
+from tests.support.env import test_env as make_env
+from tests.support.env import wait_until
 
 
 def warned(caplog: pytest.LogCaptureFixture) -> list[str]:

@@ -8,12 +8,12 @@ from typing import Any
 
 import pytest
 import trio
-from fake_cluster import fake_cluster
 from test_consumer import fill, offsets, take
 
 import quorate
 from quorate.loops import how_left, is_loop
-from quorate.runtime.testing import test_env as make_env
+from tests.support.client.fake_cluster import fake_cluster
+from tests.support.env import test_env as make_env
 
 
 class Numbers:

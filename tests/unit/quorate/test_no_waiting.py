@@ -7,15 +7,15 @@ import time
 
 import pytest
 import trio
-from fake_cluster import fake_cluster
 from test_consumer import fill
 
 import quorate
 from quorate import aio, blocking, consumer
 from quorate.remoting.codes import RequestCode
 from quorate.runtime import portal
-from quorate.runtime.testing import test_env as make_env
-from quorate.runtime.testing import wait_until
+from tests.support.client.fake_cluster import fake_cluster
+from tests.support.env import test_env as make_env
+from tests.support.env import wait_until
 
 
 async def test_what_is_here_is_handed_out() -> None:

@@ -7,15 +7,15 @@ from functools import partial
 
 import pytest
 import trio
-from fake_cluster import fake_cluster
 from test_consumer import fill, take
 
 import quorate
 from quorate import outages, route_cache
 from quorate.remoting.server import serve
 from quorate.runtime.logs import get_logger
-from quorate.runtime.testing import test_env as make_env
-from quorate.runtime.testing import wait_until
+from tests.support.client.fake_cluster import fake_cluster
+from tests.support.env import test_env as make_env
+from tests.support.env import wait_until
 
 
 def told(caplog: pytest.LogCaptureFixture, words: str) -> list[str]:

@@ -21,11 +21,11 @@ from quorate.pull import subscription_of
 from quorate.redelivery import PopRedelivery
 from quorate.remoting.codes import RequestCode
 from quorate.remoting.message import MessageExt
-from quorate.runtime.testing import test_env as make_env
-from quorate.runtime.testing import wait_until
-from tests.unit.broker.node_rig import Cluster
-from tests.unit.quorate.fake_cluster import fake_cluster
-from tests.unit.quorate.whole_cluster import whole_cluster
+from tests.support.broker.node_rig import Cluster
+from tests.support.client.fake_cluster import fake_cluster
+from tests.support.client.whole_cluster import whole_cluster
+from tests.support.env import test_env as make_env
+from tests.support.env import wait_until
 
 WITHIN_S = 30
 

@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 import pytest
-from fake_cluster import FakeCluster, fake_cluster
 
 import quorate
 from quorate import producer
 from quorate.cli.exits import Failure
 from quorate.cli.outgoing import Given, Outgoing
 from quorate.cli.produce import Sending, messages_of
-from quorate.runtime.testing import test_env as make_env
+from tests.support.client.fake_cluster import FakeCluster, fake_cluster
+from tests.support.env import test_env as make_env
 
 
 async def produce(cluster: FakeCluster, messages: Iterator[Outgoing]) -> None:

@@ -7,7 +7,6 @@ from collections import Counter
 import pytest
 import trio
 from attrs import define, evolve, field
-from fake_cluster import FakeCluster, fake_cluster
 
 import quorate
 from quorate import attempts, producer
@@ -15,8 +14,9 @@ from quorate.producer import by_key
 from quorate.remoting.codes import RequestCode
 from quorate.remoting.message import Message, host_to_bytes, offset_msg_id, parse_offset_msg_id, string_to_properties
 from quorate.runtime.model import Listener, Net, Stream
-from quorate.runtime.testing import test_env as make_env
-from quorate.runtime.testing import wait_until
+from tests.support.client.fake_cluster import FakeCluster, fake_cluster
+from tests.support.env import test_env as make_env
+from tests.support.env import wait_until
 
 
 def sends(cluster: FakeCluster, group: str = "broker-a") -> list[dict[str, str]]:

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import pytest
-from fake_cluster import fake_cluster
 
 import quorate
 from quorate import producer
 from quorate.producer import Selector, by_key
 from quorate.remoting.command import Command
 from quorate.remoting.message import MessageQueue
-from quorate.runtime.testing import test_env as make_env
+from tests.support.client.fake_cluster import fake_cluster
+from tests.support.env import test_env as make_env
 
 GONE = "request queueId[%s] is illegal, TopicConfig [topicName=t, readQueueNums=1, writeQueueNums=1]"
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 import quorate
-from tests.unit.quorate.whole_cluster import whole_cluster
+from tests.support.client.whole_cluster import whole_cluster
 
 
 async def test_a_new_group_may_store_an_offset_before_it_pulls(tmp_path: Path) -> None:

@@ -10,15 +10,15 @@ from typing import Any
 
 import pytest
 import trio
-from fake_cluster import fake_cluster
 
 import quorate
 from quorate import aio, blocking
 from quorate.remoting.codes import RequestCode
 from quorate.remoting.command import Command
-from quorate.runtime.testing import test_env as make_env
-from quorate.runtime.testing import wait_until
-from tests.unit.quorate.whole_cluster import whole_cluster
+from tests.support.client.fake_cluster import fake_cluster
+from tests.support.client.whole_cluster import whole_cluster
+from tests.support.env import test_env as make_env
+from tests.support.env import wait_until
 
 WITHIN_S = 30
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-import offered
 import pytest
 
 import quorate
@@ -13,6 +12,7 @@ from quorate.admin import Admin
 from quorate.consumer import Inbox
 from quorate.producer import Producer
 from quorate.pull import PullConsumer
+from tests.support.client import offered
 
 RELEASED = (Path(__file__).parent / "released_names.txt").read_text(encoding="utf-8").splitlines()
 MAY_CHANGE = frozenset({"timeout"})

@@ -14,7 +14,7 @@ from quorate import aio, blocking
 from quorate.remoting.codes import RequestCode
 from quorate.remoting.command import Command
 from quorate.replies import _Asked
-from tests.unit.quorate.whole_cluster import whole_cluster
+from tests.support.client.whole_cluster import whole_cluster
 
 
 async def test_each_request_gets_its_reply(tmp_path: Path) -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -18,8 +17,9 @@ from quorate.rebalance import STRATEGIES
 from quorate.remoting.bodies import BrokerData, QueueData, TopicRouteData
 from quorate.remoting.message import MessageExt, MessageQueue
 from quorate.route_cache import route_of
+from tests.support.trees import TESTS
 
-VECTORS = json.loads((Path(__file__).parents[2] / "vectors" / "rebalance.json").read_text(encoding="utf-8"))
+VECTORS = json.loads((TESTS / "vectors" / "rebalance.json").read_text(encoding="utf-8"))
 
 
 def vector_id(vector: dict[str, Any]) -> str:

@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable
 
 import pytest
-from fake_cluster import fake_cluster
 from test_consumer import fill, take
 
 import quorate
 from quorate import assignment
 from quorate.remoting.codes import RequestCode
-from quorate.runtime.testing import test_env as make_env
-from quorate.runtime.testing import wait_until
+from tests.support.client.fake_cluster import fake_cluster
+from tests.support.env import test_env as make_env
+from tests.support.env import wait_until
 
 WRONG = ["svc.orders", "my group", "größe", "", " ", "x" * 256]
 

@@ -15,13 +15,13 @@ from pathlib import Path
 
 import pytest
 import trio
-from fake_cluster import FakeCluster, fake_cluster
 from test_same_names import CLASSES, methods
 
 import quorate
-from quorate.runtime.testing import test_env as make_env
+from tests.support.client.fake_cluster import FakeCluster, fake_cluster
+from tests.support.env import test_env as make_env
+from tests.support.trees import ROOT
 
-ROOT = Path(__file__).parents[3]
 ADDRESS = "127.0.0.1:9876"
 WITHIN_S = 60
 

@@ -16,13 +16,13 @@ import test_aio
 import test_blocking
 import trio
 import trio.testing
-from fake_cluster import fake_cluster
 from test_consumer import fill, offsets
 
 import quorate
 from quorate import aio, blocking
-from quorate.runtime.testing import test_env as make_env
-from quorate.runtime.testing import wait_until
+from tests.support.client.fake_cluster import fake_cluster
+from tests.support.env import test_env as make_env
+from tests.support.env import wait_until
 
 
 async def test_loops_and_handlers_end_after_the_message_they_are_at() -> None:

@@ -15,7 +15,7 @@ import jedi
 import pytest
 
 import quorate
-from tests.trees import ROOT
+from tests.support.trees import ROOT
 
 pytestmark = pytest.mark.slow
 

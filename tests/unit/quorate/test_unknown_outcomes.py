@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import pytest
-from fake_cluster import fake_cluster
 
 import quorate
 from broker.answers import refusal_of
 from quorate.remoting.codes import RequestCode
 from quorate.remoting.command import Command
-from quorate.runtime.testing import test_env as make_env
+from tests.support.client.fake_cluster import fake_cluster
+from tests.support.env import test_env as make_env
 
 
 @pytest.mark.parametrize("is_leader_back", [True, False])

@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 import json
-from pathlib import Path
 from typing import Any
 
 import pytest
 
 from quorate.remoting import bodies
 from quorate.remoting.errors import BodyError
+from tests.support.trees import TESTS
 
-VECTORS = Path(__file__).parents[2] / "vectors"
+VECTORS = TESTS / "vectors"
 READS: list[dict[str, str]] = json.loads((VECTORS / "fastjson_reads.json").read_text(encoding="utf-8"))
 NAMELESS = {
     "{}",

@@ -18,9 +18,9 @@ from quorate.remoting.frames import Frame
 from quorate.remoting.outbox import Outbox, first_parts, read_all, stored_bytes, without_sent
 from quorate.remoting.server import serve
 from quorate.runtime.model import Buffer
-from quorate.runtime.testing import test_env as make_env
-from quorate.runtime.testing import wait_until
-from tests.unit.remoting.test_transport import RecordingLog
+from tests.support.env import test_env as make_env
+from tests.support.env import wait_until
+from tests.support.logs import RecordingLog
 
 
 class SomeMapped:

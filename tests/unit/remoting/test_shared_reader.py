@@ -20,8 +20,8 @@ from quorate.runtime.clock import RealClock
 from quorate.runtime.logs import get_logger
 from quorate.runtime.model import Env, Stream
 from quorate.runtime.readable import CAN_WATCH
-from quorate.runtime.testing import test_env as make_env
-from quorate.runtime.testing import wait_until
+from tests.support.env import test_env as make_env
+from tests.support.env import wait_until
 
 pytestmark = pytest.mark.skipif(not CAN_WATCH, reason="this system cannot watch many sockets through one descriptor")
 

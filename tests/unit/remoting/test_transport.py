@@ -19,22 +19,9 @@ from quorate.remoting.pool import Client, open_client, parse_address
 from quorate.remoting.server import serve
 from quorate.runtime.model import Env
 from quorate.runtime.readable import CAN_WATCH
-from quorate.runtime.testing import test_env as make_env
-from quorate.runtime.testing import wait_until
-
-
-class RecordingLog:
-    def __init__(self) -> None:
-        self.lines: list[tuple[str, dict[str, Any]]] = []
-
-    def debug(self, event: str, **fields: Any) -> None:
-        pass
-
-    def info(self, event: str, **fields: Any) -> None:
-        self.lines.append((event, fields))
-
-    def warning(self, event: str, **fields: Any) -> None:
-        self.lines.append((event, fields))
+from tests.support.env import test_env as make_env
+from tests.support.env import wait_until
+from tests.support.logs import RecordingLog
 
 
 class Handler:

@@ -8,7 +8,6 @@ import hmac
 import json
 import struct
 import zlib
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -41,8 +40,9 @@ from quorate.remoting.message_codec import (
     iter_batch,
     record_size,
 )
+from tests.support.trees import TESTS
 
-VECTORS = Path(__file__).parents[2] / "vectors"
+VECTORS = TESTS / "vectors"
 
 
 def load(name: str) -> Any:

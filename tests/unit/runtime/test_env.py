@@ -7,7 +7,7 @@ import trio.testing
 
 from quorate.runtime.clock import PlainTime
 from quorate.runtime.real import RealIds, real_env
-from quorate.runtime.testing import test_env, wait_until
+from tests.support.env import test_env, wait_until
 
 
 async def test_the_clock_follows_trio(autojump_clock: trio.testing.MockClock) -> None:

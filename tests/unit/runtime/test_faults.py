@@ -17,7 +17,8 @@ import trio
 from quorate.runtime.faults import STAGING, FaultyFiles, PlanError, parse_plan
 from quorate.runtime.files import RealFile, RealFiles
 from quorate.runtime.real import FAULTS_VARIABLE, fault_plan, real_env
-from quorate.runtime.testing import wait_until
+from tests.support.env import wait_until
+from tests.support.trees import ROOT
 
 
 class Disk:
@@ -254,7 +255,7 @@ with env.files.lock({lossy.path("lock")!r}):
     document = json.loads(lossy.plan.read_text()) | {"boot_id": "other boot"}
     lossy.plan.write_text(json.dumps(document))
     environment = os.environ | {FAULTS_VARIABLE: str(lossy.plan)}
-    ended = subprocess.run([sys.executable, "-c", program], env=environment, cwd=Path(__file__).parents[3], check=False)
+    ended = subprocess.run([sys.executable, "-c", program], env=environment, cwd=ROOT, check=False)
     assert ended.returncode == -9
     assert Path(lossy.path("log")).read_bytes() == b"kept" + bytes(4)
 

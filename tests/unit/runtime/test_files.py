@@ -8,7 +8,7 @@ from unittest import mock
 import pytest
 
 from quorate.runtime.files import _FREED_AT_ONCE, Locked, RealFile
-from quorate.runtime.testing import test_env
+from tests.support.env import test_env
 
 
 def opened(folder: Path, name: str = "file") -> RealFile:

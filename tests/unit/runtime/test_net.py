@@ -12,7 +12,7 @@ import trio.testing
 
 from quorate.runtime.model import Listener, Net, Stream
 from quorate.runtime.net import SILENT_S_MAX, TcpStream, receive_into, send_written
-from quorate.runtime.testing import test_env
+from tests.support.env import test_env
 
 
 class ClosingNet:

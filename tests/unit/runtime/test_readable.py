@@ -10,7 +10,7 @@ import trio
 from quorate.runtime.model import Listener, Net, Stream
 from quorate.runtime.net import TcpStream
 from quorate.runtime.readable import CAN_WATCH, ReadableStreams
-from quorate.runtime.testing import test_env as make_env
+from tests.support.env import test_env as make_env
 
 pytestmark = pytest.mark.skipif(not CAN_WATCH, reason="this system cannot watch many sockets through one descriptor")
 

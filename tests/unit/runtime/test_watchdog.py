@@ -5,8 +5,8 @@ import pytest
 import trio
 
 from quorate.runtime.logs import Logger, get_logger
-from quorate.runtime.testing import wait_until
 from quorate.runtime.watchdog import Watchdog
+from tests.support.env import wait_until
 
 
 def hold_the_loop(seconds: float) -> None:

@@ -20,7 +20,7 @@ from dledger.core.quorum import majority, quorum_mark
 from dledger.core.raft import Raft
 from dledger.core.transitions import PEER_TRANSITIONS, ROLE_TRANSITIONS, Cause, PeerCause, PeerState
 from dledger.core.types import HardState, Role
-from tests.paper.harness import Group, make_log
+from tests.support.raft.harness import Group, make_log
 
 
 @given(st.lists(st.integers(0, 20), min_size=1, max_size=7))

@@ -12,7 +12,7 @@ import pytest
 import trio
 from attrs import evolve
 
-from dledger.core.types import HEADER_BYTES, Entry, EntryType, frame_entry
+from dledger.core.types import HEADER_BYTES, Entry
 from dledger.errors import LogDamaged, MetaDamaged
 from dledger.store.base import BaseRecord, pack_base, unpack_base
 from dledger.store.checkpoint import read_checkpoint, write_checkpoint
@@ -28,9 +28,10 @@ from dledger.store.repair import write_repair
 from dledger.store.rows import ROW_BYTES, read_rows, row_of
 from dledger.store.segments import Segment, create_segment, segment_name
 from quorate.runtime.files import RealFile, RealFiles
-from quorate.runtime.testing import test_env
-from tests.unit.dledger.store.crash_files import CrashFiles
-from tests.unit.dledger.store.store_kit import (
+from tests.support.dledger.crash_files import CrashFiles
+from tests.support.dledger.crash_points import FOLDER, built, env_of
+from tests.support.dledger.crash_points import opened as opened_in_memory
+from tests.support.dledger.store_kit import (
     IDENTITY,
     SEGMENT,
     Bench,
@@ -41,22 +42,16 @@ from tests.unit.dledger.store.store_kit import (
     log_files,
     make_unreadable,
     opened,
+    other_than,
     read_all,
     some_entries,
     write_log,
 )
-from tests.unit.dledger.store.test_store_crash import FOLDER, built, env_of
-from tests.unit.dledger.store.test_store_crash import opened as opened_in_memory
+from tests.support.env import test_env
 
 ENTRIES = some_entries(Framer(), random.Random(21), 60, 1)
 FIRST = [entry for entry in ENTRIES if entry.end <= SEGMENT]
 """The entries of the first segment, which is closed."""
-
-
-def other_than(entry: Entry) -> Entry:
-    """Another entry in exactly the same place: same predecessor, index, position and length."""
-    body = bytes(byte ^ 1 for byte in entry.body)
-    return frame_entry(entry.index, entry.term, entry.position, EntryType.DATA, 1, [body], entry.prev_crc, 0)
 
 
 def overwrite(folder: Path, entry: Entry, *, row: bool = False) -> None:

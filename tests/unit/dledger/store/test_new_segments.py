@@ -8,8 +8,8 @@ import pytest
 
 from dledger.errors import StoreFailed
 from dledger.store.segments import begin_segment, segment_name
-from tests.unit.dledger.store.store_kit import SEGMENT, read_all
-from tests.unit.dledger.store.test_store_crash import ENTRIES, FOLDER, built, opened
+from tests.support.dledger.crash_points import ENTRIES, FOLDER, built, opened
+from tests.support.dledger.store_kit import SEGMENT, read_all
 
 FIRST = [entry for entry in ENTRIES if entry.position < SEGMENT]
 SECOND = [entry for entry in ENTRIES if SEGMENT <= entry.position < 2 * SEGMENT]

@@ -3,16 +3,11 @@ left, never a third."""
 
 from __future__ import annotations
 
-import copy
 import random
-from collections.abc import Awaitable, Callable, Sequence
-from typing import Any, TypeVar
 from zlib import crc32
 
 import pytest
-from attrs import evolve
 
-from dledger.core.types import Entry
 from dledger.store.checkpoint import (
     Checkpoint,
     Stock,
@@ -25,74 +20,18 @@ from dledger.store.incoming import IncomingLog, complete_install
 from dledger.store.log_store import LogStore, format_folder
 from dledger.store.meta import MetaFile
 from dledger.store.options import StoreOptions
-from dledger.store.recovery import RecoveredLog
 from dledger.store.repair import drop_open_fault, write_repair
 from dledger.store.segments import segment_name
-from quorate.runtime.model import Env
-from quorate.runtime.testing import test_env
-from tests.unit.dledger.store.crash_files import CrashFiles, PowerLoss
-from tests.unit.dledger.store.store_kit import IDENTITY, SEGMENT, Framer, append, read_all, some_entries
-
-T = TypeVar("T")
-FOLDER = "/data/raft"
-LOSSES: list[random.Random | bool] = [False, True, *(random.Random(seed) for seed in range(1))]
-ENTRIES = some_entries(Framer(), random.Random(5), 60, 1)
-
-
-async def at_once(function: Callable[..., T], *args: Any) -> T:
-    return function(*args)
-
-
-def env_of(files: CrashFiles) -> Env:
-    return evolve(test_env(), files=files, run_in_thread=at_once, wait_in_thread=at_once)
-
-
-async def opened(files: CrashFiles) -> tuple[LogStore, RecoveredLog]:
-    meta = MetaFile.open(files, FOLDER, IDENTITY)
-    return await LogStore.open(env_of(files), FOLDER, SEGMENT, meta)
-
-
-async def built(entries: list[Entry], *, synced: bool = True) -> CrashFiles:
-    files = CrashFiles()
-    files.make_dirs(FOLDER)
-    env = env_of(files)
-    format_folder(env, FOLDER, IDENTITY)
-    store, _ = await opened(files)
-    await store._meta.save_hard_state(7, "n2")
-    await append(store, entries)
-    if synced:
-        await store.close()
-        await store._meta.save_mark(store.durable_index)
-    return files
-
-
-async def at_every_operation(
-    before: CrashFiles,
-    action: Callable[[CrashFiles], Awaitable[None]],
-    check: Callable[[CrashFiles, bool], Awaitable[None]],
-    losses: Sequence[random.Random | bool] = LOSSES,
-) -> None:
-    """Perform `action` once for each of its operations, lose power there, and `check` what a restart finds."""
-    count = 0
-    while True:
-        is_done = False
-        for loss in losses:
-            files = copy.deepcopy(before)
-            files.operations_left = count
-            try:
-                await action(files)
-                is_done = True
-            except PowerLoss:
-                pass
-            files.lose_power(copy.copy(loss))
-            try:
-                await check(files, is_done)
-            except BaseException:
-                print("operations:", *files.done[-12:], sep="\n  ")
-                raise
-        if is_done:
-            return
-        count += 1
+from tests.support.dledger.crash_files import CrashFiles
+from tests.support.dledger.crash_points import (
+    ENTRIES,
+    FOLDER,
+    at_every_operation,
+    built,
+    env_of,
+    opened,
+)
+from tests.support.dledger.store_kit import IDENTITY, SEGMENT, Framer, append, read_all, some_entries
 
 
 async def test_a_power_cut_leaves_little_to_walk_however_long_the_log() -> None:

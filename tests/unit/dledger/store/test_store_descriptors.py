@@ -17,30 +17,23 @@ from dledger.store.log_store import LogStore
 from dledger.store.meta import MetaFile
 from dledger.store.segments import Segment, open_segment
 from quorate.runtime.files import RealFiles
-from quorate.runtime.testing import test_env
-from tests.unit.dledger.store.store_kit import (
+from tests.support.dledger.store_kit import (
     IDENTITY,
     SEGMENT,
     Framer,
     append,
     copied,
     fresh,
+    held,
     opened,
     read_all,
     some_entries,
     write_log,
 )
+from tests.support.env import test_env
 
 ENTRIES = some_entries(Framer(), random.Random(21), 60, 1)
 STEPS_MAX = 12
-
-
-def held(folder: Path) -> tuple[int, int]:
-    """(descriptors, maps) of files below a folder, including removed ones."""
-    gc.collect()
-    names = [str(path.readlink()) for path in Path("/proc/self/fd").iterdir() if path.is_symlink()]
-    maps = Path("/proc/self/maps").read_text().splitlines()
-    return sum(str(folder) in name for name in names), sum(str(folder) in line for line in maps)
 
 
 def removed_but_open(folder: Path) -> list[str]:

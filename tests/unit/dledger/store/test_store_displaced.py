@@ -18,8 +18,7 @@ from dledger.store.repair import write_repair
 from dledger.store.segments import segment_name
 from quorate.runtime.files import RealFiles
 from quorate.runtime.open_files import SharingFile
-from quorate.runtime.testing import test_env
-from tests.unit.dledger.store.store_kit import (
+from tests.support.dledger.store_kit import (
     SEGMENT,
     Framer,
     append,
@@ -29,6 +28,7 @@ from tests.unit.dledger.store.store_kit import (
     some_entries,
     write_log,
 )
+from tests.support.env import test_env
 
 ENTRIES = some_entries(Framer(), random.Random(21), 60, 1)
 LAST_BASE = ENTRIES[-1].position // SEGMENT * SEGMENT

@@ -39,8 +39,7 @@ from dledger.store.options import StoreOptions
 from dledger.store.repair import drop_open_fault, write_repair
 from dledger.store.segments import create_segment, segment_name
 from quorate.runtime.files import RealFile, RealFiles
-from quorate.runtime.testing import test_env, wait_until
-from tests.unit.dledger.store.store_kit import (
+from tests.support.dledger.store_kit import (
     IDENTITY,
     SEGMENT,
     Framer,
@@ -53,6 +52,7 @@ from tests.unit.dledger.store.store_kit import (
     some_entries,
     write_log,
 )
+from tests.support.env import test_env, wait_until
 
 ENTRIES = some_entries(Framer(), random.Random(21), 60, 1)
 

@@ -20,18 +20,18 @@ from dledger.store.log_store import LogStore
 from dledger.store.repair import write_repair
 from dledger.store.segments import segment_name
 from quorate.runtime.files import RealFiles
-from quorate.runtime.testing import test_env, wait_until
-from tests.unit.dledger.store.store_kit import (
+from tests.support.dledger.store_kit import (
     SEGMENT,
     Framer,
     append,
     copied,
+    held,
     opened,
     read_all,
     some_entries,
     write_log,
 )
-from tests.unit.dledger.store.test_store_descriptors import held
+from tests.support.env import test_env, wait_until
 
 COUNT = 180
 FRAMER = Framer()

@@ -3,7 +3,6 @@ it."""
 
 from __future__ import annotations
 
-import random
 from collections.abc import Iterator
 from pathlib import Path
 from unittest import mock
@@ -15,26 +14,15 @@ from hypothesis import strategies as st
 
 from dledger.store.segments import create_segment
 from quorate.runtime.files import RealFile
-from quorate.runtime.testing import test_env
-from tests.unit.dledger.store.store_kit import SEGMENT, Bench, Framer, copied, log_files, some_entries, write_log
-
-
-class Logs:
-    def __init__(self, folder: Path) -> None:
-        rng = random.Random(11)
-        framer = Framer()
-        self.folder = folder
-        self.entries = some_entries(framer, rng, 40, 1)
-        kept = framer.index
-        framer.back_to(self.entries[24])
-        stale = some_entries(framer, rng, 12, 1)
-        """The end of an older copy, with entries that were cut later."""
-        framer.back_to(self.entries[kept - 1])
-        self.entries += some_entries(framer, rng, 25, 2)
-        trio.run(write_log, folder / "whole", self.entries)
-        trio.run(write_log, folder / "older", self.entries[:33])
-        trio.run(write_log, folder / "stale", self.entries[:25] + stale)
-        trio.run(write_log, folder / "foreign", some_entries(Framer(), rng, 60, 3))
+from tests.support.dledger.store_kit import (
+    SEGMENT,
+    Bench,
+    Logs,
+    copied,
+    inflict,
+    log_files,
+)
+from tests.support.env import test_env
 
 
 @pytest.fixture(scope="module")
@@ -49,31 +37,6 @@ DAMAGE = st.tuples(
     st.integers(0, SEGMENT - 1),
     st.integers(1, 3000),
 )
-
-
-def inflict(folder: Path, logs: Logs, damage: tuple[str, int, str, int, int]) -> None:
-    sub, number, kind, offset, length = damage
-    paths = sorted((logs.folder / "whole" / sub).iterdir())
-    name = paths[number % len(paths)].name
-    path = folder / sub / name
-    if not path.exists():
-        return
-    content = bytearray(path.read_bytes())
-    offset = offset % max(len(content), 1)
-    if kind == "flip" and content:
-        content[offset] ^= 1 << length % 8
-    elif kind in ("fill", "zero"):
-        stop = min(offset + length, len(content))
-        content[offset:stop] = (b"\xff" if kind == "fill" else b"\0") * (stop - offset)
-    elif kind == "truncate":
-        del content[offset:]
-    elif kind == "delete":
-        path.unlink()
-        return
-    elif kind in ("older", "stale", "foreign"):
-        other = logs.folder / kind / sub / name
-        content = bytearray(other.read_bytes()) if other.exists() else bytearray(len(content) if sub == "log" else 0)
-    path.write_bytes(content)
 
 
 TWO_STALE = [("log", 2, "stale", 0, 1), ("log", 3, "stale", 0, 1)]

@@ -13,8 +13,7 @@ from dledger.store.segments import Segment, open_segment, segment_name
 from dledger.store.survey import Survey, row_fits_frame
 from dledger.store.walk import UNPROVEN, Standing
 from quorate.runtime.files import RealFiles
-from tests.unit.dledger.store.store_kit import SEGMENT, copied, make_unreadable
-from tests.unit.dledger.store.test_store_recovery import Logs, inflict
+from tests.support.dledger.store_kit import SEGMENT, Logs, copied, inflict, make_unreadable
 
 SUPERSEDED = Standing(is_superseded=True)
 FRAMES = Standing(frames=True)

@@ -1,4 +1,4 @@
-"""Shared by the tests about the code itself: every module of the product, parsed."""
+"""The paths of the repository, and every module of the product as a syntax tree."""
 
 from __future__ import annotations
 
@@ -9,7 +9,8 @@ from pathlib import Path
 
 from attrs import frozen
 
-ROOT = Path(__file__).resolve().parent.parent
+ROOT = Path(__file__).resolve().parents[2]
+TESTS = ROOT / "tests"
 PACKAGES = ("dledger", "broker", "namesrv", "chaos", "quorate", "native")
 """The installed packages."""
 LAYERS = (*PACKAGES, "quorate.runtime", "quorate.remoting", "quorate.cluster", "quorate.cli", "quorate.__main__")

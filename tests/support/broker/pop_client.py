@@ -11,7 +11,7 @@ from quorate.remoting.command import Command
 from quorate.remoting.message import MessageExt
 from quorate.remoting.message_codec import decode_stored
 from quorate.remoting.pop_info import PopInfo, pop_retry_topic
-from tests.unit.broker.processor_rig import ProcessorRig
+from tests.support.broker.processor_rig import ProcessorRig
 
 Popped = tuple[MessageExt, PopInfo]
 

@@ -17,7 +17,7 @@ from attrs import Factory, define, field
 import quorate
 from quorate import Client, MessageExt, MessageQueue, SendFailed
 from quorate.runtime.model import Clock, Env
-from tests.cluster.harness import BROKERS, STATUS_EVERY_S, Cluster, differing, wait_for
+from tests.support.cluster.harness import BROKERS, STATUS_EVERY_S, Cluster, differing, wait_for
 
 SEND_WITHIN_S = 8.0
 SAME_LOGS_WITHIN_S = 60.0

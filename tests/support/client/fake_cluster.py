@@ -39,7 +39,7 @@ from quorate.remoting.message_codec import decode_stored, encode_record, iter_ba
 from quorate.remoting.server import serve
 from quorate.runtime.logs import get_logger
 from quorate.runtime.model import Env
-from quorate.runtime.testing import wait_until
+from tests.support.env import wait_until
 
 Key = tuple[str, int]
 

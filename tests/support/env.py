@@ -16,7 +16,7 @@ def test_env(folder: object = None, *, seed: int = 0) -> Env:
 
     A test may pass its tmp_path as `folder`. Both are printed, which helps to reproduce a failure.
     """
-    print(f"test_env seed={seed} folder={folder}")  # noqa: T201 - pytest shows it when the test fails
+    print(f"test_env seed={seed} folder={folder}")
 
     def stream(name: str) -> random.Random:
         return random.Random(f"{seed}/{name}")

@@ -54,9 +54,10 @@ from dledger.core.events import AcceptLoss, DiskState, Transfer
 from dledger.core.log import MemoryLog
 from dledger.core.membership import AddLearner, Change, Members, Promote, Remove
 from dledger.core.types import Entry, EntryType, HardState, Role
-from tests.paper.harness import Group, Packet, make_log
+from tests.support.raft.harness import Group, Packet, make_log
+from tests.support.trees import TESTS
 
-FOLDER = Path(__file__).parent
+FOLDER = TESTS / "scenarios"
 
 
 def show_entries(entries: Iterable[Entry]) -> str:

@@ -8,7 +8,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from benchmarks import processes, wire
-from tests.interop.conftest import REPOSITORY, Target, our_cluster
+from tests.support.interop.target import Target, our_cluster
+from tests.support.trees import ROOT
 
 QUEUES = 4
 OFTEN = """
@@ -21,7 +22,7 @@ transaction_check_max = 1000
 def asking_cluster(folder: Path) -> Iterator[Target]:
     """For a fixture: a group that asks about open transactions each second, or the outside cluster."""
     config = folder / "cluster.toml"
-    config.write_text((REPOSITORY / "cluster.toml").read_text().replace("[[group]]\n", "[[group]]" + OFTEN))
+    config.write_text((ROOT / "cluster.toml").read_text().replace("[[group]]\n", "[[group]]" + OFTEN))
     yield from our_cluster(folder / "data", 1, config)
 
 

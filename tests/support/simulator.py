@@ -5,8 +5,10 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from random import Random
 
+import attrs
 import trio
 
+from chaos.sim.core.plan import Plan, draw_plan
 from chaos.sim.machines.clock import Agenda, NodeClock, VirtualTime, run_virtually
 from chaos.sim.machines.disk import Disk
 from chaos.sim.machines.life import Machine
@@ -52,3 +54,19 @@ def play(main: Callable[[Kit], Awaitable[None]]) -> float:
             nursery.cancel_scope.cancel()
 
     return run_virtually(run, 1, lambda: None)
+
+
+SEGMENT_BYTES = 4096
+
+
+def quiet_plan(seed: int = 1, **changes: object) -> Plan:
+    """A plan on which nothing happens by itself."""
+    calm = {
+        "nodes": 3,
+        "spares": 0,
+        "sync": True,
+        "threaded_writes": False,
+        "segment_bytes": SEGMENT_BYTES,
+        "drift": 0.0,
+    }
+    return attrs.evolve(draw_plan(seed), **{**calm, **changes})

@@ -8,15 +8,16 @@ from pathlib import Path
 from typing import Any
 
 import trio
+import trio.testing
 from attrs import evolve
 
 from broker.config import BrokerConfig
 from broker.node import BrokerNode
-from broker.testing import node_config
 from quorate.remoting.pool import Client, open_client
 from quorate.runtime.logs import get_logger
 from quorate.runtime.model import Env
-from quorate.runtime.testing import test_env, wait_until
+from tests.support.broker.memory import node_config
+from tests.support.env import test_env, wait_until
 
 LOG = get_logger("test")
 
@@ -97,3 +98,11 @@ async def cluster_of(
         async with open_client(env, log=LOG) as client:
             yield cluster, client
         nursery.cancel_scope.cancel()
+
+
+def send_ext(queue: int = 0, key: str = "", topic: str = "T") -> dict[str, Any]:
+    properties = f"TAGS\x01TagA\x02UNIQ_KEY\x01{key}\x02KEYS\x01k{key}\x02" if key else "TAGS\x01TagA\x02"
+    return {
+        "a": "PG", "b": topic, "c": "TBW102", "d": 4, "e": queue, "f": 0, "g": 1, "h": 0, "i": properties, "j": 0,
+        "k": False, "m": False,
+    }  # fmt: skip

@@ -12,8 +12,8 @@ import trio
 import quorate
 from namesrv.config import NamesrvConfig
 from namesrv.server import NameServer
-from quorate.runtime.testing import test_env
-from tests.unit.broker.node_rig import Cluster, cluster_of
+from tests.support.broker.node_rig import Cluster, cluster_of
+from tests.support.env import test_env
 
 
 @asynccontextmanager

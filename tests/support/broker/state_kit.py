@@ -17,12 +17,12 @@ from broker.config import BrokerConfig
 from broker.processors.send import SendProcessor
 from broker.records import decode_record
 from broker.state import BrokerState
-from broker.testing import MemoryConnection, MemoryGroup
 from dledger.config import GroupConfig
 from quorate.remoting.command import Command, encode_request
 from quorate.remoting.frames import Frame, FrameReader, decode_frame
 from quorate.runtime.files import RealFiles
 from quorate.runtime.model import Env
+from tests.support.broker.memory import MemoryConnection, MemoryGroup
 
 START_MS = 1_700_000_000_000
 

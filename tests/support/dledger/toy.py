@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
@@ -9,6 +10,7 @@ from itertools import cycle, islice
 from pathlib import Path
 from typing import Any
 
+import pytest
 import trio
 
 from dledger.config import GroupConfig
@@ -16,9 +18,10 @@ from dledger.core.types import Role
 from dledger.driver import Driver
 from dledger.errors import NotLeader
 from dledger.group import EntryView, RaftGroup
+from quorate.runtime.files import RealFile
 from quorate.runtime.logs import get_logger
 from quorate.runtime.model import Env, Listener
-from quorate.runtime.testing import test_env, wait_until
+from tests.support.env import test_env, wait_until
 
 RECORD_BYTES = 32
 
@@ -364,3 +367,21 @@ def lone_config(**settings: Any) -> GroupConfig:
     """The configuration of a group of one that need not run."""
     known = {"peers": {"n0": ("127.0.0.1", 1)}, "data_dir": "/nowhere"}
     return GroupConfig(cluster="c", group="g", node_id="n0", **{**known, **settings})
+
+
+def a_follower(toy: ToyCluster) -> Node:
+    return next(node for node in toy.alive() if node.running.leader_id not in (None, node.node_id))
+
+
+def full_folders(monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    """A list of folders, empty at first, in which there is no space for another segment."""
+    allocate = RealFile.allocate
+    full: list[str] = []
+
+    def maybe_full(file: RealFile, nbytes: int) -> None:
+        if any(file.path.startswith(folder) for folder in full):
+            raise OSError(errno.ENOSPC, "No space left on device")
+        allocate(file, nbytes)
+
+    monkeypatch.setattr(RealFile, "allocate", maybe_full)
+    return full

@@ -8,6 +8,7 @@ from typing import Any
 
 import trio
 import trio.lowlevel
+import trio.testing
 
 from broker.config import BrokerConfig
 from broker.context import BrokerContext
@@ -18,18 +19,20 @@ from broker.processors.send import SendProcessor
 from broker.router import Router
 from broker.routes import routes_of
 from broker.state import BrokerState
-from broker.testing import MemoryConnection, MemoryGroup
 from dledger.config import GroupConfig
 from dledger.core.membership import Members
 from dledger.errors import LedgerError
 from dledger.machine import GroupStatistics
 from dledger.store.base import BaseRecord
 from dledger.store.manifest import Manifest, SegmentInfo
-from quorate.remoting.codes import RequestCode
+from quorate.remoting.codes import (
+    RequestCode,
+)
 from quorate.remoting.command import Command, encode_request
 from quorate.remoting.frames import FrameReader, decode_frame
 from quorate.runtime.logs import get_logger
-from quorate.runtime.testing import test_env
+from tests.support.broker.memory import MemoryConnection, MemoryGroup
+from tests.support.env import test_env
 
 _opaques = itertools.count(100)
 
@@ -277,3 +280,11 @@ class ProcessorRig:
 
 
 __all__ = ["ProcessorRig", "RigConnection", "broker_config"]
+
+
+def heartbeat(group: str = "CG", expression: str = "*", version: int = 1, model: str = "CLUSTERING") -> bytes:
+    return (
+        f'{{"clientID":"c1","consumerDataSet":[{{"groupName":"{group}","consumeType":"CONSUME_PASSIVELY",'
+        f'"messageModel":"{model}","consumeFromWhere":"CONSUME_FROM_LAST_OFFSET","subscriptionDataSet":[{{"topic":"T",'
+        f'"subString":"{expression}","subVersion":{version}}}]}}],"producerDataSet":[]}}'
+    ).encode()

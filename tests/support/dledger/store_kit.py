@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import gc
 import random
 import shutil
 from collections.abc import Sequence
@@ -22,7 +23,7 @@ from dledger.store.repair import drop_open_fault, write_repair
 from dledger.store.segments import segment_name
 from quorate.runtime.files import RealFile, RealFiles
 from quorate.runtime.model import Env
-from quorate.runtime.testing import test_env
+from tests.support.env import test_env
 
 SEGMENT = 8192
 IDENTITY = Format(
@@ -203,3 +204,60 @@ def copied(source: Path, target: Path) -> Path:
     shutil.rmtree(target, ignore_errors=True)
     shutil.copytree(source, target)
     return target
+
+
+def other_than(entry: Entry) -> Entry:
+    """Another entry in exactly the same place: same predecessor, index, position and length."""
+    body = bytes(byte ^ 1 for byte in entry.body)
+    return frame_entry(entry.index, entry.term, entry.position, EntryType.DATA, 1, [body], entry.prev_crc, 0)
+
+
+def held(folder: Path) -> tuple[int, int]:
+    """(descriptors, maps) of files below a folder, including removed ones."""
+    gc.collect()
+    names = [str(path.readlink()) for path in Path("/proc/self/fd").iterdir() if path.is_symlink()]
+    maps = Path("/proc/self/maps").read_text().splitlines()
+    return sum(str(folder) in name for name in names), sum(str(folder) in line for line in maps)
+
+
+class Logs:
+    def __init__(self, folder: Path) -> None:
+        rng = random.Random(11)
+        framer = Framer()
+        self.folder = folder
+        self.entries = some_entries(framer, rng, 40, 1)
+        kept = framer.index
+        framer.back_to(self.entries[24])
+        stale = some_entries(framer, rng, 12, 1)
+        """The end of an older copy, with entries that were cut later."""
+        framer.back_to(self.entries[kept - 1])
+        self.entries += some_entries(framer, rng, 25, 2)
+        trio.run(write_log, folder / "whole", self.entries)
+        trio.run(write_log, folder / "older", self.entries[:33])
+        trio.run(write_log, folder / "stale", self.entries[:25] + stale)
+        trio.run(write_log, folder / "foreign", some_entries(Framer(), rng, 60, 3))
+
+
+def inflict(folder: Path, logs: Logs, damage: tuple[str, int, str, int, int]) -> None:
+    sub, number, kind, offset, length = damage
+    paths = sorted((logs.folder / "whole" / sub).iterdir())
+    name = paths[number % len(paths)].name
+    path = folder / sub / name
+    if not path.exists():
+        return
+    content = bytearray(path.read_bytes())
+    offset = offset % max(len(content), 1)
+    if kind == "flip" and content:
+        content[offset] ^= 1 << length % 8
+    elif kind in ("fill", "zero"):
+        stop = min(offset + length, len(content))
+        content[offset:stop] = (b"\xff" if kind == "fill" else b"\0") * (stop - offset)
+    elif kind == "truncate":
+        del content[offset:]
+    elif kind == "delete":
+        path.unlink()
+        return
+    elif kind in ("older", "stale", "foreign"):
+        other = logs.folder / kind / sub / name
+        content = bytearray(other.read_bytes()) if other.exists() else bytearray(len(content) if sub == "log" else 0)
+    path.write_bytes(content)

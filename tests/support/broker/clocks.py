@@ -1,0 +1,39 @@
+"""Broker nodes whose wall clock a test can step."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import trio
+import trio.testing
+
+from quorate.runtime.clock import RealClock
+from tests.support.broker.state_kit import START_MS, Node, make_node
+
+HOUR_MS = 3_600_000
+
+
+class HostClock(RealClock):
+    """Time as it passes, and a date that somebody sets."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.ahead_ms = 0
+        self._start = trio.current_time()
+
+    def wall_ms(self) -> int:
+        return START_MS + self.ahead_ms + round((trio.current_time() - self._start) * 1000)
+
+
+def node_of(folder: Path, clock: Any, *, leading: bool = True, **changes: Any) -> Node:
+    return make_node(folder, leading=leading, clock=clock, **changes)
+
+
+async def seconds_until(node: Node, messages: int) -> float:
+    """How long it takes until this many messages are in queue 0 of T."""
+    begun = trio.current_time()
+    with trio.fail_after(3 * HOUR_MS / 1000):
+        while node.state.queues.max_offset("T", 0) < messages:  # noqa: ASYNC110
+            await trio.sleep(0.01)
+    return trio.current_time() - begun

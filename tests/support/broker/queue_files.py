@@ -1,0 +1,51 @@
+"""Fills consume queues across several small files."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from quorate.remoting.bodies import SubscriptionGroupConfig
+from quorate.remoting.message import MessageQueue
+from tests.support.broker.state_kit import (
+    Node,
+    log_offset,
+)
+from tests.support.broker.state_over_raft import Broker
+
+FILE_UNITS = 400
+MESSAGES = 1100
+OPTIONS = {"segment_bytes": 65_536, "queue_flush_interval_ms": 5, "queue_file_units": FILE_UNITS}
+
+
+def all_units(broker: Broker) -> bytes:
+    return broker.state.queues.units("T", 0, 0, MESSAGES * 2)
+
+
+async def fill(broker: Broker, first: int) -> None:
+    """Messages of two queues take turns."""
+    for start in range(first, first + MESSAGES, 100):
+        bodies = [str(number).encode() for number in range(start, start + 100)]
+        await broker.put_all(bodies, properties=f"TAGS\x01t{start}\x02", queue_id=0)
+        await broker.put_all([b"other" + body for body in bodies[:20]], queue_id=1)
+
+
+SMALL: dict[str, Any] = {"queue_file_units": 7, "queue_flush_bytes": 60, "index_segment_keys": 16, "dedup_keys": 40}
+
+
+def busy(node: Node, count: int, start: int = 0) -> None:
+    """Sends of all kinds and operations, committed."""
+    for number in range(start, start + count):
+        properties = f"UNIQ_KEY\x01N{number}\x02KEYS\x01k{number % 5}\x02TAGS\x01t\x02"
+        node.put("T" if number % 3 else "U", b"%d" % number, properties, queue_id=number % 4)
+        if number % 7 == 0:
+            node.put("T", b"late", f"DELAY\x012\x02UNIQ_KEY\x01L{number}\x02")
+        if number % 10 == 0:
+            node.clock.advance(900)
+            log_offset(node.state, "g", number)
+            node.state.propose_op(("delay", 2, number // 7), lambda ok, reason: None)
+            queue = MessageQueue(topic="T", broker_name="b", queue_id=number % 3)
+            node.state.locks.lock("g", f"c{number}", [queue], lambda granted: None)
+            group = SubscriptionGroupConfig(group_name=f"g{number}")
+            node.state.propose_op(("group_put", group), lambda ok, reason: None)
+            node.settle()
+    node.settle()

@@ -1,0 +1,76 @@
+"""The broker's state machine over a real Raft group, without the request handlers."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+import trio
+
+from broker.processors.send import SendProcessor
+from broker.state import BrokerState
+from broker.timers.delay_service import DelayService
+from broker.upkeep import Upkeep
+from dledger.config import GroupConfig
+from dledger.group import RaftGroup
+from quorate.remoting.frames import FrameReader, decode_frame
+from quorate.runtime.logs import get_logger
+from tests.support.broker.memory import MemoryConnection
+from tests.support.broker.state_kit import frame_of, make_config, send_fields
+from tests.support.env import test_env, wait_until
+
+
+class Broker:
+    """State, group and send processor of one node."""
+
+    def __init__(self, folder: Path, *, segment_bytes: int = 4 * 1024 * 1024, **changes: Any) -> None:
+        group = GroupConfig(
+            cluster="DefaultCluster",
+            group="broker-a",
+            node_id="n0",
+            peers={"n0": ("127.0.0.1", 0)},
+            data_dir=f"{folder}/raft",
+            format_if_empty=True,
+            segment_bytes=segment_bytes,
+        )
+        env = test_env(folder)
+        config = make_config(str(folder), group=group, **changes)
+        self.state = BrokerState(env, config, get_logger("test"))
+        self.group = RaftGroup(env, group, self.state, get_logger("test"))
+        self.state.attach(self.group)
+        self.send = SendProcessor(self.state)
+        self.conn = MemoryConnection()
+
+    async def put_all(self, bodies: list[bytes], properties: str = "", queue_id: int = 0) -> list[dict[str, str]]:
+        """Send, wait for every answer, return their fields in order."""
+        for number, body in enumerate(bodies):
+            fields = send_fields("T", f"UNIQ_KEY\x01{body.decode()}\x02{properties}", queue_id=queue_id)
+            self.send.handle_send(frame_of(310, number, fields, body), self.conn)
+        data = bytearray()
+
+        def answered() -> bool:
+            data.extend(self.conn.take())
+            return len(FrameReader().cut(bytes(data))) == len(bodies)
+
+        await wait_until(answered, what="all answers")
+        answers = {command.opaque: command for command in map(decode_frame, FrameReader().cut(bytes(data)))}
+        assert {answer.code for answer in answers.values()} == {0}
+        return [answers[number].ext for number in range(len(bodies))]
+
+
+@asynccontextmanager
+async def running(folder: Path, *, clean: bool = False, **changes: Any) -> AsyncIterator[Broker]:
+    broker = Broker(folder, **changes)
+    async with trio.open_nursery() as nursery:
+        await nursery.start(broker.group.run)
+        await nursery.start(Upkeep(broker.state).run)
+        await nursery.start(DelayService(broker.state).run)
+        await wait_until(lambda: broker.state.is_ready_leader, what="leadership")
+        yield broker
+        if clean:
+            await broker.state.checkpoint()
+            await broker.group.stop_gracefully()
+            await broker.state.close()
+        nursery.cancel_scope.cancel()

@@ -1,0 +1,39 @@
+"""Kills leaders of a real cluster, and configures one for power losses."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+from quorate.runtime.model import Env
+from tests.support.cluster.harness import Cluster, config_with, wait_for
+
+
+async def kill_leader_and_wait(env: Env, running: Cluster) -> str:
+    def once() -> str:
+        before = {name: running.pid(name) for name in running.brokers()}
+        hit = wait_for(lambda: kill_leader(running), 10, "a leader to kill")
+        running.wait_restarted(hit, than_pid=before[hit])
+        return str(hit)
+
+    return str(await env.run_in_thread(once))
+
+
+def kill_leader(running: Cluster) -> str | None:
+    try:
+        return running.kill("leader")
+    except AssertionError as error:
+        if "no leader at the moment" in str(error):
+            return None
+        raise
+
+
+def config(flush: str) -> str:
+    """As shipped, but with small segments, because files on lossy disks are kept in memory."""
+    return config_with(flush=flush, segment_bytes=8 << 20)
+
+
+def recovered(running: Cluster, name: str) -> dict[str, Any]:
+    """What a node reported about its log at its last start."""
+    lines = (running.data / "logs" / f"{name}.log").read_text().splitlines()
+    return next(said for line in reversed(lines) if (said := json.loads(line))["event"] == "log recovered")

@@ -1,0 +1,113 @@
+"""Starts the cluster that the stock clients run against, or finds the external one that `INTEROP_NAMESRV` names."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+import time
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Any
+
+from attrs import frozen
+
+from benchmarks import wire
+from quorate.runtime.free_ports import take_ports
+from tests.support.trees import ROOT
+
+
+@frozen
+class Target:
+    """The cluster under test."""
+
+    namesrv: str
+    groups: int
+    """Broker names that have a leader."""
+    data: Path | None = None
+    """Our cluster's data folder, ``None`` for an outside cluster."""
+
+    @property
+    def pids_known(self) -> bool:
+        """True if the cluster's processes are ours to kill."""
+        return self.data is not None
+
+    def brokers(self) -> dict[int, str]:
+        """Addresses of the running brokers by process id. None of an outside cluster."""
+        if not self.pids_known:
+            return {}
+        return {node["pid"]: node["listen"] for node in self.quorate("ps") if node["kind"] == "broker"}
+
+    def quorate(self, *words: str) -> Any:
+        """What a `quorate` command reports about this cluster, as JSON."""
+        command = [sys.executable, "-m", "quorate", *words, "--json", "--data", str(self.data)]
+        done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False, timeout=60)
+        assert done.returncode == 0, done.stderr
+        return json.loads(done.stdout)
+
+
+def _leaders(namesrv: str, groups: int) -> dict[str, str]:
+    def all_there() -> dict[str, str] | None:
+        route = wire.query_route(namesrv, wire.TEMPLATE_TOPIC)
+        if route is None or len(route.leaders) < groups:
+            return None
+        return route.leaders
+
+    return wire.wait_until(all_there, 30.0, f"{groups} leaders in the route")
+
+
+def make_topics(target: Target, names: Sequence[str], queues: int = 4) -> None:
+    """Create topics on every leader and wait until the name server knows them all there."""
+    leaders = _leaders(target.namesrv, target.groups)
+    for name in names:
+        for address in leaders.values():
+            wire.create_topic(address, name, queues)
+
+    def known(name: str) -> bool | None:
+        route = wire.query_route(target.namesrv, name)
+        return True if route is not None and len(route.queues) >= len(leaders) else None
+
+    for name in names:
+        wire.wait_until(lambda name=name: known(name), 30.0, f"route of {name}")  # type: ignore[misc]
+
+
+def our_cluster(data: Path, groups: int, config: Path | None = None) -> Iterator[Target]:
+    """A cluster of ours as long as the fixture lives that yields from this. The outside cluster, if there is one."""
+    outside = _outside()
+    if outside is not None:
+        yield outside
+        return
+    with take_ports() as base:
+        yield from _our_cluster(base, data, groups, config)
+
+
+def _our_cluster(base: int, data: Path, groups: int, config: Path | None) -> Iterator[Target]:
+    quorate = [sys.executable, "-m", "quorate"]
+    command = [*quorate, "up", "--detach", "--json", "--port-base", str(base), "--groups", str(groups)]
+    command += [] if config is None else ["--config", str(config)]
+    begin = time.monotonic()
+    done = subprocess.run(
+        [*command, "--data", str(data)], cwd=ROOT, capture_output=True, text=True, check=False, timeout=90
+    )
+    assert done.returncode == 0, f"quorate up: {done.stdout}{done.stderr}"
+    document = json.loads(done.stdout)
+    try:
+        _leaders(document["namesrv"], groups)
+        print(f"quorate up with {groups} groups took {time.monotonic() - begin:.1f} s")
+        yield Target(document["namesrv"], groups, data)
+    finally:
+        subprocess.run([*quorate, "down", "--data", str(data)], cwd=ROOT, check=False, timeout=60)
+
+
+def _outside_namesrv() -> str | None:
+    return os.environ.get("INTEROP_NAMESRV")
+
+
+def _outside() -> Target | None:
+    namesrv = _outside_namesrv()
+    if not namesrv:
+        return None
+    route = wire.query_route(namesrv, wire.TEMPLATE_TOPIC)
+    assert route is not None, f"{namesrv} has no broker with the template topic"
+    return Target(namesrv, len(route.leaders))
