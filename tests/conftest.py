@@ -8,6 +8,11 @@ import sys
 from pathlib import Path
 
 import pytest
+from hypothesis import HealthCheck, settings
+
+# Property tests draw the same examples in every run, and none fails because the machine is slow.
+settings.register_profile("repeatable", derandomize=True, deadline=None, suppress_health_check=[HealthCheck.too_slow])
+settings.load_profile("repeatable")
 
 if os.environ.pop("PYTHONDONTWRITEBYTECODE", ""):
     # Without compiled modules, each test process spends 15 s on the assertions of the tests, and each node 1 s on
@@ -15,6 +20,10 @@ if os.environ.pop("PYTHONDONTWRITEBYTECODE", ""):
     kept = str(Path(__file__).parents[1] / ".cache" / "bytecode")
     sys.dont_write_bytecode, sys.pycache_prefix = False, kept
     os.environ["PYTHONPYCACHEPREFIX"] = kept
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--virtual-seed", type=int, default=0, help="seed of task order and latencies in tests/unit")
 
 
 def pytest_collection_finish() -> None:

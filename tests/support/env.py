@@ -1,35 +1,55 @@
-"""Helpers for tests that run on the real environment."""
+"""The environment that tests give to the product, and a way to wait for a condition."""
 
 from __future__ import annotations
 
 import random
 from collections.abc import Callable
+from typing import TYPE_CHECKING
 
 import trio
 
 from quorate.runtime.model import Env
 from quorate.runtime.real import real_env
 
+if TYPE_CHECKING:
+    from tests.support.virtual import VirtualMachine
+
+HANG_S = 60.0
+"""How long a test on real time waits for something that must happen. This detects a hang; it does not measure speed."""
+VIRTUAL_LIMIT_S = 5.0
+
+virtual_machine: VirtualMachine | None = None
+"""Set by tests/unit/conftest.py while a unit test runs."""
+
+
+def seeded_env(seed: int) -> Env:
+    """Return the real environment with random numbers that follow from the seed and the name of the stream."""
+    return real_env(lambda name: random.Random(f"{seed}/{name}"))
+
 
 def test_env(folder: object = None, *, seed: int = 0) -> Env:
-    """The real environment with predictable randomness: the same seed and stream name give the same numbers.
+    """Return a seeded environment. Its clock and network are virtual in tests/unit, and real elsewhere.
 
-    A test may pass its tmp_path as `folder`. Both are printed, which helps to reproduce a failure.
+    `seed` and `folder`, usually the test's tmp_path, are printed to help reproduce a failure.
     """
     print(f"test_env seed={seed} folder={folder}")
-
-    def stream(name: str) -> random.Random:
-        return random.Random(f"{seed}/{name}")
-
-    return real_env(stream)
+    env = seeded_env(seed)
+    return env if virtual_machine is None else virtual_machine.adopt(env)
 
 
 # Without this, pytest would collect the function itself as a test.
 test_env.__test__ = False  # type: ignore[attr-defined]
 
 
-async def wait_until(condition: Callable[[], object], *, limit: float = 5.0, what: str = "the condition") -> None:
-    """Wait until `condition()` is true, at most `limit` seconds. Checkpoint. Raises TimeoutError naming `what`."""
+async def wait_until(
+    condition: Callable[[], object], *, limit: float | None = None, what: str = "the condition"
+) -> None:
+    """Wait until `condition()` is true. Raises TimeoutError, which names `what`, after `limit` seconds.
+
+    Pass a limit only on virtual time, where it is exact.
+    """
+    if limit is None:
+        limit = HANG_S if virtual_machine is None else VIRTUAL_LIMIT_S
     with trio.move_on_after(limit):
         while not condition():  # noqa: ASYNC110 - any condition, so there is no event to wait for
             await trio.sleep(0.002)

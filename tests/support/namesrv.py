@@ -18,6 +18,7 @@ from quorate.remoting.bodies import (
     encode_register_broker,
     register_body_crc,
 )
+from quorate.remoting.codes import RequestCode
 from quorate.remoting.command import Command, encode_request
 from quorate.remoting.frames import FrameReader, decode_frame
 from quorate.runtime.model import Env, Stream
@@ -66,7 +67,7 @@ class Peer:
             "bodyCrc32": register_body_crc(body),
             **ext,
         }
-        return await self.ask(103, body, **fields)
+        return await self.ask(RequestCode.REGISTER_BROKER, body, **fields)
 
 
 def topic(name: str, queues: int = 4, perm: int = 6) -> TopicConfig:

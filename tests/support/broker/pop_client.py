@@ -84,7 +84,7 @@ def popped(answer: Command) -> list[Popped]:
     """The messages of an answer as Java reads them: extraInfo is made of the header if the message has none."""
     if answer.code == ResponseCode.POLLING_TIMEOUT:
         return []
-    assert answer.code == 0, answer.remark
+    assert answer.code == ResponseCode.SUCCESS, answer.remark
     ext = answer.ext
     starts = {tuple(row.split(" ")[:2]): int(row.split(" ")[2]) for row in ext["startOffsetInfo"].split(";")}
     offsets = {tuple(row.split(" ")[:2]): row.split(" ")[2].split(",") for row in ext["msgOffsetInfo"].split(";")}

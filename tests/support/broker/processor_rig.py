@@ -27,6 +27,7 @@ from dledger.store.base import BaseRecord
 from dledger.store.manifest import Manifest, SegmentInfo
 from quorate.remoting.codes import (
     RequestCode,
+    ResponseCode,
 )
 from quorate.remoting.command import Command, encode_request
 from quorate.remoting.frames import FrameReader, decode_frame
@@ -269,7 +270,7 @@ class ProcessorRig:
             "topic": topic, "defaultTopic": "TBW102", "readQueueNums": queues, "writeQueueNums": queues,
             "perm": perm, "topicFilterType": "SINGLE_TAG", "topicSysFlag": 0, "order": order,
         }  # fmt: skip
-        assert self.ask(RequestCode.UPDATE_AND_CREATE_TOPIC, ext).code == 0
+        assert self.ask(RequestCode.UPDATE_AND_CREATE_TOPIC, ext).code == ResponseCode.SUCCESS
 
     def pull_ext(self, topic: str, offset: int, **changes: Any) -> dict[str, Any]:
         ext = {

@@ -15,6 +15,7 @@ from broker.timers.delay_service import DelayService
 from broker.upkeep import Upkeep
 from dledger.config import GroupConfig
 from dledger.group import RaftGroup
+from quorate.remoting.codes import ResponseCode
 from quorate.remoting.frames import FrameReader, decode_frame
 from quorate.runtime.logs import get_logger
 from tests.support.broker.memory import MemoryConnection
@@ -56,7 +57,7 @@ class Broker:
 
         await wait_until(answered, what="all answers")
         answers = {command.opaque: command for command in map(decode_frame, FrameReader().cut(bytes(data)))}
-        assert {answer.code for answer in answers.values()} == {0}
+        assert {answer.code for answer in answers.values()} == {ResponseCode.SUCCESS}
         return [answers[number].ext for number in range(len(bodies))]
 
 

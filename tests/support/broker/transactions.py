@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from quorate.remoting.codes import RequestCode
+from quorate.remoting.codes import RequestCode, ResponseCode
 from quorate.remoting.command import Command
 from quorate.remoting.message_codec import decode_stored_many
 from tests.support.broker.processor_rig import ProcessorRig, RigConnection
@@ -23,7 +23,7 @@ def half_ext(topic: str, key: str, **properties: Any) -> dict[str, Any]:
 def send_half(rig: ProcessorRig, key: str = "K", topic: str = "T", **properties: Any) -> Command:
     ext = half_ext(topic, key, **properties)
     answer = rig.ask(RequestCode.SEND_MESSAGE_V2, ext, b"half " + key.encode(), conn=RigConnection())
-    assert answer.code == 0, answer.remark
+    assert answer.code == ResponseCode.SUCCESS, answer.remark
     return answer
 
 
@@ -46,4 +46,4 @@ def end(rig: ProcessorRig, half: Command, decision: int, **changes: Any) -> Comm
 
 def stored(rig: ProcessorRig, topic: str, queue_id: int = 1) -> list[Any]:
     answer = rig.ask(RequestCode.PULL_MESSAGE, rig.pull_ext(topic, 0, queueId=queue_id))
-    return decode_stored_many(bytes(answer.body)) if answer.code == 0 else []
+    return decode_stored_many(bytes(answer.body)) if answer.code == ResponseCode.SUCCESS else []

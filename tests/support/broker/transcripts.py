@@ -6,6 +6,7 @@ import json
 from collections.abc import Awaitable, Callable
 from typing import Any
 
+from quorate.remoting.codes import RequestCode, ResponseCode
 from quorate.remoting.command import Command
 from quorate.remoting.fastjson import loads
 from quorate.remoting.message_codec import decode_stored_many
@@ -112,7 +113,10 @@ class Replay:
         request, expected = pair["request"], pair["response"]
         body = bytes.fromhex(request["body_hex"]) if "body_hex" in request else request.get("body", "").encode()
         ext = dict(request.get("extFields") or {})
-        if int(ext.get("offset", -1)) in self.positions and request["code"] in (33, 36):
+        if int(ext.get("offset", -1)) in self.positions and request["code"] in (
+            RequestCode.VIEW_MESSAGE_BY_ID,
+            RequestCode.CONSUMER_SEND_MSG_BACK,
+        ):
             ext["offset"] = str(self.positions[int(ext["offset"])])
         if int(ext.get("commitLogOffset", -1)) in self.positions:
             ext["commitLogOffset"] = str(self.positions[int(ext["commitLogOffset"])])
@@ -129,7 +133,7 @@ class Replay:
 
     def compare(self, expected: dict[str, Any], answer: Command, same_words: bool) -> None:
         assert answer.code == expected["code"], f"code {answer.code} {answer.remark}, not {expected['code']}"
-        if expected["code"] != 0 and same_words:
+        if expected["code"] != ResponseCode.SUCCESS and same_words:
             ours, theirs = without_ports(remark_of(answer.remark)), without_ports(remark_of(expected["remark"]))
             assert ours.startswith(theirs[:40]), f"remark {ours!r}, not {theirs!r}"
         for key, value in (expected.get("extFields") or {}).items():
@@ -163,7 +167,7 @@ async def replay_default_broker(replay: Replay) -> None:
                 )
                 ext = dict(next(p for p in recorded if p["name"] == "send to queue 0")["request"]["extFields"])
                 request = Command(310, 0, 0, 479, "JAVA", None, {**ext, "i": properties}, message["body"].encode())
-                assert (await replay.ask(request)).code == 0
+                assert (await replay.ask(request)).code == ResponseCode.SUCCESS
             # A negative queue is drawn at random; take the one that was drawn then.
             pair["request"]["extFields"]["e"] = "1"
         if pair["name"] == "pop":

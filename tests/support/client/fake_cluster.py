@@ -168,7 +168,18 @@ class Node:
         if refused is not None:
             connection.write(encode_response(request, refused[0], remark=refused[1]))
             return
-        if request.code in (310, 320, 36, 15, 41, 42) and self.state.leader is None:
+        if (
+            request.code
+            in (
+                RequestCode.SEND_MESSAGE_V2,
+                RequestCode.SEND_BATCH_MESSAGE,
+                RequestCode.CONSUMER_SEND_MSG_BACK,
+                RequestCode.UPDATE_CONSUMER_OFFSET,
+                RequestCode.LOCK_BATCH_MQ,
+                RequestCode.UNLOCK_BATCH_MQ,
+            )
+            and self.state.leader is None
+        ):
             self.state.waiting_for_leader.append((connection, frame))
             if self.state.held_s is not None and self.cluster.nursery is not None:
                 self.cluster.nursery.start_soon(self.refuse_late, connection, frame, self.state.held_s)
@@ -182,7 +193,11 @@ class Node:
         await trio.sleep(after_s)
         if (connection, frame) in self.state.waiting_for_leader:
             self.state.waiting_for_leader.remove((connection, frame))
-            connection.write(encode_response(decode_frame(frame), 14, remark="not leader; leader=none"))
+            connection.write(
+                encode_response(
+                    decode_frame(frame), ResponseCode.SERVICE_NOT_AVAILABLE, remark="not leader; leader=none"
+                )
+            )
             connection.flush()
 
     def lead(self) -> None:
@@ -201,7 +216,7 @@ class Node:
             self.cluster.topics[header.topic] = min(4, header.default_topic_queue_nums)
         unique = string_to_properties(header.properties).get("UNIQ_KEY", "")
         again = self.state.seen.get((header.topic, unique))
-        if header.code == 320:
+        if header.code == RequestCode.SEND_BATCH_MESSAGE:
             items = list(iter_batch(frame[2]))
             unique = string_to_properties(items[0][2].decode()).get("UNIQ_KEY", "")
             again = self.state.seen.get((header.topic, unique))
@@ -222,7 +237,9 @@ class Node:
                 sys_flag=header.sys_flag & SYSFLAG_COMPRESSED,
             )
             self.state.seen[header.topic, unique] = again
-        return encode_response(request, 0, {"queueId": header.queue_id, "queueOffset": again[0], "msgId": again[1]})
+        return encode_response(
+            request, ResponseCode.SUCCESS, {"queueId": header.queue_id, "queueOffset": again[0], "msgId": again[1]}
+        )
 
     on_320 = on_310
 
@@ -235,19 +252,19 @@ class Node:
             members[beat.client_id] = connection
             if new:
                 self.notify(consumer.group_name)
-        return encode_response(request, 0)
+        return encode_response(request, ResponseCode.SUCCESS)
 
     def on_35(self, connection: Connection, frame: Frame, request: Command) -> bytes:
         group = request.ext["consumerGroup"]
         self.members[group].pop(request.ext["clientID"], None)
         self.notify(group)
-        return encode_response(request, 0)
+        return encode_response(request, ResponseCode.SUCCESS)
 
     def on_38(self, connection: Connection, frame: Frame, request: Command) -> bytes:
         members = sorted(self.members[request.ext["consumerGroup"]])
         if not members:
-            return encode_response(request, 1, remark="no consumer for this group")
-        return encode_response(request, 0, None, encode_names("consumerIdList", members))
+            return encode_response(request, ResponseCode.SYSTEM_ERROR, remark="no consumer for this group")
+        return encode_response(request, ResponseCode.SUCCESS, None, encode_names("consumerIdList", members))
 
     def on_14(self, connection: Connection, frame: Frame, request: Command) -> bytes:
         ext = request.ext
@@ -255,34 +272,36 @@ class Node:
         if offset is None:
             is_young = bool(self.state.queues[ext["topic"], int(ext["queueId"])])
             if is_young and ext.get("setZeroIfNotFound") != "false":
-                return encode_response(request, 0, {"offset": 0})
+                return encode_response(request, ResponseCode.SUCCESS, {"offset": 0})
             return encode_response(request, ResponseCode.QUERY_NOT_FOUND, remark="Not found")
-        return encode_response(request, 0, {"offset": offset})
+        return encode_response(request, ResponseCode.SUCCESS, {"offset": offset})
 
     def on_15(self, connection: Connection, frame: Frame, request: Command) -> bytes:
         ext = request.ext
         self.state.offsets[ext["consumerGroup"], ext["topic"], int(ext["queueId"])] = int(ext["commitOffset"])
-        return encode_response(request, 0)
+        return encode_response(request, ResponseCode.SUCCESS)
 
     def on_30(self, connection: Connection, frame: Frame, request: Command) -> bytes:
         return encode_response(
-            request, 0, {"offset": len(self.state.queues[request.ext["topic"], int(request.ext["queueId"])])}
+            request,
+            ResponseCode.SUCCESS,
+            {"offset": len(self.state.queues[request.ext["topic"], int(request.ext["queueId"])])},
         )
 
     def on_31(self, connection: Connection, frame: Frame, request: Command) -> bytes:
-        return encode_response(request, 0, {"offset": 0})
+        return encode_response(request, ResponseCode.SUCCESS, {"offset": 0})
 
     def on_29(self, connection: Connection, frame: Frame, request: Command) -> bytes:
         ext = request.ext
         times = [decode_stored(r).store_timestamp for r in self.state.queues[ext["topic"], int(ext["queueId"])]]
-        return encode_response(request, 0, {"offset": bisect_left(times, int(ext["timestamp"]))})
+        return encode_response(request, ResponseCode.SUCCESS, {"offset": bisect_left(times, int(ext["timestamp"]))})
 
     def on_36(self, connection: Connection, frame: Frame, request: Command) -> bytes:
         self.state.sent_back.append(dict(request.ext))
-        return encode_response(request, 0)
+        return encode_response(request, ResponseCode.SUCCESS)
 
     def on_37(self, connection: Connection, frame: Frame, request: Command) -> bytes:
-        return encode_response(request, 0)
+        return encode_response(request, ResponseCode.SUCCESS)
 
     def on_41(self, connection: Connection, frame: Frame, request: Command) -> bytes:
         body = decode_body(request.body, LockBatchRequestBody)
@@ -291,7 +310,9 @@ class Node:
             key = (body.consumer_group, queue.topic, queue.queue_id)
             if self.state.locks.setdefault(key, body.client_id) == body.client_id:
                 granted.append(queue)
-        return encode_response(request, 0, None, encode_body(LockBatchResponseBody(lock_ok_mq_set=granted)))
+        return encode_response(
+            request, ResponseCode.SUCCESS, None, encode_body(LockBatchResponseBody(lock_ok_mq_set=granted))
+        )
 
     def on_42(self, connection: Connection, frame: Frame, request: Command) -> bytes:
         body = decode_body(request.body, LockBatchRequestBody)
@@ -299,7 +320,7 @@ class Node:
             key = (body.consumer_group, queue.topic, queue.queue_id)
             if self.state.locks.get(key) == body.client_id:
                 del self.state.locks[key]
-        return encode_response(request, 0)
+        return encode_response(request, ResponseCode.SUCCESS)
 
     def on_11(self, connection: Connection, frame: Frame, request: Command) -> bytes | None:
         header = decode_pull(frame)
@@ -329,7 +350,7 @@ class Node:
         fields["nextBeginOffset"] = offset + len(chunk)
         if not chosen:
             return encode_response(request, ResponseCode.PULL_RETRY_IMMEDIATELY, fields)
-        return encode_response(request, 0, fields, b"".join(chosen), "FOUND")
+        return encode_response(request, ResponseCode.SUCCESS, fields, b"".join(chosen), "FOUND")
 
     def wake(self, key: Key) -> None:
         still: list[Parked] = []
@@ -353,35 +374,35 @@ class Node:
                     found.append(record)
         if not found:
             return encode_response(request, ResponseCode.QUERY_NOT_FOUND, remark="none")
-        return encode_response(request, 0, {"indexLastUpdateTimestamp": 0}, b"".join(found))
+        return encode_response(request, ResponseCode.SUCCESS, {"indexLastUpdateTimestamp": 0}, b"".join(found))
 
     def on_33(self, connection: Connection, frame: Frame, request: Command) -> bytes:
         record = self.state.by_physical.get(int(request.ext["offset"]))
         if record is None:
             return encode_response(request, ResponseCode.SYSTEM_ERROR, remark="none")
-        return encode_response(request, 0, None, record)
+        return encode_response(request, ResponseCode.SUCCESS, None, record)
 
     def on_28(self, connection: Connection, frame: Frame, request: Command) -> bytes:
         role = "LEADER" if self.is_leader else "FOLLOWER"
-        return encode_response(request, 0, None, encode_body({"table": {"raftRole": role}}))
+        return encode_response(request, ResponseCode.SUCCESS, None, encode_body({"table": {"raftRole": role}}))
 
     def on_17(self, connection: Connection, frame: Frame, request: Command) -> bytes:
         self.cluster.topics[request.ext["topic"]] = int(request.ext["writeQueueNums"])
-        return encode_response(request, 0)
+        return encode_response(request, ResponseCode.SUCCESS)
 
     def on_200(self, connection: Connection, frame: Frame, request: Command) -> bytes:
         config = decode_body(request.body, SubscriptionGroupConfig)
         self.cluster.group_configs[config.group_name] = config
-        return encode_response(request, 0)
+        return encode_response(request, ResponseCode.SUCCESS)
 
     def on_352(self, connection: Connection, frame: Frame, request: Command) -> bytes:
         name = request.ext["group"]
         config = self.cluster.group_configs.get(name, SubscriptionGroupConfig(group_name=name))
-        return encode_response(request, 0, None, encode_body(config))
+        return encode_response(request, ResponseCode.SUCCESS, None, encode_body(config))
 
     def on_215(self, connection: Connection, frame: Frame, request: Command) -> bytes:
         self.cluster.topics.pop(request.ext["topic"], None)
-        return encode_response(request, 0)
+        return encode_response(request, ResponseCode.SUCCESS)
 
 
 @define
@@ -413,9 +434,9 @@ class FakeCluster:
             elif request.code == RequestCode.GET_BROKER_CLUSTER_INFO:
                 table = {data.broker_name: data for data in self.brokers()}
                 info = ClusterInfo(broker_addr_table=table, cluster_addr_table={"c": sorted(table)})
-                connection.write(encode_response(request, 0, None, encode_body(info)))
+                connection.write(encode_response(request, ResponseCode.SUCCESS, None, encode_body(info)))
             else:
-                connection.write(encode_response(request, 0))
+                connection.write(encode_response(request, ResponseCode.SUCCESS))
 
     def brokers(self) -> list[BrokerData]:
         found = []
@@ -447,7 +468,7 @@ class FakeCluster:
                 for broker in brokers
             ],
         )
-        return encode_response(request, 0, None, encode_topic_route(route, standard_json=True))
+        return encode_response(request, ResponseCode.SUCCESS, None, encode_topic_route(route, standard_json=True))
 
     async def start_node(self, group: str, node_id: int) -> Node:
         state = self.groups.setdefault(group, GroupState(group, self.env))

@@ -1,6 +1,6 @@
 """What the client offers to programs: names, signatures, attributes; one a line.
 
-`released_names.txt` has the lines of commit f042e10, written there by `python offered.py`.
+`released_names.txt` has the lines of commit f042e10, written there by `python -m tests.support.client.offered`.
 """
 
 from __future__ import annotations

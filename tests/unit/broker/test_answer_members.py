@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from quorate.remoting.codes import RequestCode, ResponseCode
 from quorate.remoting.command import Command
 from quorate.remoting.frames import Frame, decode_frame
 from tests.support.broker import processor_rig
@@ -54,11 +55,11 @@ async def test_of_a_name_server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
     faults = []
     async with name_server(tmp_path) as running:
         broker, client = await running.connect(), await running.connect()
-        assert (await broker.register()).code == 0
+        assert (await broker.register()).code == ResponseCode.SUCCESS
         for pair in recorded:
             request, expected = pair["request"], pair["response"]
             ext = dict(request["extFields"])
-            if expected["code"] == 0 and request["code"] == 105:
+            if expected["code"] == ResponseCode.SUCCESS and request["code"] == RequestCode.GET_ROUTEINFO_BY_TOPIC:
                 ext["topic"] = "T"
             await client.ask(request["code"], request["body"].encode(), version=request["version"], **ext)
             missing = missing_members(*frames[-1][1:], expected)

@@ -35,7 +35,7 @@ class Broker:
         for client_id, conn in zip(members, self.connections, strict=True):
             consumer = {"groupName": "CG", "subscriptionDataSet": [{"topic": "T"}]}
             body = json.dumps({"clientID": client_id, "consumerDataSet": [consumer]}).encode()
-            assert self.rig.ask(RequestCode.HEART_BEAT, {}, body, conn=conn).code == 0
+            assert self.rig.ask(RequestCode.HEART_BEAT, {}, body, conn=conn).code == ResponseCode.SUCCESS
 
     async def _route_of(self, topic: str) -> TopicRouteData | None:
         await trio.lowlevel.checkpoint()
@@ -56,7 +56,7 @@ class Broker:
 
     async def share(self, client_id: str, **changes: Any) -> list[str] | None:
         answer = await self.ask(client_id, **changes)
-        assert answer.code == 0, answer.remark
+        assert answer.code == ResponseCode.SUCCESS, answer.remark
         rows = loads(answer.body).get("messageQueueAssignments")
         if rows is None:
             return None
@@ -102,14 +102,14 @@ def set_mode(rig: ProcessorRig, topic: str, mode: str | int, share: int = 0) -> 
 async def test_a_group_in_pop_mode_gets_whole_brokers_or_shares_queues(tmp_path: Path) -> None:
     members = ["c1", "c2", "c3", "c4"]
     broker = Broker(tmp_path, {"broker-a": 2, "broker-b": 2}, members)
-    assert set_mode(broker.rig, "T", "POP").code == 0
+    assert set_mode(broker.rig, "T", "POP").code == ResponseCode.SUCCESS
     broker.mode = "POP"
     assert await broker.share("c1") == ["broker-a:-1", "broker-b:-1"]
     assert await broker.share("a client whose heartbeat is on its way") == ["broker-a:-1", "broker-b:-1"]
-    assert set_mode(broker.rig, "T", "POP", 1).code == 0
+    assert set_mode(broker.rig, "T", "POP", 1).code == ResponseCode.SUCCESS
     shares = [await broker.share(member) for member in members]
     assert shares[0] == ["broker-a:0", "broker-a:1"] and shares[3] == ["broker-b:1", "broker-a:0"]
-    assert set_mode(broker.rig, "T", "PULL").code == 0
+    assert set_mode(broker.rig, "T", "PULL").code == ResponseCode.SUCCESS
     broker.mode = "PULL"
     assert await broker.share("c1") == ["broker-a:0"]
 
@@ -119,7 +119,7 @@ async def test_no_group_pops_before_all_nodes_are_upgraded(tmp_path: Path) -> No
     rig.group.protocols["n1"] = 2
     answer = set_mode(rig, "T", "POP")
     assert answer.code == ResponseCode.SERVICE_NOT_AVAILABLE and "upgrade all nodes" in (answer.remark or "")
-    assert set_mode(rig, "T", "PULL").code == 0
+    assert set_mode(rig, "T", "PULL").code == ResponseCode.SUCCESS
     assert not rig.group.entries
 
 

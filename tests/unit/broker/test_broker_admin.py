@@ -52,7 +52,7 @@ async def rig(tmp_path: Path) -> ProcessorRig:
 
 
 def body_of(answer: Command) -> Any:
-    assert answer.code == 0, answer.remark
+    assert answer.code == ResponseCode.SUCCESS, answer.remark
     return loads(bytes(answer.body))
 
 
@@ -89,7 +89,7 @@ async def test_attributes_without_effect_may_stay(rig: ProcessorRig) -> None:
         "topic": "Old", "defaultTopic": "TBW102", "readQueueNums": 4, "writeQueueNums": 4, "perm": 6,
         "topicFilterType": "SINGLE_TAG", "order": "false", "attributes": "+cleanup.policy=DELETE,+reserve.time=60000",
     }  # fmt: skip
-    assert rig.ask(RequestCode.UPDATE_AND_CREATE_TOPIC, ext).code == 0
+    assert rig.ask(RequestCode.UPDATE_AND_CREATE_TOPIC, ext).code == ResponseCode.SUCCESS
     answer = rig.ask(RequestCode.UPDATE_AND_CREATE_TOPIC, {**ext, "attributes": "+reserve.time=1"})
     assert answer.code == ResponseCode.INVALID_PARAMETER and "share one log" in (answer.remark or "")
 
@@ -99,14 +99,14 @@ async def test_a_topic_is_replaced_and_its_attributes_are_merged(rig: ProcessorR
         "topic": "N", "defaultTopic": "TBW102", "readQueueNums": 2, "writeQueueNums": 3, "perm": 4,
         "topicFilterType": "SINGLE_TAG", "order": "true", "topicSysFlag": 1, "attributes": "+message.type=FIFO",
     }  # fmt: skip
-    assert rig.ask(RequestCode.UPDATE_AND_CREATE_TOPIC, ext).code == 0
+    assert rig.ask(RequestCode.UPDATE_AND_CREATE_TOPIC, ext).code == ResponseCode.SUCCESS
     ext |= {"readQueueNums": 5, "attributes": "+a=b,-message.type"}
-    assert rig.ask(RequestCode.UPDATE_AND_CREATE_TOPIC, ext).code == 0
+    assert rig.ask(RequestCode.UPDATE_AND_CREATE_TOPIC, ext).code == ResponseCode.SUCCESS
     config = decode_body(rig.ask(RequestCode.GET_TOPIC_CONFIG, {"topic": "N"}).body, TopicConfig)
     assert (config.read_queue_nums, config.write_queue_nums, config.perm, config.order) == (5, 3, 4, True)
     assert config.attributes == {"a": "b"}
     entries = len(rig.group.entries)
-    assert rig.ask(RequestCode.UPDATE_AND_CREATE_TOPIC, {**ext, "attributes": ""}).code == 0
+    assert rig.ask(RequestCode.UPDATE_AND_CREATE_TOPIC, {**ext, "attributes": ""}).code == ResponseCode.SUCCESS
     assert len(rig.group.entries) == entries, "nothing changed, nothing is logged"
 
 
@@ -134,7 +134,7 @@ async def test_refused_topics(rig: ProcessorRig, changes: dict[str, Any], code: 
 async def test_topics_by_the_list_are_one_entry(rig: ProcessorRig) -> None:
     entries = len(rig.group.entries)
     body = b'{"topicConfigList":[{"topicName":"L1","attributes":{"+k":"v"}},{"topicName":"L2","readQueueNums":3}]}'
-    assert rig.ask(RequestCode.UPDATE_AND_CREATE_TOPIC_LIST, {}, body).code == 0
+    assert rig.ask(RequestCode.UPDATE_AND_CREATE_TOPIC_LIST, {}, body).code == ResponseCode.SUCCESS
     assert len(rig.group.entries) == entries + 1
     wrapper = decode_body(rig.ask(RequestCode.GET_ALL_TOPIC_CONFIG).body, TopicConfigSerializeWrapper)
     assert wrapper.topic_config_table["L1"].attributes == {"k": "v"}
@@ -150,12 +150,12 @@ async def test_a_deleted_topic_takes_its_queues_and_offsets_along(rig: Processor
     rig.ask(RequestCode.HEART_BEAT, {}, heartbeat())
     rig.group.commit()
     offset = {"consumerGroup": "CG", "topic": "T", "queueId": 0, "commitOffset": 1}
-    assert rig.ask(RequestCode.UPDATE_CONSUMER_OFFSET, offset).code == 0
-    assert rig.ask(RequestCode.DELETE_TOPIC_IN_BROKER, {"topic": "T"}).code == 0
+    assert rig.ask(RequestCode.UPDATE_CONSUMER_OFFSET, offset).code == ResponseCode.SUCCESS
+    assert rig.ask(RequestCode.DELETE_TOPIC_IN_BROKER, {"topic": "T"}).code == ResponseCode.SUCCESS
     assert rig.state.offsets.query("CG", "T", 0) is None
     assert rig.ask(RequestCode.GET_TOPIC_CONFIG, {"topic": "T"}).code == ResponseCode.TOPIC_NOT_EXIST
     assert rig.ask(RequestCode.GET_TOPIC_STATS_INFO, {"topic": "T"}).code == ResponseCode.TOPIC_NOT_EXIST
-    assert rig.ask(RequestCode.DELETE_TOPIC_IN_BROKER, {"topic": "T"}).code == 0
+    assert rig.ask(RequestCode.DELETE_TOPIC_IN_BROKER, {"topic": "T"}).code == ResponseCode.SUCCESS
     assert rig.ask(RequestCode.DELETE_TOPIC_IN_BROKER, {"topic": "TBW102"}).code == ResponseCode.INVALID_PARAMETER
 
 
@@ -205,7 +205,7 @@ async def test_a_repeated_change_waits_for_the_first(
     rig: ProcessorRig, code: int, ext: dict[str, Any], body: bytes
 ) -> None:
     if code == RequestCode.UNLOCK_BATCH_MQ:
-        assert rig.ask(RequestCode.LOCK_BATCH_MQ, {}, body).code == 0
+        assert rig.ask(RequestCode.LOCK_BATCH_MQ, {}, body).code == ResponseCode.SUCCESS
     assert rig.tell(code, ext, body) == []
     assert rig.tell(code, ext, body) == [], "nothing is committed yet"
     rig.group.cut()
@@ -213,8 +213,10 @@ async def test_a_repeated_change_waits_for_the_first(
     assert len(refusals) == 2 and all(answer.code for answer in refusals)
     assert rig.tell(code, ext, body) == rig.tell(code, ext, body) == []
     rig.group.commit()
-    assert [answer.code for answer in rig.conn.received()] == [0, 0]
-    assert [answer.code for answer in rig.tell(code, ext, body)] == [0], "nothing is left to wait for"
+    assert [answer.code for answer in rig.conn.received()] == [ResponseCode.SUCCESS, ResponseCode.SUCCESS]
+    assert [answer.code for answer in rig.tell(code, ext, body)] == [ResponseCode.SUCCESS], (
+        "nothing is left to wait for"
+    )
 
 
 @pytest.mark.parametrize(("code", "ext", "body"), REPEATED[:-1])
@@ -222,11 +224,11 @@ async def test_a_leader_that_may_be_replaced_does_not_say_that_a_change_is_there
     rig: ProcessorRig, code: int, ext: dict[str, Any], body: bytes
 ) -> None:
     """Its successor may have changed the tables since."""
-    assert rig.ask(code, ext, body).code == 0
+    assert rig.ask(code, ext, body).code == ResponseCode.SUCCESS
     rig.group.holds_reads = True
     assert rig.tell(code, ext, body) == []
     rig.group.settle_reads()
-    assert [answer.code for answer in rig.conn.received()] == [0]
+    assert [answer.code for answer in rig.conn.received()] == [ResponseCode.SUCCESS]
 
 
 def test_attribute_changes() -> None:
@@ -241,26 +243,31 @@ def test_attribute_changes() -> None:
 
 async def test_a_group_lives_and_dies(rig: ProcessorRig) -> None:
     body = b'{"groupName":"G","retryMaxTimes":3,"attributes":{"+k":"v"}}'
-    assert rig.ask(RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, {}, body).code == 0
+    assert rig.ask(RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, {}, body).code == ResponseCode.SUCCESS
     config = decode_body(
         rig.ask(RequestCode.GET_SUBSCRIPTIONGROUP_CONFIG, {"group": "G"}).body, SubscriptionGroupConfig
     )
     assert (config.retry_max_times, config.attributes) == (3, {"k": "v"})
     many = b'{"groupConfigList":[{"groupName":"G1"},{"groupName":"G2","consumeEnable":false}]}'
-    assert rig.ask(RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP_LIST, {}, many).code == 0
+    assert rig.ask(RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP_LIST, {}, many).code == ResponseCode.SUCCESS
     wrapper = decode_body(rig.ask(RequestCode.GET_ALL_SUBSCRIPTIONGROUP_CONFIG).body, SubscriptionGroupWrapper)
     assert wrapper.subscription_group_table["G2"].consume_enable is False
     rig.ask(RequestCode.UPDATE_CONSUMER_OFFSET, {"consumerGroup": "G", "topic": "T", "queueId": 0, "commitOffset": 5})
-    assert rig.ask(RequestCode.DELETE_SUBSCRIPTIONGROUP, {"groupName": "G"}).code == 0
+    assert rig.ask(RequestCode.DELETE_SUBSCRIPTIONGROUP, {"groupName": "G"}).code == ResponseCode.SUCCESS
     assert rig.state.groups.get("G") is None and rig.state.offsets.query("G", "T", 0) == 5
-    assert rig.ask(RequestCode.DELETE_SUBSCRIPTIONGROUP, {"groupName": "G", "removeOffset": "true"}).code == 0
+    assert (
+        rig.ask(RequestCode.DELETE_SUBSCRIPTIONGROUP, {"groupName": "G", "removeOffset": "true"}).code
+        == ResponseCode.SUCCESS
+    )
     assert rig.state.offsets.query("G", "T", 0) is None
     bad = rig.ask(RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, {}, b'{"groupName":"no good"}')
     assert bad.code == ResponseCode.INVALID_PARAMETER
 
 
 async def test_what_a_group_reports_while_it_is_deleted_does_not_outlive_it(rig: ProcessorRig) -> None:
-    assert rig.ask(RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, {}, b'{"groupName":"G"}').code == 0
+    assert (
+        rig.ask(RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, {}, b'{"groupName":"G"}').code == ResponseCode.SUCCESS
+    )
     offset = {"consumerGroup": "G", "topic": "T", "queueId": 0, "commitOffset": 5}
     rig.tell(RequestCode.UPDATE_CONSUMER_OFFSET, offset, oneway=True)
     assert rig.tell(RequestCode.DELETE_SUBSCRIPTIONGROUP, {"groupName": "G", "removeOffset": "true"}) == []
@@ -286,7 +293,9 @@ async def test_connections_of_consumers_and_producers(rig: ProcessorRig) -> None
     offline = rig.ask(RequestCode.GET_CONSUMER_CONNECTION_LIST, {"consumerGroup": "none"})
     assert offline.code == ResponseCode.CONSUMER_NOT_ONLINE
     assert body_of(rig.ask(RequestCode.GET_PRODUCER_CONNECTION_LIST, {"producerGroup": "PG"}))["connectionSet"]
-    assert rig.ask(RequestCode.GET_PRODUCER_CONNECTION_LIST, {"producerGroup": "none"}).code == 1
+    assert (
+        rig.ask(RequestCode.GET_PRODUCER_CONNECTION_LIST, {"producerGroup": "none"}).code == ResponseCode.SYSTEM_ERROR
+    )
     assert body_of(rig.ask(RequestCode.GET_ALL_PRODUCER_INFO))["data"]["PG"][0]["clientId"] == "c1"
     assert body_of(rig.ask(RequestCode.QUERY_TOPIC_CONSUME_BY_WHO, {"topic": "T"})) == {"groupList": ["CG"]}
     subscription = body_of(rig.ask(RequestCode.QUERY_SUBSCRIPTION_BY_CONSUMER, {"group": "CG", "topic": "T"}))
@@ -378,7 +387,7 @@ async def test_an_offset_reset_is_logged_and_answered(rig: ProcessorRig) -> None
     table = decode_reset_offset(bytes(rig.ask(RequestCode.INVOKE_BROKER_TO_RESET_OFFSET, ext).body)).offset_table
     assert {queue.queue_id: offset for queue, offset in table.items()} == {0: 3, 1: 0}
     assert rig.state.offsets.query("G", "T", 0) == 3
-    moved = rig.ask(11, rig.pull_ext("T", 0, consumerGroup="G"))
+    moved = rig.ask(RequestCode.PULL_MESSAGE, rig.pull_ext("T", 0, consumerGroup="G"))
     assert (moved.code, moved.ext["nextBeginOffset"]) == (ResponseCode.PULL_OFFSET_MOVED, "3")
     one = rig.ask(RequestCode.INVOKE_BROKER_TO_RESET_OFFSET, {**ext, "queueId": 0, "offset": 1})
     assert len(decode_reset_offset(bytes(one.body)).offset_table) == 1
@@ -386,8 +395,13 @@ async def test_an_offset_reset_is_logged_and_answered(rig: ProcessorRig) -> None
     kept = {**ext, "isForce": "false"}
     rig.ask(RequestCode.INVOKE_BROKER_TO_RESET_OFFSET, kept)
     assert rig.state.offsets.query("G", "T", 0) == 1, "not forced: never forward"
-    assert rig.ask(RequestCode.INVOKE_BROKER_TO_RESET_OFFSET, {**ext, "group": "None"}).code == 26
-    assert rig.ask(RequestCode.INVOKE_BROKER_TO_RESET_OFFSET, {**ext, "queueId": 9}).code == 29
+    assert (
+        rig.ask(RequestCode.INVOKE_BROKER_TO_RESET_OFFSET, {**ext, "group": "None"}).code
+        == ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST
+    )
+    assert (
+        rig.ask(RequestCode.INVOKE_BROKER_TO_RESET_OFFSET, {**ext, "queueId": 9}).code == ResponseCode.INVALID_PARAMETER
+    )
 
 
 @pytest.mark.parametrize("is_committed", [True, False])
@@ -437,7 +451,7 @@ async def test_a_reset_to_a_time_on_the_disk_searches_each_queue_once(
         ext = {"topic": "Wide", "group": "G", "timestamp": 1, "isForce": "true"}
         assert rig.tell(RequestCode.INVOKE_BROKER_TO_RESET_OFFSET, ext) == []
     rig.group.commit()
-    assert [answer.code for answer in rig.conn.received()] == [0]
+    assert [answer.code for answer in rig.conn.received()] == [ResponseCode.SUCCESS]
     assert searches <= 2 * queues
 
 
@@ -452,7 +466,7 @@ async def test_no_report_of_a_member_follows_a_reset(rig: ProcessorRig) -> None:
     rig.group.commit()
     rig.tell(RequestCode.UPDATE_CONSUMER_OFFSET, report, oneway=True)
     rig.group.commit()
-    assert [answer.code for answer in rig.conn.received()] == [0]
+    assert [answer.code for answer in rig.conn.received()] == [ResponseCode.SUCCESS]
     rig.state.log_offsets()
     rig.group.commit()
     assert rig.state.offsets.query("G", "T", 0) == 0
@@ -463,7 +477,7 @@ async def test_members_report_again_after_a_reset_that_was_not_logged(rig: Proce
     assert rig.tell(RequestCode.INVOKE_BROKER_TO_RESET_OFFSET, {"topic": "T", "group": "G", "timestamp": -1}) == []
     rig.group.cut()
     (refused,) = rig.conn.received()
-    assert refused.code != 0
+    assert refused.code != ResponseCode.SUCCESS
     report = {"consumerGroup": "G", "topic": "T", "queueId": 0, "commitOffset": 1}
     assert rig.ask(RequestCode.UPDATE_CONSUMER_OFFSET, report).remark is None
 
@@ -474,16 +488,16 @@ async def test_a_reset_does_not_outlive_its_topic_or_group(rig: ProcessorRig, de
     rig.ask(RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, {}, b'{"groupName":"G"}')
     reset = {"topic": "T", "group": "G", "timestamp": -1, "isForce": "true"}
     rig.send("T", b"x")
-    assert rig.ask(RequestCode.INVOKE_BROKER_TO_RESET_OFFSET, reset).code == 0
+    assert rig.ask(RequestCode.INVOKE_BROKER_TO_RESET_OFFSET, reset).code == ResponseCode.SUCCESS
     if deleted == "topic":
-        assert rig.ask(RequestCode.DELETE_TOPIC_IN_BROKER, {"topic": "T"}).code == 0
+        assert rig.ask(RequestCode.DELETE_TOPIC_IN_BROKER, {"topic": "T"}).code == ResponseCode.SUCCESS
         rig.create_topic("T")
         rig.send("T", b"y")
     else:
         ext = {"groupName": "G", "cleanOffset": "true"}
-        assert rig.ask(RequestCode.DELETE_SUBSCRIPTIONGROUP, ext).code == 0
+        assert rig.ask(RequestCode.DELETE_SUBSCRIPTIONGROUP, ext).code == ResponseCode.SUCCESS
         rig.ask(RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, {}, b'{"groupName":"G"}')
-    assert rig.ask(RequestCode.PULL_MESSAGE, rig.pull_ext("T", 0, consumerGroup="G")).code == 0
+    assert rig.ask(RequestCode.PULL_MESSAGE, rig.pull_ext("T", 0, consumerGroup="G")).code == ResponseCode.SUCCESS
 
 
 async def test_cloned_offsets_count_after_an_earlier_reset(rig: ProcessorRig) -> None:
@@ -493,8 +507,11 @@ async def test_cloned_offsets_count_after_an_earlier_reset(rig: ProcessorRig) ->
         rig.send("T", b"x")
     rig.ask(RequestCode.UPDATE_CONSUMER_OFFSET, {"consumerGroup": "G", "topic": "T", "queueId": 0, "commitOffset": 1})
     rig.ask(RequestCode.INVOKE_BROKER_TO_RESET_OFFSET, {"topic": "T", "group": "H", "offset": 0, "isForce": "true"})
-    assert rig.ask(RequestCode.CLONE_GROUP_OFFSET, {"srcGroup": "G", "destGroup": "H", "topic": "T"}).code == 0
-    assert rig.ask(RequestCode.PULL_MESSAGE, rig.pull_ext("T", 1, consumerGroup="H")).code == 0
+    assert (
+        rig.ask(RequestCode.CLONE_GROUP_OFFSET, {"srcGroup": "G", "destGroup": "H", "topic": "T"}).code
+        == ResponseCode.SUCCESS
+    )
+    assert rig.ask(RequestCode.PULL_MESSAGE, rig.pull_ext("T", 1, consumerGroup="H")).code == ResponseCode.SUCCESS
 
 
 async def test_every_node_forgets_the_statistics_of_what_is_deleted(rig: ProcessorRig) -> None:
@@ -512,16 +529,24 @@ async def test_every_node_forgets_the_statistics_of_what_is_deleted(rig: Process
 async def test_offsets_can_be_cloned(rig: ProcessorRig) -> None:
     rig.ask(RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, {}, b'{"groupName":"G"}')
     rig.ask(RequestCode.UPDATE_CONSUMER_OFFSET, {"consumerGroup": "G", "topic": "T", "queueId": 1, "commitOffset": 4})
-    assert rig.ask(RequestCode.CLONE_GROUP_OFFSET, {"srcGroup": "G", "destGroup": "H", "topic": "T"}).code == 0
+    assert (
+        rig.ask(RequestCode.CLONE_GROUP_OFFSET, {"srcGroup": "G", "destGroup": "H", "topic": "T"}).code
+        == ResponseCode.SUCCESS
+    )
     assert rig.state.offsets.query("H", "T", 1) == 4
-    assert rig.ask(RequestCode.CLONE_GROUP_OFFSET, {"srcGroup": "unknown", "destGroup": "H"}).code == 0
+    assert (
+        rig.ask(RequestCode.CLONE_GROUP_OFFSET, {"srcGroup": "unknown", "destGroup": "H"}).code == ResponseCode.SUCCESS
+    )
 
 
 # ------------------------------------------------------------------------------------------------------- configuration
 
 
 async def test_a_setting_is_changed_kept_and_shown(rig: ProcessorRig, tmp_path: Path) -> None:
-    assert rig.ask(RequestCode.UPDATE_BROKER_CONFIG, {}, b"brokerPermission=2\nnoSuchKey=1\nevent=x").code == 0
+    assert (
+        rig.ask(RequestCode.UPDATE_BROKER_CONFIG, {}, b"brokerPermission=2\nnoSuchKey=1\nevent=x").code
+        == ResponseCode.SUCCESS
+    )
     assert rig.state.broker_permission == 2
     answer = rig.ask(RequestCode.GET_BROKER_CONFIG)
     shown = decode_properties_text(answer.body)
@@ -535,7 +560,10 @@ async def test_an_order_topic_takes_nothing_while_the_broker_is_read_only(rig: P
     """Also where it was sent to before, so that its checks are made already."""
     rig.create_topic("Ordered", order="true")
     for permission, code in ((6, 0), (6, 0), (4, ResponseCode.NO_PERMISSION), (6, 0)):
-        assert rig.ask(RequestCode.UPDATE_BROKER_CONFIG, {}, b"brokerPermission=%d" % permission).code == 0
+        assert (
+            rig.ask(RequestCode.UPDATE_BROKER_CONFIG, {}, b"brokerPermission=%d" % permission).code
+            == ResponseCode.SUCCESS
+        )
         assert rig.send("Ordered", b"x").code == code
 
 
@@ -607,13 +635,13 @@ async def test_followers_stand_for_slaves(rig: ProcessorRig) -> None:
     rig.broker.master_address = "127.0.0.1:10921"
     body = decode_body(rig.ask(RequestCode.GET_BROKER_HA_STATUS).body, HARuntimeInfo)
     assert not body.master and body.ha_client_runtime_info.master_addr == "127.0.0.1:10921"
-    assert rig.ask(RequestCode.GET_BROKER_EPOCH_CACHE).code == 1
+    assert rig.ask(RequestCode.GET_BROKER_EPOCH_CACHE).code == ResponseCode.SYSTEM_ERROR
 
 
 async def test_cleaning(rig: ProcessorRig) -> None:
-    assert rig.ask(RequestCode.CLEAN_EXPIRED_CONSUMEQUEUE).code == 0
-    assert rig.ask(RequestCode.CLEAN_UNUSED_TOPIC).code == 0
-    assert rig.ask(RequestCode.DELETE_EXPIRED_COMMITLOG).code == 0
+    assert rig.ask(RequestCode.CLEAN_EXPIRED_CONSUMEQUEUE).code == ResponseCode.SUCCESS
+    assert rig.ask(RequestCode.CLEAN_UNUSED_TOPIC).code == ResponseCode.SUCCESS
+    assert rig.ask(RequestCode.DELETE_EXPIRED_COMMITLOG).code == ResponseCode.SUCCESS
     assert rig.group.asked == [("delete expired",)]
 
 
@@ -674,7 +702,7 @@ async def test_running_info_passes_through_untouched(rig: ProcessorRig) -> None:
     ext = {"consumerGroup": "CG", "clientId": "cA", "jstackEnable": "false"}
     reply = Command(code=0, opaque=0, body=b'{"properties":{"any":"thing"} }')
     answer = await call_client(rig, RequestCode.GET_CONSUMER_RUNNING_INFO, ext, reply)
-    assert (answer.code, bytes(answer.body)) == (0, b'{"properties":{"any":"thing"} }')
+    assert (answer.code, bytes(answer.body)) == (ResponseCode.SUCCESS, b'{"properties":{"any":"thing"} }')
 
 
 @pytest.mark.parametrize(
@@ -692,8 +720,8 @@ async def test_a_message_is_handed_to_a_client_directly(rig: ProcessorRig) -> No
     reply = Command(code=0, opaque=0, body=b'{"consumeResult":"CR_SUCCESS"}')
     answer = await call_client(rig, RequestCode.CONSUME_MESSAGE_DIRECTLY, ext, reply)
     assert bytes(answer.body) == b'{"consumeResult":"CR_SUCCESS"}'
-    assert rig.ask(RequestCode.CONSUME_MESSAGE_DIRECTLY, {**ext, "clientId": "cB"}).code == 1
-    assert rig.ask(RequestCode.CONSUME_MESSAGE_DIRECTLY, {**ext, "msgId": "zz"}).code == 29
+    assert rig.ask(RequestCode.CONSUME_MESSAGE_DIRECTLY, {**ext, "clientId": "cB"}).code == ResponseCode.SYSTEM_ERROR
+    assert rig.ask(RequestCode.CONSUME_MESSAGE_DIRECTLY, {**ext, "msgId": "zz"}).code == ResponseCode.INVALID_PARAMETER
 
 
 async def test_a_message_that_is_not_in_memory_is_handed_to_a_client_too(
@@ -778,7 +806,7 @@ async def test_resets_by_the_clients_themselves(rig: ProcessorRig) -> None:
     client.received()
     rig.send("T", b"x")
     offset = {"consumerGroup": "CG", "topic": "T", "queueId": 0, "commitOffset": 0}
-    assert rig.ask(RequestCode.UPDATE_CONSUMER_OFFSET, offset).code == 0
+    assert rig.ask(RequestCode.UPDATE_CONSUMER_OFFSET, offset).code == ResponseCode.SUCCESS
     ext = {"topic": "T", "group": "CG", "timestamp": -1, "isForce": "true"}
     for language, form in (("JAVA", b'{"offsetTable":{{"brokerName"'), ("CPP", b'{"offsetTable":[{"brokerName"')):
         client.pushed.clear()
@@ -811,7 +839,7 @@ async def test_a_bug_in_a_handler_is_logged_once_and_answered(
     rig.router._routes[RequestCode.GET_MIN_OFFSET] = Route(broken, Node.ANY, Lead.ASSUMED, Log.NEEDED, Effect.READS)
     for _ in range(3):
         answer = rig.ask(RequestCode.GET_MIN_OFFSET, {"topic": "T", "queueId": 0})
-        assert answer.code == 1 and "AttributeError: a bug" in (answer.remark or "")
+        assert answer.code == ResponseCode.SYSTEM_ERROR and "AttributeError: a bug" in (answer.remark or "")
     logged = [record for record in caplog.records if "request failed unexpectedly" in record.getMessage()]
     assert len(logged) == 1 and logged[0].exc_info
 
@@ -838,7 +866,7 @@ async def test_a_one_way_request_gets_no_late_answer_either(
     rig.tell(RequestCode.HEART_BEAT, {}, heartbeat())
     rig.group.commit()
     offset = {"consumerGroup": "CG", "topic": "T", "queueId": 0, "commitOffset": 0}
-    assert rig.ask(RequestCode.UPDATE_CONSUMER_OFFSET, offset).code == 0
+    assert rig.ask(RequestCode.UPDATE_CONSUMER_OFFSET, offset).code == ResponseCode.SUCCESS
     entries = len(rig.group.entries)
     for _ in range(2):
         assert rig.tell(code, ext, body, oneway=True) == []
@@ -869,8 +897,8 @@ async def test_a_deletion_spares_the_retry_topic_of_another_group(
     rig.group.commit()
     rig.conn.received()
     offset = {"consumerGroup": "order", "topic": "service", "queueId": 0, "commitOffset": 1}
-    assert rig.ask(RequestCode.UPDATE_CONSUMER_OFFSET, offset).code == 0
-    assert rig.ask(code, ext).code == 0
+    assert rig.ask(RequestCode.UPDATE_CONSUMER_OFFSET, offset).code == ResponseCode.SUCCESS
+    assert rig.ask(code, ext).code == ResponseCode.SUCCESS
     assert rig.state.topics.get("%RETRY%order_service") is not None
 
 
@@ -882,8 +910,11 @@ async def test_a_group_that_is_made_again_gets_nothing_that_the_old_one_sent_bac
     rig.tell(RequestCode.HEART_BEAT, {}, heartbeat())
     rig.group.commit()
     rig.conn.received()
-    assert rig.send("%RETRY%CG", b"again").code == 0
-    assert rig.ask(RequestCode.DELETE_SUBSCRIPTIONGROUP, {"groupName": "CG", "cleanOffset": clean}).code == 0
+    assert rig.send("%RETRY%CG", b"again").code == ResponseCode.SUCCESS
+    assert (
+        rig.ask(RequestCode.DELETE_SUBSCRIPTIONGROUP, {"groupName": "CG", "cleanOffset": clean}).code
+        == ResponseCode.SUCCESS
+    )
     rig.tell(RequestCode.HEART_BEAT, {}, heartbeat())
     rig.group.commit()
     assert rig.state.topics.get("%RETRY%CG") is not None
@@ -898,5 +929,5 @@ async def test_a_deleted_topic_takes_its_pop_retries_along(rig: ProcessorRig) ->
     rig.state.offsets.update("G", "Popped", 0, 1)
     rig.state.log_offsets()
     rig.group.commit()
-    assert rig.ask(RequestCode.DELETE_TOPIC_IN_BROKER, {"topic": "Popped"}).code == 0
+    assert rig.ask(RequestCode.DELETE_TOPIC_IN_BROKER, {"topic": "Popped"}).code == ResponseCode.SUCCESS
     assert [rig.state.topics.get(name) for name in ("Popped", *names)] == [None, None, None]

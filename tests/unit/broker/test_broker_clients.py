@@ -107,14 +107,14 @@ async def test_a_clients_clock_does_not_decide_about_its_filter(rig: ProcessorRi
             "consumeFromWhere": "CONSUME_FROM_LAST_OFFSET", "subscriptionDataSet": [subscription],
         }  # fmt: skip
         body = json.dumps({"clientID": client, "consumerDataSet": [group], "producerDataSet": []}).encode()
-        assert rig.ask(RequestCode.HEART_BEAT, {}, body, conn=conn).code == 0
+        assert rig.ask(RequestCode.HEART_BEAT, {}, body, conn=conn).code == ResponseCode.SUCCESS
 
     beat(ahead, "c1", "A", 9_000)
     beat(behind, "c2", "A", 100)
     beat(behind, "c2", "B", 200)
     pull = rig.pull_ext("T", 0, sysFlag=0, subVersion=200)
     answer = rig.ask(RequestCode.PULL_MESSAGE, pull, conn=behind)
-    assert answer.code == 0 and b"b" in bytes(answer.body) and answer.ext["nextBeginOffset"] == "2"
+    assert answer.code == ResponseCode.SUCCESS and b"b" in bytes(answer.body) and answer.ext["nextBeginOffset"] == "2"
     late = rig.ask(RequestCode.PULL_MESSAGE, {**pull, "subVersion": 300}, conn=behind)
     assert late.code == ResponseCode.SUBSCRIPTION_NOT_LATEST, "its next heartbeat is on its way"
 
@@ -166,7 +166,7 @@ def heartbeat(group: str = "CG", client: str = "c1", **changes: Any) -> bytes:
 
 async def test_a_first_heartbeat_makes_the_group_and_its_retry_topic(rig: ProcessorRig) -> None:
     answer = rig.ask(RequestCode.HEART_BEAT, {}, heartbeat())
-    assert (answer.code, answer.version) == (0, 479)
+    assert (answer.code, answer.version) == (ResponseCode.SUCCESS, 479)
     rig.group.commit()
     assert rig.state.groups.get("CG") is not None
     retry = rig.state.topics.get("%RETRY%CG")
@@ -187,10 +187,10 @@ async def test_a_follower_keeps_members_and_logs_nothing(rig: ProcessorRig) -> N
 
 async def test_the_part_of_an_unknown_group_is_ignored(tmp_path: Path) -> None:
     rig = ProcessorRig(tmp_path, auto_create_group=False)
-    assert rig.ask(RequestCode.HEART_BEAT, {}, heartbeat()).code == 0
+    assert rig.ask(RequestCode.HEART_BEAT, {}, heartbeat()).code == ResponseCode.SUCCESS
     assert rig.broker.clients.consumer_group("CG") is None
     listed = rig.ask(RequestCode.GET_CONSUMER_LIST_BY_GROUP, {"consumerGroup": "CG"})
-    assert (listed.code, listed.remark) == (1, "no consumer for this group, CG")
+    assert (listed.code, listed.remark) == (ResponseCode.SYSTEM_ERROR, "no consumer for this group, CG")
 
 
 async def test_a_heartbeat_without_subscriptions_keeps_them(rig: ProcessorRig) -> None:
@@ -255,7 +255,7 @@ async def test_a_two_way_update_is_answered_after_its_commit(rig: ProcessorRig) 
     assert rig.tell(RequestCode.QUERY_CONSUMER_OFFSET, ext) == []
     rig.group.commit()
     update, query = rig.conn.received()
-    assert (update.code, query.code, query.ext["offset"]) == (0, 0, "3")
+    assert (update.code, query.code, query.ext["offset"]) == (ResponseCode.SUCCESS, ResponseCode.SUCCESS, "3")
 
 
 async def test_a_query_logs_what_was_only_noted(rig: ProcessorRig) -> None:
@@ -291,9 +291,12 @@ async def test_a_queue_that_a_topic_once_had_keeps_its_offset(rig: ProcessorRig)
     rig.send("S", b"m", queue=1)
     rig.create_topic("S", 1)
     ext = {"consumerGroup": "TOOLS_CONSUMER", "topic": "S", "queueId": 1, "commitOffset": 1}
-    assert rig.ask(RequestCode.UPDATE_CONSUMER_OFFSET, ext).code == 0
+    assert rig.ask(RequestCode.UPDATE_CONSUMER_OFFSET, ext).code == ResponseCode.SUCCESS
     answer = rig.ask(RequestCode.UPDATE_CONSUMER_OFFSET, {**ext, "queueId": 2})
-    assert (answer.code, answer.remark) == (29, "queueId[2] is illegal, topic:[S] has 1 queues")
+    assert (answer.code, answer.remark) == (
+        ResponseCode.INVALID_PARAMETER,
+        "queueId[2] is illegal, topic:[S] has 1 queues",
+    )
 
 
 # --------------------------------------------------------------------------------------------------------------- locks
@@ -307,23 +310,28 @@ def lock_body(client: str, *queues: int) -> bytes:
 async def test_locks_are_granted_once_and_given_back(rig: ProcessorRig) -> None:
     def granted(client: str, *queues: int) -> list[int]:
         answer = rig.ask(RequestCode.LOCK_BATCH_MQ, {}, lock_body(client, *queues))
-        assert answer.code == 0
+        assert answer.code == ResponseCode.SUCCESS
         return sorted(queue.queue_id for queue in decode_body(answer.body, LockBatchResponseBody).lock_ok_mq_set)
 
     assert not rig.state.locks.is_ordered("CG")
     assert granted("c1", 0, 1) == [0, 1]
     assert rig.state.locks.is_ordered("CG") and not rig.state.locks.is_ordered("C")
     assert granted("c2", 0, 1, 2) == [2]
-    assert rig.ask(RequestCode.UNLOCK_BATCH_MQ, {}, lock_body("c1", 0)).code == 0
-    assert rig.ask(RequestCode.UNLOCK_BATCH_MQ, {}, lock_body("c1", 2)).code == 0, "not ours: left alone"
+    assert rig.ask(RequestCode.UNLOCK_BATCH_MQ, {}, lock_body("c1", 0)).code == ResponseCode.SUCCESS
+    assert rig.ask(RequestCode.UNLOCK_BATCH_MQ, {}, lock_body("c1", 2)).code == ResponseCode.SUCCESS, (
+        "not ours: left alone"
+    )
     assert granted("c2", 0, 1, 2) == [0, 2]
-    assert rig.ask(RequestCode.LOCK_BATCH_MQ, {}, b'{"clientId":"","consumerGroup":"CG"}').code == 1
+    assert (
+        rig.ask(RequestCode.LOCK_BATCH_MQ, {}, b'{"clientId":"","consumerGroup":"CG"}').code
+        == ResponseCode.SYSTEM_ERROR
+    )
 
 
 async def test_queues_that_do_not_exist_are_not_locked(rig: ProcessorRig) -> None:
     """Whatever a client asks for: the table of owners does not grow past the queues there are."""
     answer = rig.ask(RequestCode.LOCK_BATCH_MQ, {}, lock_body("c1", 0, -1, *range(4, 500)))
-    assert answer.code == 0
+    assert answer.code == ResponseCode.SUCCESS
     assert [queue.queue_id for queue in decode_body(answer.body, LockBatchResponseBody).lock_ok_mq_set] == [0]
     assert answer.remark is not None
     assert answer.remark.startswith("queueId[-1] is illegal, topic:[T] has 4 queues; queueId[4] is")
@@ -336,7 +344,7 @@ async def test_a_group_that_does_not_exist_locks_nothing(tmp_path: Path) -> None
     rig = ProcessorRig(tmp_path, auto_create_group=False)
     rig.create_topic("T")
     answer = rig.ask(RequestCode.LOCK_BATCH_MQ, {}, lock_body("c1", 0))
-    assert (answer.code, answer.remark) == (0, "Group CG not exist!")
+    assert (answer.code, answer.remark) == (ResponseCode.SUCCESS, "Group CG not exist!")
     assert decode_body(answer.body, LockBatchResponseBody).lock_ok_mq_set == []
     assert rig.state.locks.snapshot() == []
 

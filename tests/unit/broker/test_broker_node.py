@@ -230,10 +230,14 @@ async def test_exactly_one_node_is_registered_as_leader(tmp_path: Path) -> None:
             for number in range(5):
                 # Who was answered finds the route at once.
                 await client.call(cluster.address(leader), 310, send_ext(topic=f"Sent{number}"), b"x")
-                assert (await client.invoke(namesrv, client.request(105, {"topic": f"Sent{number}"}), 3)).code == 0
+                assert (
+                    await client.invoke(namesrv, client.request(105, {"topic": f"Sent{number}"}), 3)
+                ).code == ResponseCode.SUCCESS
                 ext = {"topic": f"Made{number}", "readQueueNums": 2, "writeQueueNums": 2, "perm": 6}
                 await client.call(cluster.address(leader), RequestCode.UPDATE_AND_CREATE_TOPIC, ext)
-                assert (await client.invoke(namesrv, client.request(105, {"topic": f"Made{number}"}), 3)).code == 0
+                assert (
+                    await client.invoke(namesrv, client.request(105, {"topic": f"Made{number}"}), 3)
+                ).code == ResponseCode.SUCCESS
             # Who is removed from the group is found no more, though it runs.
             gone = next(node_id for node_id in cluster.nodes if node_id != leader)
             await cluster.nodes[leader].group.change_members(Remove(gone))
@@ -266,7 +270,7 @@ async def test_members_hear_of_changes_and_answer_calls(tmp_path: Path) -> None:
             from quorate.remoting.command import encode_response
 
             pushed.append(command.code)
-            return encode_response(command, 0, body=b'{"properties":{"who":"c1"}}')
+            return encode_response(command, ResponseCode.SUCCESS, body=b'{"properties":{"who":"c1"}}')
 
         heartbeat = (
             b'{"clientID":"%s","consumerDataSet":[{"groupName":"CG","consumeType":"CONSUME_PASSIVELY","messageModel":'
@@ -333,7 +337,7 @@ async def test_each_bad_beginning_has_its_sentence(tmp_path: Path) -> None:
         )
         assert await start_once(env, foreign)
         # None of this disturbed the node that runs.
-        assert (await client.call(cluster.address("n0"), 310, send_ext(), b"still there")).code == 0
+        assert (await client.call(cluster.address("n0"), 310, send_ext(), b"still there")).code == ResponseCode.SUCCESS
 
 
 async def test_unknown_codes_and_truncated_headers(tmp_path: Path) -> None:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from quorate.remoting.codes import RequestCode
+from quorate.remoting.codes import RequestCode, ResponseCode
 from quorate.remoting.command import Command
 from tests.support.broker.node_rig import cluster_of
 from tests.support.broker.processor_rig import ProcessorRig
@@ -55,9 +55,9 @@ async def test_recorded_pairs_of_a_strict_broker(tmp_path: Path) -> None:
         if pair["name"] == "reset offset (client side), group offline":
             for queue_id in (0, 1):
                 ext = {"consumerGroup": "CG_demo", "topic": "TopicTest", "queueId": queue_id, "commitOffset": 0}
-                assert rig.ask(RequestCode.UPDATE_CONSUMER_OFFSET, ext).code == 0
+                assert rig.ask(RequestCode.UPDATE_CONSUMER_OFFSET, ext).code == ResponseCode.SUCCESS
         if pair["name"] == "pull with broker read-only":
-            assert rig.send("TopicTest", b"m0").code == 0
+            assert rig.send("TopicTest", b"m0").code == ResponseCode.SUCCESS
         if in_scope(pair):
             await replay.run(pair)
     assert not replay.failures, "\n".join(replay.failures)

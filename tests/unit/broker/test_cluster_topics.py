@@ -68,7 +68,7 @@ async def groups(tmp_path: Path) -> AsyncIterator[TwoGroups]:
 
 
 async def test_a_first_send_creates_its_topic_in_every_group(groups: TwoGroups, autojump_clock: MockClock) -> None:
-    assert groups.first.send("T", b"m").code == 0
+    assert groups.first.send("T", b"m").code == ResponseCode.SUCCESS
     await trio.testing.wait_all_tasks_blocked()
     assert groups.has("T") == groups.first.state.topics.get("T") is not None
     await trio.sleep(10 * LOOK_S)
@@ -80,7 +80,7 @@ async def test_an_administrator_decides_where_a_topic_is(groups: TwoGroups, auto
     await trio.sleep(2 * LOOK_S)
     assert groups.asked == 0
     groups.second.create_topic("Both", queues=7)
-    assert groups.first.send("Both", b"m").code == 0
+    assert groups.first.send("Both", b"m").code == ResponseCode.SUCCESS
     await trio.sleep(2 * LOOK_S)
     config = groups.has("Both")
     assert config is not None and config.read_queue_nums == 7
@@ -118,7 +118,7 @@ async def test_old_news_is_not_told(groups: TwoGroups, autojump_clock: MockClock
     groups.first.send("T", b"m")
     await trio.sleep(1)
     if end == "deleted":
-        assert groups.first.ask(RequestCode.DELETE_TOPIC_IN_BROKER, {"topic": "T"}).code == 0
+        assert groups.first.ask(RequestCode.DELETE_TOPIC_IN_BROKER, {"topic": "T"}).code == ResponseCode.SUCCESS
     elif end == "other leader":
         groups.first.group.follow("n1")
     else:
@@ -162,12 +162,12 @@ async def test_a_topic_that_was_just_deleted_stays_deleted(groups: TwoGroups, au
     """Somebody deletes it everywhere, group by group."""
     rig = groups.second
     rig.create_topic("T")
-    assert rig.ask(RequestCode.DELETE_TOPIC_IN_BROKER, {"topic": "T"}).code == 0
+    assert rig.ask(RequestCode.DELETE_TOPIC_IN_BROKER, {"topic": "T"}).code == ResponseCode.SUCCESS
     news = encode_body(TopicConfigList(topic_config_list=[TopicConfig(topic_name="T")]))
-    assert rig.ask(RequestCode.CREATE_CLUSTER_TOPICS, body=news).code == 0
+    assert rig.ask(RequestCode.CREATE_CLUSTER_TOPICS, body=news).code == ResponseCode.SUCCESS
     assert groups.has("T") is None
     await trio.sleep(JUST_DELETED_S)
-    assert rig.ask(RequestCode.CREATE_CLUSTER_TOPICS, body=news).code == 0
+    assert rig.ask(RequestCode.CREATE_CLUSTER_TOPICS, body=news).code == ResponseCode.SUCCESS
     assert groups.has("T") is not None
 
 
@@ -177,14 +177,14 @@ async def test_a_topic_that_one_group_has_deleted_does_not_come_back_with_anothe
 ) -> None:
     """The next leader does not know whom the last one has told."""
     first, second = groups.first, groups.second
-    assert first.send("T", b"m").code == 0
+    assert first.send("T", b"m").code == ResponseCode.SUCCESS
     await trio.sleep(1)
     assert groups.has("T") is not None
-    assert second.ask(RequestCode.DELETE_TOPIC_IN_BROKER, {"topic": "T"}).code == 0
+    assert second.ask(RequestCode.DELETE_TOPIC_IN_BROKER, {"topic": "T"}).code == ResponseCode.SUCCESS
     await trio.sleep(JUST_DELETED_S + 1)
     if is_remade:
-        assert first.ask(RequestCode.DELETE_TOPIC_IN_BROKER, {"topic": "T"}).code == 0
-        assert first.send("T", b"m").code == 0
+        assert first.ask(RequestCode.DELETE_TOPIC_IN_BROKER, {"topic": "T"}).code == ResponseCode.SUCCESS
+        assert first.send("T", b"m").code == ResponseCode.SUCCESS
     follower = ProcessorRig(tmp_path / "next", node=1, leading=False)
     copy_entries(first.group, follower.group)
     follower.group.commit()
@@ -222,5 +222,7 @@ async def test_the_topic_for_traces_is_there_from_the_beginning(tmp_path: Path, 
     rig.group.commit()
     rig.broker.ensure_trace_topic()
     assert len(rig.group.entries) == int(enabled)
-    assert rig.send("RMQ_SYS_TRACE_TOPIC", b"trace").code == (0 if enabled else ResponseCode.TOPIC_NOT_EXIST)
+    assert rig.send("RMQ_SYS_TRACE_TOPIC", b"trace").code == (
+        ResponseCode.SUCCESS if enabled else ResponseCode.TOPIC_NOT_EXIST
+    )
     assert f"traceTopicEnable={str(enabled).lower()}\n".encode() in bytes(rig.ask(RequestCode.GET_BROKER_CONFIG).body)

@@ -35,7 +35,7 @@ def send(rig: ProcessorRig, body: bytes, *, queue: int = 0, commit: bool = True,
         "a": "PG", "b": "T", "c": "", "d": 4, "e": queue, "f": 0, "g": 1, "h": 0, "j": 0, "k": "false", "m": "false",
         "i": "".join(f"{name}\x01{value}\x02" for name, value in properties.items()),
     }  # fmt: skip
-    rig.tell(310, ext, body)
+    rig.tell(RequestCode.SEND_MESSAGE_V2, ext, body)
     if commit:
         rig.group.commit()
         rig.conn.received()
@@ -93,10 +93,10 @@ async def test_a_scan_is_limited_by_messages_and_by_terms(rig: ProcessorRig) -> 
     rig.group.commit()
     rig.conn.received()
     none = rig.ask(PULL, sql(rig, "a = 2"))
-    assert (none.code, none.ext["nextBeginOffset"]) == (20, str(UNITS_SCANNED_MAX))
+    assert (none.code, none.ext["nextBeginOffset"]) == (ResponseCode.PULL_RETRY_IMMEDIATELY, str(UNITS_SCANNED_MAX))
     assert rig.ask(PULL, sql(rig, "a = 2", UNITS_SCANNED_MAX)).ext["nextBeginOffset"] == str(UNITS_SCANNED_MAX + 100)
     costly = rig.ask(PULL, sql(rig, " OR ".join(["a = 2"] * 900)))
-    assert costly.code == 20 and 1 <= int(costly.ext["nextBeginOffset"]) < 10
+    assert costly.code == ResponseCode.PULL_RETRY_IMMEDIATELY and 1 <= int(costly.ext["nextBeginOffset"]) < 10
 
 
 async def test_the_filter_of_the_heartbeat(rig: ProcessorRig) -> None:
@@ -130,7 +130,7 @@ async def test_a_wrong_expression_in_a_heartbeat(rig: ProcessorRig) -> None:
 async def test_filters_can_be_switched_off(rig: ProcessorRig) -> None:
     send(rig, b"x", a=1)
     rig.ask(RequestCode.HEART_BEAT, {}, heartbeat("a = 1", 5))
-    assert rig.ask(RequestCode.UPDATE_BROKER_CONFIG, {}, b"enablePropertyFilter=false").code == 0
+    assert rig.ask(RequestCode.UPDATE_BROKER_CONFIG, {}, b"enablePropertyFilter=false").code == ResponseCode.SUCCESS
     check = {
         "clientId": "c",
         "group": "CG",
@@ -143,7 +143,7 @@ async def test_filters_can_be_switched_off(rig: ProcessorRig) -> None:
     ]
     remark = "The broker does not support consumer to filter message by SQL92"
     assert [(answer.code, answer.remark) for answer in answers] == [(1, remark)] * 3
-    assert rig.ask(RequestCode.UPDATE_BROKER_CONFIG, {}, b"enablePropertyFilter=true").code == 0
+    assert rig.ask(RequestCode.UPDATE_BROKER_CONFIG, {}, b"enablePropertyFilter=true").code == ResponseCode.SUCCESS
     assert bodies(rig.ask(PULL, sql(rig, "a = 1"))) == [b"x"]
 
 
@@ -151,7 +151,7 @@ async def test_a_check_tells_what_is_ignored(rig: ProcessorRig) -> None:
     subscription = {"topic": "T", "subString": "a LIKE 'x'", "expressionType": "SQL92"}
     body = json.dumps({"clientId": "c", "group": "CG", "subscriptionData": subscription}).encode()
     answer = rig.ask(RequestCode.CHECK_CLIENT_CONFIG, {}, body)
-    assert (answer.code, answer.ext) == (0, {"ignoredFrom": "3"})
+    assert (answer.code, answer.ext) == (ResponseCode.SUCCESS, {"ignoredFrom": "3"})
 
 
 # ------------------------------------------------------------------------------------------------------- long polling
@@ -197,7 +197,10 @@ async def test_a_group_that_waits_for_a_rare_message_does_not_fall_behind(rig: P
     assert consumer.received() == []
     rig.broker.long_poll.sweep(now + 6)
     (answer,) = consumer.received()
-    assert answer.code in (19, 20) and answer.ext["nextBeginOffset"] == "3"
+    assert (
+        answer.code in (ResponseCode.PULL_NOT_FOUND, ResponseCode.PULL_RETRY_IMMEDIATELY)
+        and answer.ext["nextBeginOffset"] == "3"
+    )
 
 
 async def test_a_parked_pull_moves_on_after_many_others(rig: ProcessorRig) -> None:
@@ -207,7 +210,10 @@ async def test_a_parked_pull_moves_on_after_many_others(rig: ProcessorRig) -> No
         send(rig, b"other", commit=False, a=1)
     rig.group.commit()
     (answer,) = consumer.received()
-    assert (answer.code, answer.ext["nextBeginOffset"]) == (20, str(UNITS_SCANNED_MAX + 1))
+    assert (answer.code, answer.ext["nextBeginOffset"]) == (
+        ResponseCode.PULL_RETRY_IMMEDIATELY,
+        str(UNITS_SCANNED_MAX + 1),
+    )
 
 
 # ---------------------------------------------------------------------------------------------------------- cold data

@@ -50,12 +50,12 @@ async def two(tmp_path: Path) -> Two:
 
 async def test_a_send_to_a_follower_is_stored_by_the_leader(two: Two) -> None:
     producer = RigConnection(("10.1.2.3", 4567))
-    assert two.follower.tell(310, send_ext(), b"hello", conn=producer) == []
+    assert two.follower.tell(RequestCode.SEND_MESSAGE_V2, send_ext(), b"hello", conn=producer) == []
     two.carry()
     two.leader.group.commit()
     two.carry()
     (answer,) = producer.received()
-    assert answer.code == 0 and answer.ext["queueOffset"] == "0"
+    assert answer.code == ResponseCode.SUCCESS and answer.ext["queueOffset"] == "0"
     assert answer.ext["transactionId"] == "0A0000051F901B6D7A4F0B1B2C3D0001"
     stored = two.leader.state.read_message(int(answer.ext["msgId"][16:], 16))
     assert stored is not None and bytes(stored[48:56]) == bytes([10, 1, 2, 3]) + (4567).to_bytes(4)
@@ -71,7 +71,7 @@ async def test_administration_and_offsets_go_to_the_leader(two: Two) -> None:
     two.carry()
     two.leader.group.commit()
     two.carry()
-    assert [answer.code for answer in two.follower.conn.received()] == [0]
+    assert [answer.code for answer in two.follower.conn.received()] == [ResponseCode.SUCCESS]
     assert two.leader.state.topics.get("New") is not None
     two.follower.tell(RequestCode.GET_MAX_OFFSET, {"topic": "T", "queueId": 0})
     two.carry()
@@ -93,15 +93,15 @@ async def test_a_node_that_starts_again_takes_no_answer_to_an_earlier_request(tw
 
 
 async def test_what_any_node_can_answer_is_not_forwarded(two: Two) -> None:
-    assert two.follower.tell(RequestCode.GET_MIN_OFFSET, {"topic": "T", "queueId": 0})[0].code == 0
-    assert two.follower.tell(RequestCode.GET_BROKER_RUNTIME_INFO)[0].code == 0
+    assert two.follower.tell(RequestCode.GET_MIN_OFFSET, {"topic": "T", "queueId": 0})[0].code == ResponseCode.SUCCESS
+    assert two.follower.tell(RequestCode.GET_BROKER_RUNTIME_INFO)[0].code == ResponseCode.SUCCESS
     assert two.follower.group.sent == []
 
 
 async def test_one_hop_only(two: Two) -> None:
     """Whom we take for the leader no longer leads: it says so, and the request waits here for the next leader."""
     two.leader.group.follow("n2")
-    two.follower.tell(310, send_ext(), b"hello")
+    two.follower.tell(RequestCode.SEND_MESSAGE_V2, send_ext(), b"hello")
     two.carry()
     assert two.leader.group.sent == [] and two.follower.forwarder.held == 1
     assert two.follower.conn.received() == []
@@ -110,7 +110,10 @@ async def test_one_hop_only(two: Two) -> None:
 async def test_held_while_no_leader_is_known_then_first_in_first_out(two: Two) -> None:
     two.follower.group.leader_id = None
     for number in range(3):
-        assert two.follower.tell(310, send_ext(f"UNIQ_KEY\x01{number:032d}\x02"), b"%d" % number) == []
+        assert (
+            two.follower.tell(RequestCode.SEND_MESSAGE_V2, send_ext(f"UNIQ_KEY\x01{number:032d}\x02"), b"%d" % number)
+            == []
+        )
     assert two.follower.forwarder.held == 3
     two.follower.group.follow("n0")
     two.carry()
@@ -132,7 +135,7 @@ async def test_without_a_leader_the_wait_ends_with_14(two: Two, autojump_clock: 
     two.follower.group.leader_id = None
     two.follower.broker.master_address = "127.0.0.1:10911"
     producer = RigConnection()
-    two.follower.tell(310, send_ext(), b"x", conn=producer)
+    two.follower.tell(RequestCode.SEND_MESSAGE_V2, send_ext(), b"x", conn=producer)
     reader = RigConnection()
     two.follower.tell(RequestCode.GET_MAX_OFFSET, {"topic": "T", "queueId": 0}, conn=reader)
     async with trio.open_nursery() as nursery:
@@ -153,15 +156,15 @@ async def test_without_a_leader_the_wait_ends_with_14(two: Two, autojump_clock: 
 async def test_no_more_than_a_thousand_are_held(two: Two) -> None:
     two.follower.group.leader_id = None
     for _ in range(HELD_REQUESTS_MAX):
-        two.follower.tell(310, send_ext(), b"x")
-    (answer,) = two.follower.tell(310, send_ext(), b"one too many")
+        two.follower.tell(RequestCode.SEND_MESSAGE_V2, send_ext(), b"x")
+    (answer,) = two.follower.tell(RequestCode.SEND_MESSAGE_V2, send_ext(), b"one too many")
     assert answer.code == ResponseCode.SERVICE_NOT_AVAILABLE
     assert two.follower.forwarder.held == HELD_REQUESTS_MAX
 
 
 async def test_a_lost_answer_of_a_send_is_asked_for_again(two: Two) -> None:
     """The leader stored it and died before its answer came back; the window of the next one knows it."""
-    two.follower.tell(310, send_ext(), b"hello")
+    two.follower.tell(RequestCode.SEND_MESSAGE_V2, send_ext(), b"hello")
     two.carry()
     two.leader.group.commit()
     two.leader.group.sent.clear()
@@ -171,14 +174,14 @@ async def test_a_lost_answer_of_a_send_is_asked_for_again(two: Two) -> None:
     two.leader.group.commit()
     two.carry()
     (answer,) = two.follower.conn.received()
-    assert (answer.code, answer.ext["queueOffset"]) == (0, "0")
+    assert (answer.code, answer.ext["queueOffset"]) == (ResponseCode.SUCCESS, "0")
     assert two.leader.state.queues.max_offset("T", 0) == 1
 
 
 async def test_a_full_disk_is_not_asked_again(two: Two) -> None:
     """Unlike a leader that is none any more, it has no better answer a moment later."""
     two.leader.group.disk_full = True
-    two.follower.tell(310, send_ext(), b"hello")
+    two.follower.tell(RequestCode.SEND_MESSAGE_V2, send_ext(), b"hello")
     two.carry()
     two.carry()
     (answer,) = two.follower.conn.received()
@@ -208,7 +211,7 @@ async def test_everything_else_is_not_forwarded_twice(two: Two, code: int, ext: 
 
 
 async def test_an_answer_that_never_comes_is_unknown(two: Two, autojump_clock: trio.testing.MockClock) -> None:
-    two.follower.tell(310, send_ext(), b"x")
+    two.follower.tell(RequestCode.SEND_MESSAGE_V2, send_ext(), b"x")
     async with trio.open_nursery() as nursery:
         nursery.start_soon(two.follower.forwarder.run)
         await trio.sleep(BUDGET_S + 0.1)
@@ -219,7 +222,7 @@ async def test_an_answer_that_never_comes_is_unknown(two: Two, autojump_clock: t
 
 
 async def test_what_was_certainly_not_stored_waits_for_the_next_leader(two: Two) -> None:
-    two.follower.tell(310, send_ext(), b"x")
+    two.follower.tell(RequestCode.SEND_MESSAGE_V2, send_ext(), b"x")
     two.carry()
     two.leader.group.cut()
     two.carry()
@@ -228,17 +231,17 @@ async def test_what_was_certainly_not_stored_waits_for_the_next_leader(two: Two)
     two.carry()
     two.leader.group.commit()
     two.carry()
-    assert [answer.code for answer in two.follower.conn.received()] == [0]
+    assert [answer.code for answer in two.follower.conn.received()] == [ResponseCode.SUCCESS]
 
 
 async def test_a_leader_whose_no_op_is_on_its_way_lets_them_wait(two: Two) -> None:
     two.leader.group.is_ready_leader = False
     two.leader.group.leader_id = "n0"
-    two.follower.tell(310, send_ext(), b"x")
+    two.follower.tell(RequestCode.SEND_MESSAGE_V2, send_ext(), b"x")
     two.carry()
     assert two.leader.forwarder.held == 1 and two.follower.conn.received() == []
     own = RigConnection()
-    assert two.leader.tell(310, send_ext("UNIQ_KEY\x01other\x02"), b"y", conn=own) == []
+    assert two.leader.tell(RequestCode.SEND_MESSAGE_V2, send_ext("UNIQ_KEY\x01other\x02"), b"y", conn=own) == []
     two.leader.group.lead()
     two.leader.group.commit()
     two.carry()
@@ -247,7 +250,7 @@ async def test_a_leader_whose_no_op_is_on_its_way_lets_them_wait(two: Two) -> No
 
 
 async def test_one_way_requests_are_forwarded_without_waiting(two: Two) -> None:
-    two.follower.tell(310, send_ext(), b"x", oneway=True)
+    two.follower.tell(RequestCode.SEND_MESSAGE_V2, send_ext(), b"x", oneway=True)
     assert two.follower.forwarder.unanswered == 0
     two.carry()
     two.leader.group.commit()
@@ -259,7 +262,7 @@ async def test_one_way_requests_are_forwarded_without_waiting(two: Two) -> None:
 async def test_a_closed_clients_held_requests_are_dropped(two: Two) -> None:
     two.follower.group.leader_id = None
     producer = RigConnection()
-    two.follower.tell(310, send_ext(), b"x", conn=producer)
+    two.follower.tell(RequestCode.SEND_MESSAGE_V2, send_ext(), b"x", conn=producer)
     producer.close("gone")
     two.follower.router.on_close(producer)
     assert two.follower.forwarder.held == 0
@@ -267,7 +270,7 @@ async def test_a_closed_clients_held_requests_are_dropped(two: Two) -> None:
 
 async def test_an_unreachable_leader_is_like_none(two: Two) -> None:
     two.follower.group.connected = False
-    two.follower.tell(310, send_ext(), b"x")
+    two.follower.tell(RequestCode.SEND_MESSAGE_V2, send_ext(), b"x")
     assert two.follower.forwarder.held == 1
     two.follower.group.connected = True
     two.follower.forwarder.pump()
@@ -286,13 +289,13 @@ async def test_view_message_of_what_is_not_committed_here_asks_the_leader(two: T
     assert two.follower.tell(RequestCode.VIEW_MESSAGE_BY_ID, {"offset": offset}) == []
     two.carry()
     (answer,) = two.follower.conn.received()
-    assert answer.code == 0 and b"fresh" in bytes(answer.body)
+    assert answer.code == ResponseCode.SUCCESS and b"fresh" in bytes(answer.body)
 
 
 async def test_requests_a_leader_refused_keep_their_order(two: Two) -> None:
     """Pipelined by one client: the second must not overtake the first because both came back."""
     for number in range(3):
-        two.follower.tell(310, send_ext(f"UNIQ_KEY\x01{number:032d}\x02"), b"%d" % number)
+        two.follower.tell(RequestCode.SEND_MESSAGE_V2, send_ext(f"UNIQ_KEY\x01{number:032d}\x02"), b"%d" % number)
     two.carry()
     two.leader.group.cut()
     two.carry()
@@ -310,11 +313,11 @@ async def test_requests_a_leader_refused_keep_their_order(two: Two) -> None:
 
 
 async def test_requests_asked_again_stay_ahead_of_later_ones(two: Two) -> None:
-    two.follower.tell(310, send_ext("UNIQ_KEY\x01first\x02"), b"1")
+    two.follower.tell(RequestCode.SEND_MESSAGE_V2, send_ext("UNIQ_KEY\x01first\x02"), b"1")
     two.leader.group.sent.clear()
     two.follower.group.sent.clear()
     two.follower.group.connected = False
-    two.follower.tell(310, send_ext("UNIQ_KEY\x01second\x02"), b"2")
+    two.follower.tell(RequestCode.SEND_MESSAGE_V2, send_ext("UNIQ_KEY\x01second\x02"), b"2")
     two.follower.group.connected = True
     two.follower.group.term += 1
     two.follower.group.follow("n0")
@@ -327,7 +330,7 @@ async def test_requests_asked_again_stay_ahead_of_later_ones(two: Two) -> None:
 async def test_a_send_that_a_former_leader_may_have_stored_is_never_called_not_stored(
     two: Two, autojump_clock: trio.testing.MockClock
 ) -> None:
-    two.follower.tell(310, send_ext(), b"x")
+    two.follower.tell(RequestCode.SEND_MESSAGE_V2, send_ext(), b"x")
     two.carry()
     two.leader.group.commit()
     assert two.leader.state.queues.max_offset("T", 0) == 1
@@ -347,13 +350,16 @@ async def test_a_send_that_a_former_leader_may_have_stored_is_never_called_not_s
 
 async def test_bytes_under_way_are_bounded(two: Two, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(forward, "UNANSWERED_BYTES_MAX", 5_000)
-    assert two.follower.tell(310, send_ext(), bytes(4_000)) == []
-    (answer,) = two.follower.tell(310, send_ext(), bytes(4_000))
+    assert two.follower.tell(RequestCode.SEND_MESSAGE_V2, send_ext(), bytes(4_000)) == []
+    (answer,) = two.follower.tell(RequestCode.SEND_MESSAGE_V2, send_ext(), bytes(4_000))
     assert answer.code == ResponseCode.SYSTEM_BUSY
     two.carry()
     two.leader.group.commit()
     two.carry()
-    assert two.follower.tell(310, send_ext("UNIQ_KEY\x01next\x02"), bytes(4_000))[0].code == 0
+    assert (
+        two.follower.tell(RequestCode.SEND_MESSAGE_V2, send_ext("UNIQ_KEY\x01next\x02"), bytes(4_000))[0].code
+        == ResponseCode.SUCCESS
+    )
 
 
 async def test_view_message_waits_while_a_leader_is_elected(two: Two) -> None:
@@ -365,4 +371,4 @@ async def test_view_message_waits_while_a_leader_is_elected(two: Two) -> None:
     two.follower.group.follow("n0")
     two.carry()
     (answer,) = two.follower.conn.received()
-    assert answer.code == 0 and b"fresh" in bytes(answer.body)
+    assert answer.code == ResponseCode.SUCCESS and b"fresh" in bytes(answer.body)

@@ -17,6 +17,7 @@ from broker.skipped import SKIPPED_FILE, skip_entry
 from broker.staging import Staged
 from broker.tables import InvariantBroken
 from quorate.remoting.bodies import SubscriptionGroupConfig, TopicConfig
+from quorate.remoting.codes import ResponseCode
 from tests.support.broker.state_kit import Node, copy_entries, make_node, tables_of
 from tests.support.broker.state_over_raft import running
 from tests.support.cli import invoke
@@ -87,7 +88,7 @@ def test_what_followers_could_not_read_is_refused_before_it_is_staged(node: Node
     wrong = TopicConfig(topic_name="T", read_queue_nums="many")  # type: ignore[arg-type]
     with pytest.raises(msgspec.ValidationError):
         node.state.propose_op(("topic_put", wrong), lambda _ok, _reason: None)
-    assert node.send_now("U").code == 0, "nothing of it is left between the entries"
+    assert node.send_now("U").code == ResponseCode.SUCCESS, "nothing of it is left between the entries"
 
 
 @pytest.mark.parametrize("then", ["send", "operation", "cut", "wait"])
@@ -107,10 +108,10 @@ def test_a_record_that_cannot_be_made_leaves_nothing_between_the_entries(node: N
     elif then == "wait":
         node.state.after_in_flight(lambda ok, _reason: told.append(ok))
     else:
-        told.append(node.send_now("T", b"3").code == 0)
+        told.append(node.send_now("T", b"3").code == ResponseCode.SUCCESS)
     node.settle()
     assert told == [True] and node.state.is_settled
-    assert node.send_now("T", b"4").code == 0
+    assert node.send_now("T", b"4").code == ResponseCode.SUCCESS
 
 
 def test_a_request_that_cannot_be_answered_does_not_end_the_node(node: Node) -> None:

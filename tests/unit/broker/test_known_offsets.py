@@ -50,11 +50,13 @@ async def test_without_a_leader_the_offset_known_here_is_answered_within_4_s(
         assert rig.tell(QUERY, ASKED) == []
         assert rig.tell(RequestCode.GET_MAX_OFFSET, ASKED, conn=others) == []
         await trio.sleep(2.5)
-        assert [answer.code for answer in others.received()] == [14], "does not wait behind the longer one"
+        assert [answer.code for answer in others.received()] == [ResponseCode.SERVICE_NOT_AVAILABLE], (
+            "does not wait behind the longer one"
+        )
         assert rig.conn.received() == [], "a leader may be found yet"
         await trio.sleep(1.5)
         (answer,) = rig.conn.received()
-    assert (answer.code, answer.ext) == (0, {"offset": "2"})
+    assert (answer.code, answer.ext) == (ResponseCode.SUCCESS, {"offset": "2"})
 
 
 async def test_an_offset_unknown_here_is_not_called_missing(
@@ -130,7 +132,7 @@ async def test_an_offset_that_cannot_be_logged_is_answered(rig: ProcessorRig, re
     rig.state.offsets.update("TOOLS_CONSUMER", "T", 0, 3)
     setattr(rig.group, refusal, True)
     (answer,) = rig.tell(QUERY, ASKED)
-    assert (answer.code, answer.ext) == (0, {"offset": "3"})
+    assert (answer.code, answer.ext) == (ResponseCode.SUCCESS, {"offset": "3"})
 
 
 async def test_no_room_to_wait_is_no_error_either(rig: ProcessorRig) -> None:
@@ -165,5 +167,5 @@ async def test_a_question_that_cannot_be_read_is_refused(
 
 async def test_an_offset_below_zero_replaces_none(rig: ProcessorRig) -> None:
     """The Node client commits -1 for a queue of which it has taken nothing."""
-    assert rig.ask(RequestCode.UPDATE_CONSUMER_OFFSET, {**ASKED, "commitOffset": -1}).code == 0
+    assert rig.ask(RequestCode.UPDATE_CONSUMER_OFFSET, {**ASKED, "commitOffset": -1}).code == ResponseCode.SUCCESS
     assert rig.ask(QUERY, ASKED).ext == {"offset": "2"}

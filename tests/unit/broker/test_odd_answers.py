@@ -25,11 +25,15 @@ async def client(tmp_path: Path) -> PopClient:
 async def test_a_pop_whose_numbers_are_missing_has_zeros(client: PopClient) -> None:
     ext = {name: value for name, value in pop_ext().items() if name not in NUMBERS}
     answer = client.rig.ask(RequestCode.POP_MESSAGE, ext)
-    assert (answer.code, answer.ext["startOffsetInfo"], answer.ext["restNum"]) == (210, "", "4")
+    assert (answer.code, answer.ext["startOffsetInfo"], answer.ext["restNum"]) == (
+        ResponseCode.POLLING_TIMEOUT,
+        "",
+        "4",
+    )
     assert client.rig.ask(RequestCode.POP_MESSAGE, {**ext, "maxMsgNums": 1}).body
     ext = {"consumerGroup": "G", "topic": "T"}
     assert client.rig.ask(RequestCode.NOTIFICATION, ext).ext["hasMsg"] == "true"
-    assert client.rig.ask(RequestCode.POLLING_INFO, ext).code == 0
+    assert client.rig.ask(RequestCode.POLLING_INFO, ext).code == ResponseCode.SUCCESS
 
 
 async def test_an_ordered_pop_says_how_many_are_left(client: PopClient) -> None:

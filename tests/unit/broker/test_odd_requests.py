@@ -13,6 +13,7 @@ from typing import Any
 import trio
 from trio.testing import MockClock
 
+from quorate.remoting.codes import ResponseCode
 from tests.support.broker.processor_rig import ProcessorRig, RigConnection
 
 NUMBERS = (
@@ -64,7 +65,7 @@ async def test_every_code(tmp_path: Path, autojump_clock: MockClock) -> None:
                 answers = rig.tell(code, ext, body, conn=conn)
                 assert rig.state.failures.count == 0, (code, ext, body[:100], answers)
                 assert len(answers) <= 1
-                if answers and answers[0].code != 0:
+                if answers and answers[0].code != ResponseCode.SUCCESS:
                     assert answers[0].remark, (code, ext)
                     rig.group.commit()
                     assert rig.state.topics.committed == topics, (code, ext)

@@ -64,7 +64,7 @@ async def test_what_is_not_acknowledged_comes_back_when_its_time_is_over(tmp_pat
 async def test_after_its_last_return_a_message_is_a_dead_letter(tmp_path: Path) -> None:
     client = PopClient(tmp_path)
     group = b'{"groupName":"G","retryMaxTimes":2}'
-    assert client.rig.ask(RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, {}, group).code == 0
+    assert client.rig.ask(RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, {}, group).code == ResponseCode.SUCCESS
     client.rig.send("T", b"bad")
     for times in range(3):
         assert [message.reconsume_times for message, _ in client.take()] == [times]
@@ -80,7 +80,7 @@ async def test_an_acknowledgement_on_its_way_keeps_the_message_from_coming_back(
     ((_message, info),) = client.take()
     assert client.rig.tell(RequestCode.ACK_MESSAGE, ack_ext(info)) == []
     await client.give_back(61)
-    assert [answer.code for answer in client.rig.conn.received()] == [0]
+    assert [answer.code for answer in client.rig.conn.received()] == [ResponseCode.SUCCESS]
     assert client.take() == []
 
 
@@ -90,7 +90,7 @@ async def test_a_message_gets_more_time_or_less(tmp_path: Path) -> None:
         client.rig.send("T", body)
     (_, longer), (_, shorter), (_, done) = client.take()
     answer = client.change(longer, 600_000)
-    assert (answer.code, answer.ext["invisibleTime"]) == (0, "600000")
+    assert (answer.code, answer.ext["invisibleTime"]) == (ResponseCode.SUCCESS, "600000")
     client.change(shorter, 0)
     await client.give_back(1)
     assert client.bodies() == ["shorter"]
@@ -114,7 +114,7 @@ async def test_who_asks_for_more_time_twice_gets_it_once(tmp_path: Path) -> None
         assert client.rig.tell(RequestCode.CHANGE_MESSAGE_INVISIBLETIME, more, conn=conn) == []
     client.settle()
     answers = [*conns[0].received(), *conns[1].received(), client.change(second, 600_000)]
-    assert [answer.code for answer in answers] == [0, 0, 0]
+    assert [answer.code for answer in answers] == [ResponseCode.SUCCESS, ResponseCode.SUCCESS, ResponseCode.SUCCESS]
     assert len({answer.ext["popTime"] for answer in answers}) == 1
     assert client.rig.state.tables.pop.out == 2
     pop_ms = int(answers[0].ext["popTime"])
@@ -130,7 +130,7 @@ async def test_a_batch_is_acknowledged_at_once(tmp_path: Path) -> None:
     info = client.take()[0][1]
     ack = {"consumerGroup": "G", "t": "T", "r": "0", "so": 0, "q": 0, "rq": info.revive_queue, "pt": info.pop_ms}
     body = {"brokerName": "broker-a", "acks": [{**ack, "it": 60_000, "b": base64.b64encode(b"\x0b").decode()}]}
-    assert client.rig.ask(RequestCode.BATCH_ACK_MESSAGE, {}, json.dumps(body).encode()).code == 0
+    assert client.rig.ask(RequestCode.BATCH_ACK_MESSAGE, {}, json.dumps(body).encode()).code == ResponseCode.SUCCESS
     await client.give_back(61)
     assert client.bodies() == ["2"]
 
@@ -148,7 +148,7 @@ async def test_a_batch_can_be_acknowledged_after_retention_has_deleted_its_first
     assert state.queues.min_offset("T", 0) == 1
     ack = {"c": "G", "t": "T", "so": 0, "q": 0, "rq": info.revive_queue, "pt": info.pop_ms}
     body = {"brokerName": "broker-a", "acks": [{**ack, "b": base64.b64encode(b"\x06").decode()}]}
-    assert client.rig.ask(RequestCode.BATCH_ACK_MESSAGE, {}, json.dumps(body).encode()).code == 0
+    assert client.rig.ask(RequestCode.BATCH_ACK_MESSAGE, {}, json.dumps(body).encode()).code == ResponseCode.SUCCESS
     assert state.tables.pop.out == 0
     assert state.tables.pop_order.get(("G", "T", 0)) is None
 
@@ -241,7 +241,7 @@ async def test_a_group_that_is_made_again_gets_nothing_that_came_back_to_the_old
     ((_message, info),) = client.take()
     assert client.ack(info) == 0
     ext = {"groupName": "G", "cleanOffset": "true"}
-    assert client.rig.ask(RequestCode.DELETE_SUBSCRIPTIONGROUP, ext).code == 0
+    assert client.rig.ask(RequestCode.DELETE_SUBSCRIPTIONGROUP, ext).code == ResponseCode.SUCCESS
     assert client.bodies() == ["m"]
 
 
@@ -290,7 +290,7 @@ async def test_a_reset_group_takes_the_messages_again(tmp_path: Path) -> None:
         client.rig.send("T", b"%d" % number)
     taken = client.take()
     reset = {"topic": "T", "group": "G", "timestamp": -1, "isForce": "true", "offset": 1, "queueId": 0}
-    assert client.rig.ask(RequestCode.INVOKE_BROKER_TO_RESET_OFFSET, reset).code == 0
+    assert client.rig.ask(RequestCode.INVOKE_BROKER_TO_RESET_OFFSET, reset).code == ResponseCode.SUCCESS
     assert client.bodies() == ["1", "2"]
     for _message, info in taken:
         assert client.ack(info) == 0
@@ -307,7 +307,7 @@ async def test_a_pop_beside_the_deletion_of_its_topic_says_nothing_of_the_next_o
     rig.router.on_frames(rig.conn, [rig.frame(RequestCode.POP_MESSAGE, pop_ext(order=order)), deletion])
     rig.group.turn()
     client.settle()
-    assert sorted(answer.code for answer in rig.conn.received()) == [0, ResponseCode.TOPIC_NOT_EXIST]
+    assert sorted(answer.code for answer in rig.conn.received()) == [ResponseCode.SUCCESS, ResponseCode.TOPIC_NOT_EXIST]
     rig.create_topic("T", 1)
     for number in range(3):
         rig.send("T", b"%d" % number)
@@ -318,7 +318,10 @@ async def test_a_pop_beside_the_deletion_of_its_group_leaves_nothing_behind(tmp_
     client = PopClient(tmp_path)
     rig = client.rig
     rig.send("T", b"a")
-    assert client.rig.ask(RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, {}, b'{"groupName":"G"}').code == 0
+    assert (
+        client.rig.ask(RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, {}, b'{"groupName":"G"}').code
+        == ResponseCode.SUCCESS
+    )
     deletion = rig.frame(RequestCode.DELETE_SUBSCRIPTIONGROUP, {"groupName": "G", "cleanOffset": "true"})
     rig.router.on_frames(rig.conn, [rig.frame(RequestCode.POP_MESSAGE, pop_ext()), deletion])
     rig.group.turn()

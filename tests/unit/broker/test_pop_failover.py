@@ -7,7 +7,7 @@ from typing import Any
 
 import trio
 
-from quorate.remoting.codes import RequestCode
+from quorate.remoting.codes import RequestCode, ResponseCode
 from quorate.remoting.command import Command
 from tests.support.broker.node_rig import cluster_of
 from tests.support.broker.pop_client import ack_ext, pop_ext, popped
@@ -29,12 +29,12 @@ async def test_only_what_was_not_acknowledged_comes_back_from_the_next_leader(tm
                 "a": "PG", "b": "T", "c": "TBW102", "d": 2, "e": number % 2, "f": 0, "g": 0, "h": 0, "i": "", "j": 0,
                 "k": "false", "m": "false",
             }  # fmt: skip
-            assert (await ask(RequestCode.SEND_MESSAGE_V2, ext, b"%d" % number)).code == 0
+            assert (await ask(RequestCode.SEND_MESSAGE_V2, ext, b"%d" % number)).code == ResponseCode.SUCCESS
         taken = popped(await ask(RequestCode.POP_MESSAGE, pop_ext(invisibleTime=INVISIBLE_MS)))
         assert len(taken) == 6
         for message, info in taken:
             if int(message.body) % 3:
-                assert (await ask(RequestCode.ACK_MESSAGE, ack_ext(info))).code == 0
+                assert (await ask(RequestCode.ACK_MESSAGE, ack_ext(info))).code == ResponseCode.SUCCESS
         await cluster.kill(killed)
         back: list[bytes] = []
         with trio.fail_after(20):

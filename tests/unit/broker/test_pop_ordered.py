@@ -81,7 +81,7 @@ async def test_more_time_that_is_being_logged_keeps_the_queue_closed(client: Pop
         assert client.rig.tell(RequestCode.CHANGE_MESSAGE_INVISIBLETIME, more) == []
     assert client.bodies(order="true") == []
     client.settle()
-    assert [answer.code for answer in client.rig.conn.received()] == [0, 0]
+    assert [answer.code for answer in client.rig.conn.received()] == [ResponseCode.SUCCESS, ResponseCode.SUCCESS]
     assert client.bodies(order="true") == []
 
 
@@ -96,7 +96,7 @@ async def test_a_group_that_is_set_back_begins_anew(client: PopClient) -> None:
     taken = client.take(order="true")
     client.ack(taken[0][1])
     reset = {"topic": "T", "group": "G", "timestamp": -2, "isForce": "true"}
-    assert client.rig.ask(RequestCode.INVOKE_BROKER_TO_RESET_OFFSET, reset).code == 0
+    assert client.rig.ask(RequestCode.INVOKE_BROKER_TO_RESET_OFFSET, reset).code == ResponseCode.SUCCESS
     client.ack(taken[1][1])
     assert client.bodies(order="true") == ["0", "1", "2", "3", "4"]
 

@@ -39,7 +39,7 @@ async def test_messages_come_as_they_were_stored(rig: ProcessorRig) -> None:
     for number in range(5):
         rig.send("T", b"body %d" % number, queue=number % 2)
     answer = rig.ask(PULL, rig.pull_ext("T", 0))
-    assert (answer.code, answer.remark) == (0, "FOUND")
+    assert (answer.code, answer.remark) == (ResponseCode.SUCCESS, "FOUND")
     assert bodies(answer) == [b"body 0", b"body 2", b"body 4"]
     assert answer.ext["nextBeginOffset"] == "3" and answer.ext["maxOffset"] == "3" and answer.ext["minOffset"] == "0"
     assert bodies(rig.ask(PULL, rig.pull_ext("T", 1, queueId=1))) == [b"body 3"]
@@ -62,11 +62,11 @@ async def test_nothing_uncommitted_is_visible(rig: ProcessorRig) -> None:
         "a": "PG", "b": "T", "c": "TBW102", "d": 4, "e": 0, "f": 0, "g": 1, "h": 0, "i": "", "j": 0, "k": "false",
         "m": "false",
     }  # fmt: skip
-    assert rig.tell(310, ext, b"first") == []
+    assert rig.tell(RequestCode.SEND_MESSAGE_V2, ext, b"first") == []
     assert rig.tell(PULL, rig.pull_ext("T", 0))[0].code == ResponseCode.PULL_NOT_FOUND
     assert rig.tell(RequestCode.GET_MAX_OFFSET, {"topic": "T", "queueId": 0})[0].ext["offset"] == "0"
     rig.group.commit()
-    assert [answer.code for answer in rig.conn.received()] == [0]
+    assert [answer.code for answer in rig.conn.received()] == [ResponseCode.SUCCESS]
     assert bodies(rig.tell(PULL, rig.pull_ext("T", 0))[0]) == [b"first"]
 
 
@@ -181,7 +181,7 @@ async def test_neighbours_in_the_log_are_read_as_one(rig: ProcessorRig, monkeypa
     for entry in range(2):
         for number in range(3):
             rig.tell(
-                310,
+                RequestCode.SEND_MESSAGE_V2,
                 {
                     "a": "PG", "b": "T", "c": "", "d": 4, "e": 0, "f": 0, "g": 1, "h": 0, "j": 0, "k": "false",
                     "m": "false", "i": "",
@@ -198,7 +198,7 @@ async def test_neighbours_in_the_log_are_read_as_one(rig: ProcessorRig, monkeypa
 async def test_a_filter_scans_at_most_800_units(rig: ProcessorRig) -> None:
     for number in range(900):
         rig.tell(
-            310,
+            RequestCode.SEND_MESSAGE_V2,
             {
                 "a": "PG", "b": "T", "c": "", "d": 4, "e": 0, "f": 0, "g": 1, "h": 0, "j": 0, "k": "false",
                 "m": "false", "i": f"TAGS\x01{'Rare' if number in (100, 850) else 'Common'}\x02",
@@ -232,7 +232,11 @@ async def test_a_reset_is_answered_once(rig: ProcessorRig) -> None:
         rig.send("T", b"x")
     rig.broker.resets.put("CG", "T", 0, 1)
     answer = rig.ask(PULL, rig.pull_ext("T", 3))
-    assert (answer.code, answer.remark, answer.ext["nextBeginOffset"]) == (21, "OFFSET_RESET", "1")
+    assert (answer.code, answer.remark, answer.ext["nextBeginOffset"]) == (
+        ResponseCode.PULL_OFFSET_MOVED,
+        "OFFSET_RESET",
+        "1",
+    )
     assert rig.ask(PULL, rig.pull_ext("T", 3)).code == ResponseCode.PULL_NOT_FOUND
 
 
@@ -276,7 +280,7 @@ async def test_a_group_that_waits_for_a_rare_tag_does_not_fall_behind(rig: Proce
     rig.broker.long_poll.sweep(trio.current_time())
     assert rig.tell(PULL, ext, conn=consumer) == []
     for _ in range(900):
-        rig.tell(310, SEND, b"other")
+        rig.tell(RequestCode.SEND_MESSAGE_V2, SEND, b"other")
     rig.group.commit()
     now = trio.current_time()
     rig.broker.long_poll.sweep(now + 1)
@@ -337,7 +341,10 @@ async def test_a_follower_never_moves_a_consumer_back(rig: ProcessorRig) -> None
     assert consumer.received() == []
     rig.broker.long_poll.sweep(now + 6)
     (answer,) = consumer.received()
-    assert answer.code in (19, 20) and answer.ext["nextBeginOffset"] == "10"
+    assert (
+        answer.code in (ResponseCode.PULL_NOT_FOUND, ResponseCode.PULL_RETRY_IMMEDIATELY)
+        and answer.ext["nextBeginOffset"] == "10"
+    )
     # As soon as this node leads for certain it knows what is out of range.
     rig.tell(PULL, parking, conn=consumer)
     rig.group.lead()
@@ -382,7 +389,7 @@ async def test_a_disk_error_is_one_requests_failure(rig: ProcessorRig, monkeypat
     consumer = RigConnection()
     rig.tell(PULL, rig.pull_ext("T", 0, sysFlag=PARKING, suspendTimeoutMillis=15_000), conn=consumer)
     monkeypatch.setattr(rig.state.queues, "units", broken)
-    assert rig.send("T", b"x").code == 0, "the turn goes on"
+    assert rig.send("T", b"x").code == ResponseCode.SUCCESS, "the turn goes on"
     (answer,) = consumer.received()
     assert answer.code == ResponseCode.SYSTEM_ERROR and "the disk is gone" in (answer.remark or "")
     assert rig.ask(PULL, rig.pull_ext("T", 0)).code == ResponseCode.SYSTEM_ERROR
@@ -409,7 +416,11 @@ async def test_many_pulls_of_one_client_have_to_wait_for_it(tmp_path: Path) -> N
     assert rig.conn.received() == []
     rig.conn.outbox_bytes = 0
     assert rig.router.on_frames(rig.conn, frames) is None
-    assert [answer.code for answer in rig.conn.received()] == [0, 0, 0]
+    assert [answer.code for answer in rig.conn.received()] == [
+        ResponseCode.SUCCESS,
+        ResponseCode.SUCCESS,
+        ResponseCode.SUCCESS,
+    ]
 
 
 async def test_pulls_wait_while_others_have_their_turn(tmp_path: Path) -> None:
@@ -420,4 +431,4 @@ async def test_pulls_wait_while_others_have_their_turn(tmp_path: Path) -> None:
     assert rig.router.on_frames(rig.conn, frames) == frames
     rig.conn.has_turn = True
     assert rig.router.on_frames(rig.conn, frames) is None
-    assert [answer.code for answer in rig.conn.received()] == [0]
+    assert [answer.code for answer in rig.conn.received()] == [ResponseCode.SUCCESS]

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 import trio
 
-from quorate.remoting.codes import RequestCode
+from quorate.remoting.codes import RequestCode, ResponseCode
 from tests.support.broker.processor_rig import ProcessorRig
 
 HUGE = "A" * 70_000
@@ -75,7 +75,12 @@ async def test_odd_requests_are_answered_and_change_nothing(tmp_path: Path, seed
         rig.group.commit()
         rig.broker.long_poll.sweep(trio.current_time() + 60)
         (answer,) = answers + rig.conn.received()
-        if answer.code not in (0, 19, 20, 21):
+        if answer.code not in (
+            ResponseCode.SUCCESS,
+            ResponseCode.PULL_NOT_FOUND,
+            ResponseCode.PULL_RETRY_IMMEDIATELY,
+            ResponseCode.PULL_OFFSET_MOVED,
+        ):
             refused += 1
             assert answer.remark, (code, ext, body)
             after = rig.state.tables.snapshot()

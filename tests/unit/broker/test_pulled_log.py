@@ -12,7 +12,7 @@ import trio
 
 import native
 from broker.processors import messages_in_log, pull
-from quorate.remoting.codes import PULL_SUBSCRIPTION, RequestCode
+from quorate.remoting.codes import PULL_SUBSCRIPTION, RequestCode, ResponseCode
 from quorate.remoting.command import Command
 from quorate.remoting.errors import ConnectionLost, ResponseError
 from quorate.remoting.message_codec import decode_stored_many
@@ -82,7 +82,7 @@ async def test_a_log_that_was_truncated_is_noticed(tmp_path: Path) -> None:
     async with cluster_of(1, tmp_path) as (cluster, client):
         for number in range(8):
             await send(cluster, client, number % 2, bytes(5_000), "a")
-        assert (await ask_for(cluster, client, 0, 0)).code == 0
+        assert (await ask_for(cluster, client, 0, 0)).code == ResponseCode.SUCCESS
         truncate_log(tmp_path)
         group = cluster.nodes["n0"].group
         # The beginning of the answer may have been on its way.

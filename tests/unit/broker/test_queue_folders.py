@@ -16,6 +16,7 @@ from broker.key_index import KeysLost
 from broker.queue_repair import UnitsLost
 from broker.records import decode_record
 from broker.upkeep import Upkeep
+from quorate.remoting.codes import ResponseCode
 from tests.support.broker.state_kit import Node, make_node
 from tests.support.broker.state_over_raft import running
 from tests.support.env import wait_until
@@ -103,7 +104,7 @@ def test_a_trimmed_queue_can_be_asked_for_without_descriptors(node: Node, monkey
 
 def test_a_clock_of_the_next_century_ends_no_node(node: Node) -> None:
     node.clock.advance(150 * 365 * 86_400_000)
-    assert node.send_now("T", properties="UNIQ_KEY\x01U1\x02").code == 0
+    assert node.send_now("T", properties="UNIQ_KEY\x01U1\x02").code == ResponseCode.SUCCESS
     assert node.state.index.lookup("T", "U1", 1, 0, 1 << 50)
 
 

@@ -56,13 +56,19 @@ async def test_describe_tells_everything_the_group_knows_of_itself(rig: Processo
 
 async def test_transfer(rig: ProcessorRig) -> None:
     answer = await ask(rig, RequestCode.RAFT_TRANSFER, {"target": "n7"})
-    assert (answer.code, answer.remark) == (29, "n7 is no voter of this group; the voters are n0, n1, n2")
+    assert (answer.code, answer.remark) == (
+        ResponseCode.INVALID_PARAMETER,
+        "n7 is no voter of this group; the voters are n0, n1, n2",
+    )
     answer = await ask(rig, RequestCode.RAFT_TRANSFER, {"target": "n2"})
-    assert (answer.code, json.loads(answer.body)) == (0, {"leader": "n2"})
+    assert (answer.code, json.loads(answer.body)) == (ResponseCode.SUCCESS, {"leader": "n2"})
     assert rig.group.asked == [("transfer", "n2")]
     rig.group.refusal = LedgerError("n2 is far behind")
     answer = await ask(rig, RequestCode.RAFT_TRANSFER)
-    assert (answer.code, answer.remark) == (1, "leadership was not handed over: n2 is far behind")
+    assert (answer.code, answer.remark) == (
+        ResponseCode.SYSTEM_ERROR,
+        "leadership was not handed over: n2 is far behind",
+    )
 
 
 @pytest.mark.parametrize(
@@ -75,11 +81,14 @@ async def test_transfer(rig: ProcessorRig) -> None:
 )
 async def test_changes_of_members(rig: ProcessorRig, body: dict[str, str], change: Any) -> None:
     answer = await ask(rig, RequestCode.RAFT_CHANGE_MEMBERS, body)
-    assert (answer.code, json.loads(answer.body)) == (0, {"voters": ["n0", "n1", "n2"], "learners": ["n3"]})
+    assert (answer.code, json.loads(answer.body)) == (
+        ResponseCode.SUCCESS,
+        {"voters": ["n0", "n1", "n2"], "learners": ["n3"]},
+    )
     assert rig.group.asked == [(change,)]
     rig.group.refusal = LedgerError("another change is under way")
     answer = await ask(rig, RequestCode.RAFT_CHANGE_MEMBERS, body)
-    assert (answer.code, answer.remark) == (1, "another change is under way")
+    assert (answer.code, answer.remark) == (ResponseCode.SYSTEM_ERROR, "another change is under way")
     rig.group.refusal = NotLeader("n1")
     assert (await ask(rig, RequestCode.RAFT_CHANGE_MEMBERS, body)).code == ResponseCode.SERVICE_NOT_AVAILABLE
 
@@ -103,10 +112,13 @@ async def test_what_is_no_change_is_refused_with_a_sentence(rig: ProcessorRig, b
 
 async def test_only_a_recovering_node_has_a_loss_to_accept(rig: ProcessorRig) -> None:
     answer = await ask(rig, RequestCode.RAFT_ACCEPT_LOSS)
-    assert (answer.code, answer.remark) == (1, "n0 is not recovering: there is nothing to accept")
+    assert (answer.code, answer.remark) == (
+        ResponseCode.SYSTEM_ERROR,
+        "n0 is not recovering: there is nothing to accept",
+    )
     rig.group.recovering = True
     answer = await ask(rig, RequestCode.RAFT_ACCEPT_LOSS)
-    assert answer.code == 0 and json.loads(answer.body)["last_index"] == len(rig.group.entries)
+    assert answer.code == ResponseCode.SUCCESS and json.loads(answer.body)["last_index"] == len(rig.group.entries)
     assert rig.group.asked == [("accept loss",)]
 
 
@@ -114,22 +126,22 @@ async def test_a_node_that_repairs_its_log_gives_up_what_nobody_can_supply(rig: 
     rig.group.is_serving = rig.group.is_ready_leader = False
     rig.group.damaged = ((5, 7),)
     answer = await ask(rig, RequestCode.RAFT_ACCEPT_LOSS)
-    assert answer.code == 0 and json.loads(answer.body)["damaged"] == [[5, 7]]
+    assert answer.code == ResponseCode.SUCCESS and json.loads(answer.body)["damaged"] == [[5, 7]]
     assert rig.group.asked == [("accept loss",)]
     rig.group.refusal = LedgerError("nothing would be left")
     answer = await ask(rig, RequestCode.RAFT_ACCEPT_LOSS)
-    assert (answer.code, answer.remark) == (1, "nothing would be left")
+    assert (answer.code, answer.remark) == (ResponseCode.SYSTEM_ERROR, "nothing would be left")
 
 
 async def test_deleting_what_is_expired(rig: ProcessorRig) -> None:
-    assert (await ask(rig, RequestCode.DELETE_EXPIRED_COMMITLOG)).code == 0
-    assert (await ask(rig, RequestCode.RAFT_DELETE_EXPIRED)).code == 0
+    assert (await ask(rig, RequestCode.DELETE_EXPIRED_COMMITLOG)).code == ResponseCode.SUCCESS
+    assert (await ask(rig, RequestCode.RAFT_DELETE_EXPIRED)).code == ResponseCode.SUCCESS
     answer = await ask(rig, RequestCode.RAFT_DELETE_EXPIRED, {"position": 100})
     assert json.loads(answer.body) == {"first_position": 0, "trim_position": 50}
     assert rig.group.asked == [("delete expired",), ("delete expired",), ("trim", 100)]
     rig.group.refusal = LedgerError("no closed segment before 100 can be trimmed")
     answer = await ask(rig, RequestCode.RAFT_DELETE_EXPIRED, {"position": 100})
-    assert (answer.code, answer.remark) == (1, "no closed segment before 100 can be trimmed")
+    assert (answer.code, answer.remark) == (ResponseCode.SYSTEM_ERROR, "no closed segment before 100 can be trimmed")
     rig.group.refusal = NotLeader("n1")
     for code in (RequestCode.RAFT_DELETE_EXPIRED, RequestCode.DELETE_EXPIRED_COMMITLOG):
         assert (await ask(rig, code)).code == ResponseCode.SERVICE_NOT_AVAILABLE
@@ -166,7 +178,7 @@ async def test_a_backup_is_the_committed_log_and_a_checkpoint(rig: ProcessorRig)
     while len(data) < checkpoint["nbytes"]:
         where = {"checkpoint_index": 2, "offset": len(data), "nbytes": 50}
         answer = await ask(rig, RequestCode.RAFT_BACKUP_CHUNK, where)
-        assert answer.code == 0 and int(answer.ext["crc32"]) == crc32(answer.body)
+        assert answer.code == ResponseCode.SUCCESS and int(answer.ext["crc32"]) == crc32(answer.body)
         data += answer.body
     assert crc32(data) == checkpoint["crc32"]
     found = unpack_checkpoint(data)
@@ -208,10 +220,10 @@ async def test_an_abandoned_backup_is_forgotten(rig: ProcessorRig, autojump_cloc
     where = {"checkpoint_index": 2, "nbytes": 5}
     await trio.sleep(BACKUP_IDLE_S - 1)
     rig.broker.thin_out()
-    assert (await ask(rig, RequestCode.RAFT_BACKUP_CHUNK, where)).code == 0
+    assert (await ask(rig, RequestCode.RAFT_BACKUP_CHUNK, where)).code == ResponseCode.SUCCESS
     await trio.sleep(BACKUP_IDLE_S + 1)
     rig.broker.thin_out()
-    assert (await ask(rig, RequestCode.RAFT_BACKUP_CHUNK, where)).code == 1
+    assert (await ask(rig, RequestCode.RAFT_BACKUP_CHUNK, where)).code == ResponseCode.SYSTEM_ERROR
 
 
 async def test_a_log_that_is_not_served_has_no_manifest(rig: ProcessorRig) -> None:

@@ -57,7 +57,7 @@ async def test_a_leader_answers_when_it_is_confirmed_and_not_before(rig: Process
     assert len(rig.group.reads) == 1
     rig.group.settle_reads()
     (answer,) = rig.conn.received()
-    assert answer.code == 0
+    assert answer.code == ResponseCode.SUCCESS
 
 
 async def test_every_confirmed_read_is_among_the_tested_ones(rig: ProcessorRig) -> None:
@@ -124,7 +124,7 @@ async def test_a_leader_does_not_deny_a_message_that_a_newer_one_may_have(rig: P
     first = int.from_bytes(rig.state.queues.units("T", 0, 0, 1)[:8])
     rig.group.holds_reads = True
     (answer,) = rig.tell(RequestCode.VIEW_MESSAGE_BY_ID, {"offset": first})
-    assert answer.code == 0
+    assert answer.code == ResponseCode.SUCCESS
     assert rig.tell(RequestCode.VIEW_MESSAGE_BY_ID, {"offset": end}) == []
     rig.group.follow("n1")
     rig.group.settle_reads("deposed")
@@ -137,7 +137,7 @@ async def test_a_read_that_is_refused_by_a_leader_is_answered_as_overload(rig: P
     rig.tell(RequestCode.GET_MAX_OFFSET, QUEUE)
     rig.group.settle_reads("too many reads wait")
     (answer,) = rig.conn.received()
-    assert (answer.code, answer.remark) == (2, "[OVERLOAD]not answered: too many reads wait")
+    assert (answer.code, answer.remark) == (ResponseCode.SYSTEM_BUSY, "[OVERLOAD]not answered: too many reads wait")
 
 
 # --------------------------------------------------------------------------------------------- a log that is not served
@@ -183,7 +183,7 @@ async def test_questions_about_the_tables_wait_for_somebody_who_has_them(
 )
 async def test_questions_about_the_node_are_answered(broken: ProcessorRig, code: RequestCode) -> None:
     (answer,) = broken.tell(code)
-    assert answer.code == 0
+    assert answer.code == ResponseCode.SUCCESS
 
 
 async def test_what_reads_nothing_of_the_log_does_not_wait_for_it(broken: ProcessorRig) -> None:
@@ -246,9 +246,9 @@ async def test_a_pull_below_the_minimum_is_sent_to_it_on_every_role(rig: Process
     assert answer.code == ResponseCode.PULL_OFFSET_MOVED
     assert (answer.ext["nextBeginOffset"], answer.ext["minOffset"], answer.ext["maxOffset"]) == ("2", "2", "3")
     (answer,) = rig.tell(RequestCode.PULL_MESSAGE, rig.pull_ext("T", 2))
-    assert answer.code == 0 and b"three" in answer.body
+    assert answer.code == ResponseCode.SUCCESS and b"three" in answer.body
     assert rig.ask(RequestCode.GET_MIN_OFFSET, QUEUE).ext["offset"] == "2"
-    assert rig.tell(RequestCode.QUERY_CONSUME_QUEUE, {**QUEUE, "index": 0, "count": 5})[0].code == 0
+    assert rig.tell(RequestCode.QUERY_CONSUME_QUEUE, {**QUEUE, "index": 0, "count": 5})[0].code == ResponseCode.SUCCESS
 
 
 async def test_a_search_by_time_waits_for_the_disk_instead_of_guessing(rig: ProcessorRig) -> None:

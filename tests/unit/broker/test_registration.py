@@ -17,7 +17,7 @@ from namesrv.config import NamesrvConfig
 from namesrv.processors import Processors
 from namesrv.server import NameServer
 from quorate.remoting.bodies import TopicConfig, decode_register_broker
-from quorate.remoting.codes import MASTER_ID, RequestCode
+from quorate.remoting.codes import MASTER_ID, RequestCode, ResponseCode
 from quorate.remoting.command import Command
 from quorate.remoting.pool import Client
 from quorate.remoting.topic_versions import version_text
@@ -61,12 +61,12 @@ async def registered(folder: Path, count: int) -> AsyncIterator[tuple[Cluster, C
 async def create(cluster: Cluster, client: Client, name: str) -> None:
     ext = {"topic": name, "defaultTopic": "TBW102", "readQueueNums": 4, "writeQueueNums": 4, "perm": 6}
     answer = await client.call(cluster.address(await cluster.leader()), RequestCode.UPDATE_AND_CREATE_TOPIC, ext)
-    assert answer.code == 0
+    assert answer.code == ResponseCode.SUCCESS
 
 
 async def has_route(client: Client, namesrv: str, topic: str) -> bool:
     request = client.request(RequestCode.GET_ROUTEINFO_BY_TOPIC, {"topic": topic})
-    return (await client.invoke(namesrv, request, 3)).code == 0
+    return (await client.invoke(namesrv, request, 3)).code == ResponseCode.SUCCESS
 
 
 async def test_our_name_server_gets_only_changes_even_from_a_new_leader(
@@ -90,7 +90,7 @@ async def test_our_name_server_gets_only_changes_even_from_a_new_leader(
         assert not [topics for _code, topics in heard.requests if "TBW102" in topics]
 
         request = client.request(RequestCode.DELETE_TOPIC_IN_NAMESRV, {"topic": "First"})
-        assert (await client.invoke(namesrv, request, 3)).code == 0
+        assert (await client.invoke(namesrv, request, 3)).code == ResponseCode.SUCCESS
         assert not await has_route(client, namesrv, "First")
         cluster.nodes[await cluster.leader()].registration.wake()  # as every 30 s
         await wait_until(lambda: any("First" in topics for _code, topics in heard.requests), what="all topics")

@@ -28,13 +28,13 @@ def fill(rig: ProcessorRig, topic: str, count: int, *, queue: int = 0, name: str
 
 
 def remake(rig: ProcessorRig, topic: str = "T") -> None:
-    assert rig.ask(RequestCode.DELETE_TOPIC_IN_BROKER, {"topic": topic}).code == 0
+    assert rig.ask(RequestCode.DELETE_TOPIC_IN_BROKER, {"topic": topic}).code == ResponseCode.SUCCESS
     rig.create_topic(topic)
 
 
 def commit(rig: ProcessorRig, offset: int, topic: str = "T", **changes: Any) -> None:
     ext = {"consumerGroup": GROUP, "topic": topic, "queueId": 0, "commitOffset": offset}
-    assert rig.ask(RequestCode.UPDATE_CONSUMER_OFFSET, {**ext, **changes}).code == 0
+    assert rig.ask(RequestCode.UPDATE_CONSUMER_OFFSET, {**ext, **changes}).code == ResponseCode.SUCCESS
 
 
 def stored(rig: ProcessorRig, **changes: Any) -> str | None:
@@ -154,7 +154,7 @@ def beat(rig: ProcessorRig, conn: RigConnection, client: str, model: str) -> Non
         f'"messageModel":"{model}","consumeFromWhere":"CONSUME_FROM_LAST_OFFSET","subscriptionDataSet":[]}}],'
         '"producerDataSet":[]}'
     )
-    assert rig.ask(RequestCode.HEART_BEAT, {}, body.encode(), conn=conn).code == 0
+    assert rig.ask(RequestCode.HEART_BEAT, {}, body.encode(), conn=conn).code == ResponseCode.SUCCESS
 
 
 async def test_a_tool_that_asks_for_the_offset_is_no_consumer(rig: ProcessorRig) -> None:

@@ -80,7 +80,7 @@ def requester(rig: ProcessorRig, client: str = CLIENT) -> RigConnection:
     conn = RigConnection()
     conn.answers_to_broker[PUSH] = Command(code=0, opaque=0)
     body = f'{{"clientID":"{client}","producerDataSet":[{{"groupName":"PG"}}]}}'.encode()
-    assert rig.ask(RequestCode.HEART_BEAT, {}, body, conn=conn).code == 0
+    assert rig.ask(RequestCode.HEART_BEAT, {}, body, conn=conn).code == ResponseCode.SUCCESS
     return conn
 
 
@@ -88,7 +88,7 @@ def requester(rig: ProcessorRig, client: str = CLIENT) -> RigConnection:
 async def test_a_reply_is_pushed_to_its_requester_and_stored(group: Group, where: str) -> None:
     conn = requester(getattr(group, where))
     answer = await group.reply()
-    assert answer.code == 0 and answer.ext["queueOffset"] == "0" and answer.ext["TRACE_ON"] == "true"
+    assert answer.code == ResponseCode.SUCCESS and answer.ext["queueOffset"] == "0" and answer.ext["TRACE_ON"] == "true"
     (push,) = conn.pushed
     assert push.code == PUSH and push.body == b"pong"
     assert push.ext["topic"] == TOPIC and push.ext["flag"] == "7" and push.ext["bornHost"] == "10.1.2.3:4567"
@@ -101,9 +101,9 @@ async def test_a_reply_is_pushed_to_its_requester_and_stored(group: Group, where
 async def test_replies_need_not_be_stored(group: Group) -> None:
     requester(group.leader)
     changed = group.leader.ask(RequestCode.UPDATE_BROKER_CONFIG, {}, b"storeReplyMessageEnable=false")
-    assert changed.code == 0
+    assert changed.code == ResponseCode.SUCCESS
     answer = await group.reply()
-    assert (answer.code, answer.ext["msgId"], answer.ext["queueOffset"]) == (0, "0", "0")
+    assert (answer.code, answer.ext["msgId"], answer.ext["queueOffset"]) == (ResponseCode.SUCCESS, "0", "0")
     assert group.leader.state.queues.max_offset(TOPIC, 0) == 0
 
 
@@ -165,7 +165,7 @@ async def test_a_request_tells_where_its_client_is(group: Group, rig_of: Callabl
     # A consumer's retry of the same request tells nothing of the requester.
     retry = RigConnection()
     rig.tell(RequestCode.SEND_MESSAGE_V2, reply_ext(b="%RETRY%G", i=properties), b"ping", conn=retry)
-    assert (await group.reply()).code == 0
+    assert (await group.reply()).code == ResponseCode.SUCCESS
     assert len(conn.pushed) == 1 and retry.pushed == []
 
 
@@ -235,7 +235,7 @@ async def test_the_long_names_of_the_fields(group: Group) -> None:
     ext = {names[name]: value for name, value in reply_ext(e=-1).items()}
     group.leader.tell(RequestCode.SEND_REPLY_MESSAGE, ext, b"pong", conn=group.responder)
     answer = await group.answer()
-    assert (answer.code, answer.ext["queueId"]) == (0, "0") and len(conn.pushed) == 1
+    assert (answer.code, answer.ext["queueId"]) == (ResponseCode.SUCCESS, "0") and len(conn.pushed) == 1
 
 
 async def test_payloads_that_no_node_sends(group: Group) -> None:
@@ -275,6 +275,6 @@ async def test_any_reply_is_answered(group: Group) -> None:
             ext[name] = rng.choice(WRONG)
         ext = {name: value for name, value in ext.items() if value is not None}
         answer = await group.reply(ext, rng.choice((b"pong", b"", bytes(70_000))))
-        assert answer.code == 0 or answer.remark, ext
+        assert answer.code == ResponseCode.SUCCESS or answer.remark, ext
     assert group.leader.state.failures.count == 0
     assert group.leader.state.topics.committed == topics

@@ -21,7 +21,7 @@ from broker.upkeep import Upkeep
 from dledger.core.types import Role
 from dledger.errors import LogDamaged
 from quorate.remoting.bodies import TopicConfig
-from quorate.remoting.codes import SCHEDULE_TOPIC
+from quorate.remoting.codes import SCHEDULE_TOPIC, ResponseCode
 from tests.support.broker.memory import MemoryConnection, MemoryGroup
 from tests.support.broker.queue_files import SMALL, busy
 from tests.support.broker.state_kit import (
@@ -99,7 +99,10 @@ async def test_tables_are_loaded_again_in_the_same_process(tmp_path: Path) -> No
     }
     assert node.state.index.lookup("T", "k3", 64, 0, 1 << 50) == found_by_key
     node.group.lead(term=2)
-    assert node.send_now("T", b"98", "UNIQ_KEY\x01N98\x02KEYS\x01k3\x02TAGS\x01t\x02", queue_id=2).code == 0
+    assert (
+        node.send_now("T", b"98", "UNIQ_KEY\x01N98\x02KEYS\x01k3\x02TAGS\x01t\x02", queue_id=2).code
+        == ResponseCode.SUCCESS
+    )
     assert node.state.dedup_hits == 1
 
 
@@ -147,7 +150,10 @@ async def test_an_installed_log_gives_every_queue_again(tmp_path: Path, own_past
     # Old goes on where it was, though nothing of it is left; a retry of a client is known.
     node.group.lead(term=3)
     assert node.send_now("Old", b"next", queue_id=1).ext["queueOffset"] == "30"
-    assert node.send_now("T", b"79", "UNIQ_KEY\x01N79\x02KEYS\x01k4\x02TAGS\x01t\x02", queue_id=3).code == 0
+    assert (
+        node.send_now("T", b"79", "UNIQ_KEY\x01N79\x02KEYS\x01k4\x02TAGS\x01t\x02", queue_id=3).code
+        == ResponseCode.SUCCESS
+    )
     assert node.state.dedup_hits == 1
 
 
@@ -503,7 +509,10 @@ def test_a_duplicate_of_a_send_that_is_cut_is_refused_like_it(tmp_path: Path) ->
     opaques = [node.put("T", b"m", "UNIQ_KEY\x01K\x02") for _ in range(2)]
     node.group.cut()
     answers = node.answers()
-    assert [answers[opaque].code for opaque in opaques] == [14, 14], CUT
+    assert [answers[opaque].code for opaque in opaques] == [
+        ResponseCode.SERVICE_NOT_AVAILABLE,
+        ResponseCode.SERVICE_NOT_AVAILABLE,
+    ], CUT
     assert node.state.queues.max_offset("T", 0) == 1
 
 

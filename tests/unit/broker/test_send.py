@@ -16,6 +16,7 @@ from broker.processors.send_back import SendBackProcessor
 from broker.records import decode_record
 from broker.staging import Staged
 from quorate.remoting.bodies import SubscriptionGroupConfig, TopicConfig
+from quorate.remoting.codes import RequestCode, ResponseCode
 from quorate.remoting.command import Command
 from quorate.remoting.frames import FrameReader, decode_frame
 from quorate.remoting.message import tags_code
@@ -56,7 +57,7 @@ def test_a_send_is_answered_after_commit_and_stored_with_all_fields(node: Node) 
     node.group.commit()
     answer = node.answers()[opaque]
     message = stored(node, "T", 2, 0)
-    assert answer.code == 0
+    assert answer.code == ResponseCode.SUCCESS
     assert answer.ext == {
         "msgId": f"0A00000100002A9F{message.physical_offset:016X}",
         "queueId": "2",
@@ -196,7 +197,7 @@ def test_remark_of_a_wrong_queue_id_is_rocketmqs(node: Node) -> None:
 
 def test_a_missing_field_is_answered_with_1(node: Node) -> None:
     opaque = node.request(310, {"a": "PG", "b": "T"}, b"x")
-    assert node.answers()[opaque].code == 1
+    assert node.answers()[opaque].code == ResponseCode.SYSTEM_ERROR
 
 
 def test_one_way_sends_are_stored_and_never_answered(node: Node) -> None:
@@ -232,27 +233,27 @@ def test_created_queues_are_bounded_by_the_template(node: Node) -> None:
 def test_creation_switched_off(tmp_path: Path) -> None:
     node = make_node(tmp_path, auto_create_topic=False)
     answer = node.send_now("TopicNew")
-    assert answer.code == 17
+    assert answer.code == ResponseCode.TOPIC_NOT_EXIST
     assert answer.remark is not None
     assert answer.remark.startswith("topic[TopicNew] not exist, apply first please!\n")
     assert "TBW102" not in node.state.topics.committed
-    assert node.send_now("%RETRY%group").code == 0
+    assert node.send_now("%RETRY%group").code == ResponseCode.SUCCESS
 
 
 def test_parked_sends_are_answered_14_when_the_creation_is_cut(node: Node) -> None:
     opaque = node.put("Auto", b"1")
     node.group.cut()
-    assert node.answers()[opaque].code == 14
-    assert node.send_now("Auto", b"1").code == 0
+    assert node.answers()[opaque].code == ResponseCode.SERVICE_NOT_AVAILABLE
+    assert node.send_now("Auto", b"1").code == ResponseCode.SUCCESS
 
 
 def test_parked_sends_are_bounded(tmp_path: Path) -> None:
     node = make_node(tmp_path, max_parked_sends=2)
     opaques = [node.put("Auto", bytes([65 + number])) for number in range(3)]
-    assert node.answers()[opaques[2]].code == 2
+    assert node.answers()[opaques[2]].code == ResponseCode.SYSTEM_BUSY
     node.settle()
     answers = node.answers()
-    assert [answers[opaque].code for opaque in opaques[:2]] == [0, 0]
+    assert [answers[opaque].code for opaque in opaques[:2]] == [ResponseCode.SUCCESS, ResponseCode.SUCCESS]
 
 
 def test_a_change_of_the_topic_holds_its_sends_and_keeps_their_order(node: Node) -> None:
@@ -266,7 +267,7 @@ def test_a_change_of_the_topic_holds_its_sends_and_keeps_their_order(node: Node)
     assert node.answers() == {}
     node.settle()
     answers = node.answers()
-    assert answers[refused].code == 29
+    assert answers[refused].code == ResponseCode.INVALID_PARAMETER
     assert [answers[opaque].ext["queueOffset"] for opaque in (first, second)] == ["0", "1"]
 
 
@@ -316,7 +317,7 @@ def test_a_batch_is_stored_as_ordinary_messages(node: Node) -> None:
     with_topic(node, "T")
     node.send_now("T", b"before", queue_id=1)
     body = batch_body((b"one", "KEYS\x01a\x02UNIQ_KEY\x01U1\x02"), (b"two", "TAGS\x01TagA"), (b"three", ""))
-    answer = node.send_now("T", body, code=320, queue_id=1, batch=True)
+    answer = node.send_now("T", body, code=RequestCode.SEND_BATCH_MESSAGE, queue_id=1, batch=True)
     messages = [stored(node, "T", 1, offset) for offset in (1, 2, 3)]
     assert answer.ext["queueOffset"] == "1"
     assert "transactionId" not in answer.ext
@@ -344,7 +345,7 @@ def test_nothing_is_taken_from_the_properties_of_the_message_before(node: Node, 
     ]
     sent = [(b"body", layout.format(f"U{number}")) for number, (layout, _words, _tag) in enumerate(layouts)]
     if batched:
-        node.send_now("T", batch_body(*sent), code=320, batch=True)
+        node.send_now("T", batch_body(*sent), code=RequestCode.SEND_BATCH_MESSAGE, batch=True)
     else:
         for body, properties in sent:
             node.put("T", body, properties)
@@ -364,13 +365,17 @@ def test_nothing_is_taken_from_the_properties_of_the_message_before(node: Node, 
 def test_a_batch_leaves_nothing_of_its_own_properties_behind(node: Node) -> None:
     """They may hold a key, so no two are the same; and they are looked at where the topic is known, too."""
     with_topic(node, "T")
-    node.send_now("T", batch_body((b"one", "UNIQ_KEY\x01U1\x02")), code=320, batch=True)
+    node.send_now("T", batch_body((b"one", "UNIQ_KEY\x01U1\x02")), code=RequestCode.SEND_BATCH_MESSAGE, batch=True)
     known = dict(node.state.facts.known)
     properties = "UNIQ_KEY\x01U2\x02WAIT\x01true\x02"
-    answer = node.send_now("T", batch_body((b"two", "UNIQ_KEY\x01U2\x02")), properties, code=320, batch=True)
-    assert (answer.code, node.state.facts.known) == (0, known)
-    delayed = node.send_now("T", batch_body((b"three", "")), properties + "DELAY\x013\x02", code=320, batch=True)
-    assert delayed.code == 13
+    answer = node.send_now(
+        "T", batch_body((b"two", "UNIQ_KEY\x01U2\x02")), properties, code=RequestCode.SEND_BATCH_MESSAGE, batch=True
+    )
+    assert (answer.code, node.state.facts.known) == (ResponseCode.SUCCESS, known)
+    delayed = node.send_now(
+        "T", batch_body((b"three", "")), properties + "DELAY\x013\x02", code=RequestCode.SEND_BATCH_MESSAGE, batch=True
+    )
+    assert delayed.code == ResponseCode.MESSAGE_ILLEGAL
 
 
 def test_a_batch_that_does_not_fit_the_open_entry_begins_another(node: Node) -> None:
@@ -391,7 +396,7 @@ def test_a_batch_is_in_one_entry_and_goes_or_stays_as_a_whole(node: Node) -> Non
     node.group.seal()
     assert [entry.count for entry in node.group.entries[before:]] == [51], "small batches share an entry with others"
     node.group.cut(1)
-    assert node.answers()[opaque].code == 14
+    assert node.answers()[opaque].code == ResponseCode.SERVICE_NOT_AVAILABLE
     assert node.state.queues.pending_queue(b"T", 0).next_offset == 0
 
 
@@ -411,7 +416,7 @@ def test_a_batch_of_too_many_small_messages_is_refused_without_reading_all_of_it
 
     monkeypatch.setattr(node.send.completer, "_unique_keys", SimpleNamespace(next=counting))
     opaque = node.put("T", body, code=320, batch=True)
-    assert node.answers()[opaque].code == 13
+    assert node.answers()[opaque].code == ResponseCode.MESSAGE_ILLEGAL
     assert 10_000 < read < 30_000
     assert node.state.queues.pending_queue(b"T", 0).next_offset == 0
 
@@ -424,7 +429,12 @@ def test_a_key_made_here_does_not_fill_the_memory_of_property_strings(node: Node
     before = len(known)
     for _ in range(3):
         node.send_now("T", b"m", "TAGS\x01TagA\x02")
-    node.send_now("T", batch_body((b"one", "TAGS\x01TagA\x02"), (b"two", "TAGS\x01TagA\x02")), code=320, batch=True)
+    node.send_now(
+        "T",
+        batch_body((b"one", "TAGS\x01TagA\x02"), (b"two", "TAGS\x01TagA\x02")),
+        code=RequestCode.SEND_BATCH_MESSAGE,
+        batch=True,
+    )
     assert len(known) == before
 
 
@@ -461,7 +471,7 @@ def test_pop_check_is_removed(node: Node) -> None:
 def test_a_retry_over_the_limit_goes_to_the_dead_letters(node: Node) -> None:
     ok = node.send_now("%RETRY%g", b"m", "DELAY\x013\x02", reconsume=3, max_reconsume=3, version=479)
     dead = node.send_now("%RETRY%g", b"m", "DELAY\x013\x02", reconsume=4, max_reconsume=3, version=479)
-    assert (ok.code, dead.code) == (0, 0)
+    assert (ok.code, dead.code) == (ResponseCode.SUCCESS, ResponseCode.SUCCESS)
     assert node.state.queues.max_offset("SCHEDULE_TOPIC_XXXX", 2) == 1
     message = stored(node, "%DLQ%g", 0, 0)
     assert message.properties["DELAY"] == "0"
@@ -479,7 +489,7 @@ def test_the_groups_limit_counts_for_old_clients(node: Node) -> None:
 
 def test_unknown_retry_group_without_auto_creation(tmp_path: Path) -> None:
     node = make_node(tmp_path, auto_create_group=False)
-    assert node.send_now("%RETRY%nobody", b"m").code == 26
+    assert node.send_now("%RETRY%nobody", b"m").code == ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST
 
 
 # ---------------------------------------------------------------------------------------------------------- duplicates
@@ -534,7 +544,10 @@ def test_a_duplicate_of_a_cut_send_is_refused_with_it_and_can_be_sent_again(node
     opaques = [node.put("T", b"m", "UNIQ_KEY\x01D\x02") for _ in range(2)]
     node.group.cut()
     answers = node.answers()
-    assert [answers[opaque].code for opaque in opaques] == [14, 14]
+    assert [answers[opaque].code for opaque in opaques] == [
+        ResponseCode.SERVICE_NOT_AVAILABLE,
+        ResponseCode.SERVICE_NOT_AVAILABLE,
+    ]
     assert node.send_now("T", b"m", "UNIQ_KEY\x01D\x02").ext["queueOffset"] == "0"
 
 
@@ -623,18 +636,18 @@ def test_not_leader_14_overloaded_2(node: Node) -> None:
     with_topic(node, "T")
     node.send_now("T", b"warm")
     node.group.full = True
-    assert node.send_now("T", b"m").code == 2
+    assert node.send_now("T", b"m").code == ResponseCode.SYSTEM_BUSY
     node.group.full = False
     node.group.disk_full = True
     answer = node.send_now("T", b"m")
-    assert answer.code == 14 and "disk" in (answer.remark or "")
+    assert answer.code == ResponseCode.SERVICE_NOT_AVAILABLE and "disk" in (answer.remark or "")
     reasons: list[str | None] = []
     node.state.propose_op(("topic_put", TopicConfig(topic_name="N")), lambda ok, reason: reasons.append(reason))
     assert reasons == ["no room"]
     node.group.disk_full = False
     node.group.follow()
-    assert node.send_now("T", b"m").code == 14
-    assert node.send_now("Unknown", b"m").code == 14
+    assert node.send_now("T", b"m").code == ResponseCode.SERVICE_NOT_AVAILABLE
+    assert node.send_now("Unknown", b"m").code == ResponseCode.SERVICE_NOT_AVAILABLE
 
 
 def test_orphaned_sends_are_answered_1_and_may_still_commit(node: Node) -> None:
@@ -642,7 +655,7 @@ def test_orphaned_sends_are_answered_1_and_may_still_commit(node: Node) -> None:
     opaque = node.put("T", b"m", "UNIQ_KEY\x01D\x02")
     node.group.orphan_all()
     answer = node.answers()[opaque]
-    assert answer.code == 1
+    assert answer.code == ResponseCode.SYSTEM_ERROR
     assert answer.remark is not None
     assert "outcome unknown" in answer.remark
     node.group.commit()
@@ -659,7 +672,7 @@ def test_a_duplicate_of_an_orphaned_send_is_answered_at_once(node: Node) -> None
     node.answers()
     again = node.put("T", b"m", "UNIQ_KEY\x01K\x02")
     node.group.seal()
-    assert node.answers()[again].code == 1
+    assert node.answers()[again].code == ResponseCode.SYSTEM_ERROR
     node.settle()
     assert node.state.queues.max_offset("T", 0) == 1
 
@@ -667,10 +680,10 @@ def test_a_duplicate_of_an_orphaned_send_is_answered_at_once(node: Node) -> None
 def test_read_only_broker_refuses_order_topics_only(node: Node) -> None:
     with_topic(node, "Ordered", order=True)
     with_topic(node, "Plain")
-    assert node.send_now("Ordered").code == 0
+    assert node.send_now("Ordered").code == ResponseCode.SUCCESS
     node.state.change_permission(4)
-    assert node.send_now("Ordered").code == 16
-    assert node.send_now("Plain").code == 0
+    assert node.send_now("Ordered").code == ResponseCode.NO_PERMISSION
+    assert node.send_now("Plain").code == ResponseCode.SUCCESS
 
 
 def test_many_connections_one_flush_each(node: Node) -> None:
@@ -723,7 +736,7 @@ def sent(node: Node, **fields: Any) -> int:
 
 def test_send_back_delays_to_the_retry_topic(node: Node) -> None:
     offset = sent(node)
-    assert send_back(node, offset, 1).code == 0
+    assert send_back(node, offset, 1).code == ResponseCode.SUCCESS
     message = stored(node, "SCHEDULE_TOPIC_XXXX", 0, 0)
     wanted = {
         "RETRY_TOPIC": "T",
@@ -754,7 +767,7 @@ def test_send_back_level_0_means_3_plus_times(node: Node) -> None:
 @pytest.mark.parametrize(("level", "limit"), [(-1, "16"), (0, "0")])
 def test_send_back_to_the_dead_letters(node: Node, level: int, limit: str) -> None:
     offset = sent(node)
-    assert send_back(node, offset, level, maxReconsumeTimes=limit).code == 0
+    assert send_back(node, offset, level, maxReconsumeTimes=limit).code == ResponseCode.SUCCESS
     message = stored(node, "%DLQ%CG", 0, 0)
     assert message.properties["DELAY"] == "0"
     assert message.reconsume_times == 1
@@ -762,22 +775,22 @@ def test_send_back_to_the_dead_letters(node: Node, level: int, limit: str) -> No
 
 def test_send_back_refusals(node: Node, tmp_path: Path) -> None:
     bad = send_back(node, 99_999_999)
-    assert (bad.code, bad.remark) == (1, "look message by offset failed, 99999999")
+    assert (bad.code, bad.remark) == (ResponseCode.SYSTEM_ERROR, "look message by offset failed, 99999999")
     offset = sent(node)
-    assert send_back(node, offset + 1).code == 1
+    assert send_back(node, offset + 1).code == ResponseCode.SYSTEM_ERROR
     request = Command(code=36, opaque=1, ext={"group": "g"})
     missing = SendBackProcessor(node.state, node.send.appender).handle(request, node.conn)
     assert missing is not None
-    assert decode_frame(FrameReader().cut(missing)[0]).code == 1
+    assert decode_frame(FrameReader().cut(missing)[0]).code == ResponseCode.SYSTEM_ERROR
     no_retry = SubscriptionGroupConfig(group_name="CG", retry_queue_nums=0)
     node.state.propose_op(("group_put", no_retry), lambda ok, reason: None)
     node.settle()
-    assert send_back(node, offset).code == 0
+    assert send_back(node, offset).code == ResponseCode.SUCCESS
     assert not node.state.queues.exists("SCHEDULE_TOPIC_XXXX", 2)
     closed = make_node(tmp_path / "closed", auto_create_group=False)
-    assert send_back(closed, 64).code == 26
+    assert send_back(closed, 64).code == ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST
     node.group.follow()
-    assert send_back(node, offset).code == 14
+    assert send_back(node, offset).code == ResponseCode.SERVICE_NOT_AVAILABLE
 
 
 # --------------------------------------------------------------------------------------------------- recorded exchanges
@@ -803,12 +816,12 @@ def test_recorded_sends(node: Node, entry: dict[str, Any]) -> None:
     node.settle()
     answer = node.answers()[opaque]
     assert answer.code == UNLIKE.get(entry["name"], response["code"])
-    if answer.code == response["code"] == 0:
+    if answer.code == response["code"] == ResponseCode.SUCCESS:
         assert set(answer.ext) == set(response["extFields"])
         assert len(answer.ext["msgId"].split(",")) == len(response["extFields"]["msgId"].split(","))
         if request["extFields"].get("e") != "-1":
             assert answer.ext["queueId"] == response["extFields"]["queueId"]
-    elif answer.code == response["code"] and response["code"] != 1:
+    elif answer.code == response["code"] and response["code"] != ResponseCode.SYSTEM_ERROR:
         expected = response["remark"].replace("127.0.0.1:60496", "10.0.0.5:50001")
         expected = expected.replace("max delay 259200000ms", "max delay 3456000000ms")  # three days, and forty
         assert answer.remark == expected

@@ -16,6 +16,7 @@ from hypothesis import strategies as st
 from broker.dedup import DedupFiles, SavedGeneration
 from broker.forward import ForwardedConnection
 from broker.upkeep import Upkeep
+from quorate.remoting.codes import ResponseCode
 from quorate.remoting.command import Command
 from quorate.remoting.frames import FrameReader, decode_frame
 from quorate.remoting.message_codec import encode_batch_item
@@ -39,7 +40,7 @@ def connect(node: Node) -> MemoryConnection:
 
 
 def offset(answer: Command) -> int:
-    assert answer.code == 0, answer.remark
+    assert answer.code == ResponseCode.SUCCESS, answer.remark
     return int(answer.ext["queueOffset"])
 
 
@@ -82,7 +83,7 @@ def test_an_answer_later_than_clients_wait(node: Node) -> None:
 def test_an_answer_of_unknown_outcome(node: Node) -> None:
     first = node.put("T", b"m", KEY)
     node.group.orphan_all()
-    assert node.answers()[first].code == 1
+    assert node.answers()[first].code == ResponseCode.SYSTEM_ERROR
     node.settle()
     assert offset(node.send_now("T", b"m", KEY)) == 0
 
@@ -317,7 +318,7 @@ def test_each_message_is_stored_once(tmp_path: Path, sends: list[tuple[int, str,
         else:
             opaque = node.put("T", b"m", properties)
             node.settle()
-            assert node.answers()[opaque].code == 0
+            assert node.answers()[opaque].code == ResponseCode.SUCCESS
         if fate in ("lost", "new leadership"):
             era += 1
         assert node.state.queues.max_offset("T", 0) == meant

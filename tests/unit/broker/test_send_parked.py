@@ -8,6 +8,7 @@ import pytest
 
 from broker.processors.parked_sends import RELEASED_SENDS
 from quorate.remoting.bodies import TopicConfig
+from quorate.remoting.codes import RequestCode, ResponseCode
 from quorate.remoting.frames import FrameReader, decode_frame
 from quorate.remoting.message_codec import decode_stored, encode_batch_item
 from tests.support.broker.memory import MemoryConnection
@@ -54,7 +55,7 @@ def test_a_topic_that_is_deleted_while_sends_wait_is_made_again(node: Node) -> N
     node.put("New", b"7")
     node.settle()
     answers = node.answers()
-    assert {answer.code for answer in answers.values()} == {0}
+    assert {answer.code for answer in answers.values()} == {ResponseCode.SUCCESS}
     assert len(answers) == RELEASED_SENDS + 11
     assert bodies(node, "New") == [*range(RELEASED_SENDS, RELEASED_SENDS + 10), 7]
 
@@ -68,7 +69,7 @@ def test_batches_wait_too_and_fail_with_the_leader(node: Node) -> None:
     node.group.cut()
     codes = [answer.code for answer in node.answers().values()]
     assert codes == [14] * (RELEASED_SENDS + 1)
-    assert node.send_now("New", batch, code=320, batch=True).code == 0
+    assert node.send_now("New", batch, code=RequestCode.SEND_BATCH_MESSAGE, batch=True).code == ResponseCode.SUCCESS
     assert bodies(node, "New") == [0, 1, 2]
 
 

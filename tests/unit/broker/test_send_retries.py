@@ -63,7 +63,7 @@ def test_a_retry_comes_back_by_a_queue_that_its_topic_has(node: Node) -> None:
     put(node, ("topic_put", retries))
     back = SendBackProcessor(node.state, node.send.appender)
     for row in range(24):
-        assert send_back(node, position(node, "T", 0, row), back=back).code == 0
+        assert send_back(node, position(node, "T", 0, row), back=back).code == ResponseCode.SUCCESS
     chosen = {stored(node, "SCHEDULE_TOPIC_XXXX", 0, row).properties["REAL_QID"] for row in range(24)}
     assert chosen == {"0", "1"}
 
@@ -81,10 +81,13 @@ async def test_a_consumer_that_asks_again_gets_its_message_back_once(tmp_path: P
         assert rig.tell(RequestCode.CONSUMER_SEND_MSG_BACK, ext, conn=conn) == []
     for _ in range(3):
         rig.group.commit()
-    assert [answer.code for conn in conns[:2] for answer in conn.received()] == [0, 0]
-    assert rig.ask(RequestCode.CONSUMER_SEND_MSG_BACK, ext, conn=conns[2]).code == 0
+    assert [answer.code for conn in conns[:2] for answer in conn.received()] == [
+        ResponseCode.SUCCESS,
+        ResponseCode.SUCCESS,
+    ]
+    assert rig.ask(RequestCode.CONSUMER_SEND_MSG_BACK, ext, conn=conns[2]).code == ResponseCode.SUCCESS
     assert rig.state.queues.max_offset("SCHEDULE_TOPIC_XXXX", 0) == 1
-    assert rig.ask(RequestCode.CONSUMER_SEND_MSG_BACK, {**ext, "offset": second}).code == 0
+    assert rig.ask(RequestCode.CONSUMER_SEND_MSG_BACK, {**ext, "offset": second}).code == ResponseCode.SUCCESS
     assert rig.state.queues.max_offset("SCHEDULE_TOPIC_XXXX", 0) == 2
 
 
@@ -102,9 +105,9 @@ async def test_what_could_not_be_sent_back_can_be_tried_again(tmp_path: Path) ->
 
 def test_a_retry_whose_topic_is_deleted_meanwhile(node: Node) -> None:
     node.send_now("T", b"m")
-    assert send_back(node, position(node, "T", 0, 0)).code == 0
+    assert send_back(node, position(node, "T", 0, 0)).code == ResponseCode.SUCCESS
     node.state.propose_op(("topic_del", "%RETRY%CG"), lambda ok, reason: None)
-    assert send_back(node, position(node, "T", 0, 0)).code == 0
+    assert send_back(node, position(node, "T", 0, 0)).code == ResponseCode.SUCCESS
     assert node.state.topics.get("%RETRY%CG") is not None
 
 
@@ -113,7 +116,9 @@ def test_a_random_queue_is_one_that_consumers_read(node: Node) -> None:
     for number in range(20):
         batch = encode_batch_item(0, b"m", f"UNIQ_KEY\x01B{number}\x02".encode())
         assert node.send_now("T", b"m", queue_id=-1).ext["queueId"] in ("0", "1")
-        assert node.send_now("T", batch, queue_id=-1, code=320, batch=True).ext["queueId"] in ("0", "1")
+        assert node.send_now("T", batch, queue_id=-1, code=RequestCode.SEND_BATCH_MESSAGE, batch=True).ext[
+            "queueId"
+        ] in ("0", "1")
 
 
 # ---------------------------------------------------------------------------------------------------- orderly consumers
@@ -128,7 +133,7 @@ def test_a_message_that_always_fails_in_order_is_given_up(node: Node, orderly: b
     for times in (2, 3):
         properties = f"RETRY_TOPIC\x01T\x02DELAY\x01{3 + times}\x02"
         answer = node.send_now("%RETRY%CG", b"m", properties, reconsume=times, max_reconsume=3, version=399)
-        assert answer.code == 0
+        assert answer.code == ResponseCode.SUCCESS
     assert node.state.queues.max_offset("SCHEDULE_TOPIC_XXXX", 4) == 1, "below its limit"
     assert node.state.queues.max_offset("SCHEDULE_TOPIC_XXXX", 5) == (0 if orderly else 1)
     assert node.state.queues.max_offset("%DLQ%CG", 0) == (1 if orderly else 0)
@@ -145,13 +150,13 @@ def test_what_an_old_client_could_not_read_does_not_come_back_to_it(node: Node) 
     node.send_now("T", b"m")
     offset = position(node, "T", 0, 0)
     fits, long = "g" * 120, "g" * 121
-    assert send_back(node, offset, fits, version=399).code == 0
+    assert send_back(node, offset, fits, version=399).code == ResponseCode.SUCCESS
     refused = send_back(node, offset, long, version=399)
-    assert refused.code == 13
+    assert refused.code == ResponseCode.MESSAGE_ILLEGAL
     assert "up to 120 letters" in (refused.remark or "")
-    assert send_back(node, offset, long, version=413).code == 0
+    assert send_back(node, offset, long, version=413).code == ResponseCode.SUCCESS
     first = position(node, "SCHEDULE_TOPIC_XXXX", 0, 1)
-    assert send_back(node, first, long).code == 0
+    assert send_back(node, first, long).code == ResponseCode.SUCCESS
     assert stored(node, "SCHEDULE_TOPIC_XXXX", 0, 2).reconsume_times == 2
 
 
@@ -163,7 +168,7 @@ async def test_an_old_member_may_get_what_a_new_one_sends_back(tmp_path: Path, o
     for version in (479, other):
         body = f'{{"clientID":"c{version}","consumerDataSet":[{{"groupName":"{group}"}}]}}'.encode()
         conn = RigConnection(("127.0.0.1", 50_000 + version))
-        assert rig.ask(RequestCode.HEART_BEAT, {}, body, conn=conn, version=version).code == 0
+        assert rig.ask(RequestCode.HEART_BEAT, {}, body, conn=conn, version=version).code == ResponseCode.SUCCESS
     offset = int.from_bytes(rig.state.queues.units("T", 0, 0, 1)[:8])
     ext = {"offset": offset, "group": group, "delayLevel": 1}
     assert rig.ask(RequestCode.CONSUMER_SEND_MSG_BACK, ext, version=479).code == code
@@ -172,7 +177,7 @@ async def test_an_old_member_may_get_what_a_new_one_sends_back(tmp_path: Path, o
 def test_a_group_that_no_retry_topic_can_be_named_after(node: Node) -> None:
     node.send_now("T", b"m")
     before = len(node.group.entries)
-    assert send_back(node, position(node, "T", 0, 0), "g" * 249).code == 13
+    assert send_back(node, position(node, "T", 0, 0), "g" * 249).code == ResponseCode.MESSAGE_ILLEGAL
     assert len(node.group.entries) == before
 
 
@@ -181,13 +186,15 @@ def test_a_group_that_no_retry_topic_can_be_named_after(node: Node) -> None:
 
 def test_a_request_is_stored_like_any_message(node: Node) -> None:
     properties = "CORRELATION_ID\x01c1\x02REPLY_TO_CLIENT\x01127.0.0.1@1\x02TTL\x013000\x02UNIQ_KEY\x01K1\x02"
-    assert node.send_now("New", b"m", properties).code == 0
+    assert node.send_now("New", b"m", properties).code == ResponseCode.SUCCESS
     batch = encode_batch_item(0, b"m", properties.encode())
-    assert node.send_now("T", batch, code=320, batch=True).code == 0
+    assert node.send_now("T", batch, code=RequestCode.SEND_BATCH_MESSAGE, batch=True).code == ResponseCode.SUCCESS
     assert node.state.queues.max_offset("New", 0) == node.state.queues.max_offset("T", 0) == 1
 
 
 def test_a_due_time_in_a_batch_is_refused(node: Node) -> None:
     batch = encode_batch_item(0, b"m", b"TIMER_DELAY_SEC\x015\x02")
-    assert node.send_now("T", batch, code=320, batch=True).code == 13
-    assert node.send_now("rmq_sys_wheel_timer", b"m").code == 16
+    assert (
+        node.send_now("T", batch, code=RequestCode.SEND_BATCH_MESSAGE, batch=True).code == ResponseCode.MESSAGE_ILLEGAL
+    )
+    assert node.send_now("rmq_sys_wheel_timer", b"m").code == ResponseCode.NO_PERMISSION

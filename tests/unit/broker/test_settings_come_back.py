@@ -46,7 +46,10 @@ TOPIC = {
 
 async def test_a_consumer_group_and_over_a_restart(tmp_path: Path) -> None:
     rig = ProcessorRig(tmp_path)
-    assert rig.ask(RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, {}, json.dumps(GROUP).encode()).code == 0
+    assert (
+        rig.ask(RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, {}, json.dumps(GROUP).encode()).code
+        == ResponseCode.SUCCESS
+    )
     assert loads(rig.ask(RequestCode.GET_SUBSCRIPTIONGROUP_CONFIG, {"group": "G"}).body) == GROUP
     table = loads(rig.ask(RequestCode.GET_ALL_SUBSCRIPTIONGROUP_CONFIG).body)["subscriptionGroupTable"]
     assert table["G"] == GROUP
@@ -70,15 +73,21 @@ async def test_settings_that_a_member_of_an_earlier_version_would_drop_wait_for_
     both = json.dumps({"groupConfigList": [known, {**policy, "groupName": "P"}]}).encode()
     assert rig.ask(RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP_LIST, {}, both).code == ResponseCode.SYSTEM_ERROR
     assert rig.state.groups.get("G") is None
-    assert rig.ask(RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, {}, json.dumps(known).encode()).code == 0
+    assert (
+        rig.ask(RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, {}, json.dumps(known).encode()).code
+        == ResponseCode.SUCCESS
+    )
     rig.group.protocols["n2"] = 3
-    assert rig.ask(RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, {}, json.dumps(GROUP).encode()).code == 0
+    assert (
+        rig.ask(RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, {}, json.dumps(GROUP).encode()).code
+        == ResponseCode.SUCCESS
+    )
 
 
 async def test_a_topic(tmp_path: Path) -> None:
     rig = ProcessorRig(tmp_path)
     body = json.dumps({"topicConfigList": [TOPIC]}).encode()
-    assert rig.ask(RequestCode.UPDATE_AND_CREATE_TOPIC_LIST, {}, body).code == 0
+    assert rig.ask(RequestCode.UPDATE_AND_CREATE_TOPIC_LIST, {}, body).code == ResponseCode.SUCCESS
     assert loads(rig.ask(RequestCode.GET_TOPIC_CONFIG, {"topic": "T"}).body) == TOPIC
 
 
@@ -91,7 +100,10 @@ async def test_attributes_go_only_when_they_are_named(
 ) -> None:
     rig = ProcessorRig(tmp_path)
     for group in (GROUP, {"groupName": "G", "retryMaxTimes": 3, "attributes": attributes}):
-        assert rig.ask(RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, {}, json.dumps(group).encode()).code == 0
+        assert (
+            rig.ask(RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, {}, json.dumps(group).encode()).code
+            == ResponseCode.SUCCESS
+        )
     config = loads(rig.ask(RequestCode.GET_SUBSCRIPTIONGROUP_CONFIG, {"group": "G"}).body)
     assert (config["attributes"], config["retryMaxTimes"]) == (after, 3)
 

@@ -40,7 +40,7 @@ from broker.records import (
 from broker.state import BrokerState
 from broker.upkeep import Upkeep
 from quorate.remoting.bodies import TopicConfig
-from quorate.remoting.codes import SCHEDULE_TOPIC
+from quorate.remoting.codes import SCHEDULE_TOPIC, ResponseCode
 from quorate.remoting.message import string_to_properties
 from quorate.runtime.files import RealFile, RealFiles
 from quorate.runtime.model import File
@@ -572,7 +572,7 @@ async def test_a_restart_ends_where_the_node_was(
     again.group.lead(term=2)
     answer = again.send_now("T", b"98", "UNIQ_KEY\x01N98\x02KEYS\x01k3\x02TAGS\x01t\x02", queue_id=2)
     assert again.state.dedup_hits == 1
-    assert answer.code == 0
+    assert answer.code == ResponseCode.SUCCESS
     answer = again.send_now("T", b"new", "UNIQ_KEY\x01new\x02", queue_id=1)
     assert (
         int(answer.ext["queueOffset"])

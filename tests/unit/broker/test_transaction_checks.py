@@ -17,7 +17,7 @@ from broker.topics import CHECK_MAX_TIME_TOPIC, HALF_TOPIC
 from broker.transactions.ages import ROWS_MAX, TransactionAges
 from broker.transactions.checks import TransactionChecks
 from broker.transactions.questions import TransactionQuestions
-from quorate.remoting.codes import RequestCode
+from quorate.remoting.codes import RequestCode, ResponseCode
 from quorate.remoting.command import Command
 from quorate.remoting.message_codec import decode_stored_many
 from tests.support.broker.processor_rig import ProcessorRig, RigConnection
@@ -57,7 +57,7 @@ def producer(rig: ProcessorRig, group: str = "PG") -> RigConnection:
     conn = RigConnection()
     body = {"clientID": f"c{id(conn)}", "consumerDataSet": [], "producerDataSet": [{"groupName": group}]}
     (answer,) = rig.tell(RequestCode.HEART_BEAT, {}, json.dumps(body).encode(), conn=conn)
-    assert answer.code == 0
+    assert answer.code == ResponseCode.SUCCESS
     return conn
 
 
@@ -120,7 +120,7 @@ async def test_a_follower_asks_the_producers_that_are_connected_to_it(tmp_path: 
         await wait_until(lambda: member.pushed)
     question = member.pushed[0]
     assert question.ext["commitLogOffset"] == str(int(half.ext["msgId"][16:], 16))
-    assert leader.ask(RequestCode.END_TRANSACTION, answer_to(question, COMMIT)).code == 0
+    assert leader.ask(RequestCode.END_TRANSACTION, answer_to(question, COMMIT)).code == ResponseCode.SUCCESS
     assert len(stored(leader, "T")) == 1
 
 
@@ -157,11 +157,11 @@ async def test_an_administrator_has_it_asked_again(tmp_path: Path) -> None:
         (given_up,) = stored(rig, CHECK_MAX_TIME_TOPIC, 0)
         asked = len(member.pushed)
         for _ in range(2):
-            assert (await resume(given_up.offset_message_id)).code == 0
+            assert (await resume(given_up.offset_message_id)).code == ResponseCode.SUCCESS
         await wait_until(lambda: len(member.pushed) > asked)
         rig.tell(RequestCode.END_TRANSACTION, answer_to(member.pushed[-1], COMMIT), oneway=True)
         await wait_until(lambda: stored(rig, "T"))
-        assert (await resume("K")).code == 1
+        assert (await resume("K")).code == ResponseCode.SYSTEM_ERROR
         assert (await resume(stored(rig, "T")[0].offset_message_id)).remark.startswith("there is no half message at")
     assert len(stored(rig, "T")) == 1
     assert rig.state.queues.max_offset(HALF_TOPIC, 0) == 2
@@ -184,12 +184,17 @@ async def test_an_old_half_message_moves_to_the_end_of_the_log(tmp_path: Path) -
     halves = [send_half(rig, key) for key in ("A", "B", "C")]
     end(rig, halves[1], ROLL_BACK)
     for _ in range(3):
-        assert rig.send("T", bytes(60_000)).code == 0
+        assert rig.send("T", bytes(60_000)).code == ResponseCode.SUCCESS
     begin_of_rest = rig.group.end_position
     async with running(rig):
         await wait_until(lambda: len(rig.state.transactions.moved) == 2)
     assert rig.state.trim_floor() >= begin_of_rest
-    assert [end(rig, halves[number], COMMIT).code for number in (0, 0, 1, 2)] == [0, 0, 1, 0]
+    assert [end(rig, halves[number], COMMIT).code for number in (0, 0, 1, 2)] == [
+        ResponseCode.SUCCESS,
+        ResponseCode.SUCCESS,
+        ResponseCode.SYSTEM_ERROR,
+        ResponseCode.SUCCESS,
+    ]
     delivered = stored(rig, "T")
     assert [message.properties["UNIQ_KEY"] for message in delivered] == ["A", "C"]
     first = int(halves[0].ext["msgId"][16:], 16)
@@ -204,7 +209,7 @@ async def test_half_messages_that_are_large_together_move_one_by_one(tmp_path: P
     rig.config = rig.broker.config = evolve(rig.config, group=evolve(rig.config.group, segment_bytes=65_536))
     for key, size in (("A", 240 << 10), ("B", 4 << 20)):
         ext = half_ext("T", key, padding="x" * 8_000)
-        assert rig.ask(RequestCode.SEND_MESSAGE_V2, ext, bytes(size)).code == 0
+        assert rig.ask(RequestCode.SEND_MESSAGE_V2, ext, bytes(size)).code == ResponseCode.SUCCESS
     rig.send("T", bytes(200_000))
     async with running(rig):
         await wait_until(lambda: len(rig.state.transactions.moved) == 2)

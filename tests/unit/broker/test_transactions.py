@@ -30,7 +30,7 @@ async def test_a_committed_message_is_delivered_once(rig: ProcessorRig) -> None:
     assert half.ext["queueId"] == "1"
     assert stored(rig, "T") == []
     for _ in range(3):
-        assert end(rig, half, COMMIT).code == 0
+        assert end(rig, half, COMMIT).code == ResponseCode.SUCCESS
     (message,) = stored(rig, "T")
     assert (message.body, message.queue_id, message.sys_flag & 12) == (b"half K", 1, 8)
     assert message.prepared_transaction_offset == int(half.ext["msgId"][16:], 16)
@@ -39,12 +39,15 @@ async def test_a_committed_message_is_delivered_once(rig: ProcessorRig) -> None:
 
 async def test_a_message_rolled_back_is_never_delivered(rig: ProcessorRig) -> None:
     half = send_half(rig)
-    assert end(rig, half, UNKNOWN).code == 0
+    assert end(rig, half, UNKNOWN).code == ResponseCode.SUCCESS
     assert rig.state.transactions.is_open(0)
     for _ in range(2):
-        assert end(rig, half, ROLL_BACK).code == 0
+        assert end(rig, half, ROLL_BACK).code == ResponseCode.SUCCESS
         answer = end(rig, half, COMMIT)
-        assert (answer.code, answer.remark) == (1, "the transaction was rolled back or given up before")
+        assert (answer.code, answer.remark) == (
+            ResponseCode.SYSTEM_ERROR,
+            "the transaction was rolled back or given up before",
+        )
     assert stored(rig, "T") == []
 
 
@@ -62,10 +65,10 @@ async def test_the_next_leader_knows_what_is_settled(rig: ProcessorRig) -> None:
     half = send_half(rig)
     assert rig.tell(RequestCode.END_TRANSACTION, end_ext(half, COMMIT)) == []
     rig.group.orphan_all()
-    assert [answer.code for answer in rig.conn.received()] == [1]
-    assert rig.tell(RequestCode.END_TRANSACTION, end_ext(half, COMMIT))[0].code == 1
+    assert [answer.code for answer in rig.conn.received()] == [ResponseCode.SYSTEM_ERROR]
+    assert rig.tell(RequestCode.END_TRANSACTION, end_ext(half, COMMIT))[0].code == ResponseCode.SYSTEM_ERROR
     rig.group.commit()
-    assert end(rig, half, COMMIT).code == 0
+    assert end(rig, half, COMMIT).code == ResponseCode.SUCCESS
     assert len(stored(rig, "T")) == 1
 
 
@@ -73,8 +76,8 @@ async def test_a_decision_that_was_cut_can_be_repeated(rig: ProcessorRig) -> Non
     half = send_half(rig)
     assert rig.tell(RequestCode.END_TRANSACTION, end_ext(half, COMMIT)) == []
     rig.group.cut()
-    assert [answer.code for answer in rig.conn.received()] == [14]
-    assert end(rig, half, COMMIT).code == 0
+    assert [answer.code for answer in rig.conn.received()] == [ResponseCode.SERVICE_NOT_AVAILABLE]
+    assert end(rig, half, COMMIT).code == ResponseCode.SUCCESS
     assert len(stored(rig, "T")) == 1
 
 
@@ -86,7 +89,7 @@ async def test_decisions_gather_while_an_entry_is_on_its_way(rig: ProcessorRig) 
     rig.group.commit()
     rig.group.commit()
     assert len(rig.group.entries) == before + 2
-    assert [answer.code for answer in rig.conn.received()] == [0] * 10
+    assert [answer.code for answer in rig.conn.received()] == [ResponseCode.SUCCESS] * 10
     assert [message.properties["UNIQ_KEY"] for message in stored(rig, "T")] == [f"K{n}" for n in range(10) if n % 5 < 4]
 
 
@@ -104,7 +107,7 @@ async def test_all_decisions_that_gathered_are_answered_if_the_log_has_no_room(
     codes = [answer.code for answer in rig.conn.received()]
     assert codes == [ResponseCode.SUCCESS] + [ResponseCode.SYSTEM_BUSY] * (count - 1)
     rig.group.full = False
-    assert end(rig, halves[-1], COMMIT).code == 0
+    assert end(rig, halves[-1], COMMIT).code == ResponseCode.SUCCESS
     assert len(stored(rig, "T")) == 2
 
 
@@ -121,7 +124,7 @@ async def test_all_decisions_that_gathered_are_answered_if_the_log_has_no_room(
 async def test_a_decision_that_means_no_half_message(rig: ProcessorRig, changes: dict[str, Any], remark: str) -> None:
     half = send_half(rig)
     answer = end(rig, half, COMMIT, **changes)
-    assert (answer.code, answer.remark) == (1, remark)
+    assert (answer.code, answer.remark) == (ResponseCode.SYSTEM_ERROR, remark)
     assert rig.state.transactions.is_open(0)
 
 
@@ -133,17 +136,17 @@ async def test_the_delay_of_a_half_message_begins_with_its_commit(
 ) -> None:
     half = send_half(rig, **properties)
     assert rig.state.queues.max_offset(*waits_in) == 0
-    assert end(rig, half, COMMIT).code == 0
+    assert end(rig, half, COMMIT).code == ResponseCode.SUCCESS
     assert rig.state.queues.max_offset(*waits_in) == 1
     assert stored(rig, "T") == []
 
 
 async def test_a_message_whose_topic_is_gone_stays_open(rig: ProcessorRig) -> None:
     half = send_half(rig)
-    assert rig.ask(RequestCode.DELETE_TOPIC_IN_BROKER, {"topic": "T"}).code == 0
-    assert end(rig, half, COMMIT).code == 17
+    assert rig.ask(RequestCode.DELETE_TOPIC_IN_BROKER, {"topic": "T"}).code == ResponseCode.SUCCESS
+    assert end(rig, half, COMMIT).code == ResponseCode.TOPIC_NOT_EXIST
     rig.create_topic("T")
-    assert end(rig, half, COMMIT).code == 0
+    assert end(rig, half, COMMIT).code == ResponseCode.SUCCESS
     assert len(stored(rig, "T")) == 1
 
 
@@ -166,13 +169,13 @@ async def test_older_members_and_switches_refuse_half_messages(tmp_path: Path) -
     rig.group.protocols["n2"] = 2
     ask = lambda key: rig.ask(RequestCode.SEND_MESSAGE_V2, half_ext("T", key), b"half")  # noqa: E731
     answer = ask("K1")
-    assert answer.code == 14
+    assert answer.code == ResponseCode.SERVICE_NOT_AVAILABLE
     assert "n2" in answer.remark and "upgrade all nodes" in answer.remark
     rig.group.protocols.clear()
-    assert [ask(key).code for key in ("K1", "K2")] == [0, 2]
+    assert [ask(key).code for key in ("K1", "K2")] == [ResponseCode.SUCCESS, ResponseCode.SYSTEM_BUSY]
     refusing = ProcessorRig(tmp_path / "b", reject_transactions=True)
     refusing.create_topic("T")
-    assert refusing.ask(RequestCode.SEND_MESSAGE_V2, half_ext("T", "K"), b"half").code == 16
+    assert refusing.ask(RequestCode.SEND_MESSAGE_V2, half_ext("T", "K"), b"half").code == ResponseCode.NO_PERMISSION
 
 
 async def test_the_log_is_kept_from_the_oldest_open_half_message_on(rig: ProcessorRig) -> None:
@@ -270,5 +273,5 @@ async def test_odd_requests_are_answered_and_change_nothing(rig: ProcessorRig, s
             assert answer.remark if answer.code else odd["commitOrRollback"] == "0"
         assert rig.broker.failures.count == 0
         assert rig.state.tables.snapshot() == before
-    assert end(rig, half, COMMIT).code == 0
+    assert end(rig, half, COMMIT).code == ResponseCode.SUCCESS
     assert len(stored(rig, "T")) == 1

@@ -19,6 +19,7 @@ from quorate.remoting.bodies import (
     decode_topic_route,
     encode_body,
 )
+from quorate.remoting.codes import RequestCode, ResponseCode
 from quorate.remoting.command import Command
 from quorate.remoting.fastjson import loads
 from quorate.runtime.files import Locked
@@ -55,7 +56,7 @@ async def test_recorded_requests_get_the_answers_of_the_real_name_server(tmp_pat
     checked = 0
     async with name_server(tmp_path) as running:
         broker, client = await running.connect(), await running.connect()
-        assert (await broker.register(table)).code == 0
+        assert (await broker.register(table)).code == ResponseCode.SUCCESS
         version = 1
         for number, pair in enumerate(pairs):
             request = pair.get("request")
@@ -66,11 +67,11 @@ async def test_recorded_requests_get_the_answers_of_the_real_name_server(tmp_pat
             if pair["name"] == "route of the new topic":
                 version += 1
                 table["TopicTest"] = topic("TopicTest")
-                assert (await broker.register(table, version=DataVersion(counter=version))).code == 0
+                assert (await broker.register(table, version=DataVersion(counter=version))).code == ResponseCode.SUCCESS
             if pair["name"] == "all topics":
                 version += 1
                 table |= {name: topic(name) for name in all_topics["topicList"] if name not in table}
-                assert (await broker.register(table, version=DataVersion(counter=version))).code == 0
+                assert (await broker.register(table, version=DataVersion(counter=version))).code == ResponseCode.SUCCESS
             answer = await client.ask(
                 request["code"], request["body"].encode(), version=request["version"], **request["extFields"]
             )
@@ -78,7 +79,7 @@ async def test_recorded_requests_get_the_answers_of_the_real_name_server(tmp_pat
                 same(answer, pair["response"])
             except AssertionError as error:
                 raise AssertionError(f"pair {number}, {pair['name']}") from error
-            if request["code"] == 105 and answer.code == 0:
+            if request["code"] == RequestCode.GET_ROUTEINFO_BY_TOPIC and answer.code == ResponseCode.SUCCESS:
                 raw = pair["response"]["body"]
                 assert bytes(answer.body).decode() == raw  # clients split this text, so its form counts
             checked += 1
@@ -89,8 +90,8 @@ async def test_recorded_requests_get_the_answers_of_the_real_name_server(tmp_pat
 async def test_registration_in_both_forms(tmp_path: Path, compressed: bool) -> None:
     async with name_server(tmp_path) as running:
         peer = await running.connect()
-        assert (await peer.register(compressed=compressed)).code == 0
-        route = decode_topic_route((await peer.ask(105, topic="T")).body)
+        assert (await peer.register(compressed=compressed)).code == ResponseCode.SUCCESS
+        route = decode_topic_route((await peer.ask(RequestCode.GET_ROUTEINFO_BY_TOPIC, topic="T")).body)
         assert route.broker_datas[0].broker_addrs == {0: "127.0.0.1:39911"}
         assert route.queue_datas[0].write_queue_nums == 4
 
@@ -100,14 +101,14 @@ async def test_an_old_broker_sends_the_bare_table(tmp_path: Path) -> None:
         peer = await running.connect()
         body = encode_body(TopicConfigSerializeWrapper(topic_config_table={"T": topic("T"), "U": topic("U")}))
         fields = {"brokerName": "b", "brokerAddr": "1.2.3.4:1", "clusterName": "C", "haServerAddr": "", "brokerId": 0}
-        assert (await peer.ask(103, body, version=36, **fields)).code == 0
-        assert (await peer.ask(105, topic="T")).code == 0
+        assert (await peer.ask(RequestCode.REGISTER_BROKER, body, version=36, **fields)).code == ResponseCode.SUCCESS
+        assert (await peer.ask(RequestCode.GET_ROUTEINFO_BY_TOPIC, topic="T")).code == ResponseCode.SUCCESS
 
 
 async def test_followers_are_told_their_leader_and_the_order_configuration(tmp_path: Path) -> None:
     async with name_server(tmp_path) as running:
         peer = await running.connect()
-        await peer.ask(100, namespace="ORDER_TOPIC_CONFIG", key="T", value="broker-a:4")
+        await peer.ask(RequestCode.PUT_KV_CONFIG, namespace="ORDER_TOPIC_CONFIG", key="T", value="broker-a:4")
         assert (await peer.register()).ext == {}
         answer = await peer.register(brokerId=1, brokerAddr="127.0.0.1:39921")
         assert answer.ext == {"haServerAddr": "127.0.0.1:39912", "masterAddr": "127.0.0.1:39911"}
@@ -117,13 +118,13 @@ async def test_followers_are_told_their_leader_and_the_order_configuration(tmp_p
 async def test_terms_and_groups_reach_the_rules(tmp_path: Path) -> None:
     async with name_server(tmp_path) as running:
         first, second = await running.connect(), await running.connect()
-        assert (await first.register(raftTerm=3, raftGroup="aa")).code == 0
+        assert (await first.register(raftTerm=3, raftGroup="aa")).code == ResponseCode.SUCCESS
         late = await second.register(raftTerm=2, raftGroup="aa", brokerAddr="127.0.0.1:39921")
-        assert (late.code, late.remark) == (0, "term 2 is over: a leader of term 3 has registered")
+        assert (late.code, late.remark) == (ResponseCode.SUCCESS, "term 2 is over: a leader of term 3 has registered")
         foreign = await second.register(raftTerm=9, raftGroup="bb", brokerAddr="127.0.0.1:39931")
-        assert foreign.code == 1
+        assert foreign.code == ResponseCode.SYSTEM_ERROR
         assert "belongs to raft group aa" in (foreign.remark or "")
-        info = loads((await first.ask(106)).body)
+        info = loads((await first.ask(RequestCode.GET_BROKER_CLUSTER_INFO)).body)
         assert info["brokerAddrTable"]["broker-a"]["brokerAddrs"] == {0: "127.0.0.1:39911"}
 
 
@@ -131,10 +132,10 @@ async def test_a_broken_connection_removes_its_broker_at_once(tmp_path: Path) ->
     async with name_server(tmp_path) as running:
         broker, client = await running.connect(), await running.connect()
         await broker.register()
-        assert (await client.ask(105, topic="T")).code == 0
+        assert (await client.ask(RequestCode.GET_ROUTEINFO_BY_TOPIC, topic="T")).code == ResponseCode.SUCCESS
         broker.stream.abort()
         await wait_until(lambda: not running.server.routes.live_brokers(), what="the broker's departure")
-        assert (await client.ask(105, topic="T")).code == 17
+        assert (await client.ask(RequestCode.GET_ROUTEINFO_BY_TOPIC, topic="T")).code == ResponseCode.TOPIC_NOT_EXIST
 
 
 async def test_topics_are_created_only_where_somebody_leads(tmp_path: Path) -> None:
@@ -144,11 +145,13 @@ async def test_topics_are_created_only_where_somebody_leads(tmp_path: Path) -> N
         leader, follower, client = [await running.connect() for _ in range(3)]
         await leader.register(topics)
         await follower.register(topics, brokerId=1, brokerAddr="127.0.0.1:39921")
-        assert (await client.ask(105, topic="TBW102")).code == 0
+        assert (await client.ask(RequestCode.GET_ROUTEINFO_BY_TOPIC, topic="TBW102")).code == ResponseCode.SUCCESS
         leader.stream.abort()
         await wait_until(lambda: len(running.server.routes.live_brokers()) == 1, what="the leader's departure")
-        assert (await client.ask(105, topic="T")).code == 0
-        assert (await client.ask(105, topic="TBW102")).code == 17
+        assert (await client.ask(RequestCode.GET_ROUTEINFO_BY_TOPIC, topic="T")).code == ResponseCode.SUCCESS
+        assert (
+            await client.ask(RequestCode.GET_ROUTEINFO_BY_TOPIC, topic="TBW102")
+        ).code == ResponseCode.TOPIC_NOT_EXIST
 
 
 async def test_a_silent_broker_expires_and_its_connection_is_closed(tmp_path: Path) -> None:
@@ -159,7 +162,7 @@ async def test_a_silent_broker_expires_and_its_connection_is_closed(tmp_path: Pa
         await broker.register(heartbeatTimeoutMillis=100)
         with trio.fail_after(5):
             assert await broker.stream.receive_some() == b""
-        assert (await client.ask(105, topic="T")).code == 17
+        assert (await client.ask(RequestCode.GET_ROUTEINFO_BY_TOPIC, topic="T")).code == ResponseCode.TOPIC_NOT_EXIST
 
 
 async def test_signing_off(tmp_path: Path) -> None:
@@ -167,8 +170,8 @@ async def test_signing_off(tmp_path: Path) -> None:
         peer = await running.connect()
         await peer.register()
         fields = {"brokerName": "broker-a", "brokerAddr": "127.0.0.1:39911", "clusterName": "DefaultCluster"}
-        assert (await peer.ask(104, brokerId=0, **fields)).code == 0
-        assert (await peer.ask(105, topic="T")).code == 17
+        assert (await peer.ask(RequestCode.UNREGISTER_BROKER, brokerId=0, **fields)).code == ResponseCode.SUCCESS
+        assert (await peer.ask(RequestCode.GET_ROUTEINFO_BY_TOPIC, topic="T")).code == ResponseCode.TOPIC_NOT_EXIST
 
 
 async def test_query_data_version(tmp_path: Path) -> None:
@@ -176,40 +179,59 @@ async def test_query_data_version(tmp_path: Path) -> None:
         peer = await running.connect()
         fields = {"brokerName": "broker-a", "brokerAddr": "127.0.0.1:39911", "clusterName": "DefaultCluster"}
         version = encode_body(VERSION)
-        unknown = await peer.ask(322, version, brokerId=0, **fields)
+        unknown = await peer.ask(RequestCode.QUERY_DATA_VERSION, version, brokerId=0, **fields)
         assert (unknown.ext, bytes(unknown.body)) == ({"changed": "true"}, b"")
         await peer.register()
-        known = await peer.ask(322, version, brokerId=0, **fields)
+        known = await peer.ask(RequestCode.QUERY_DATA_VERSION, version, brokerId=0, **fields)
         assert known.ext == {"changed": "false"}
         assert json.loads(bytes(known.body)) == {"counter": 1, "stateVersion": 1, "timestamp": 1}
-        assert (await peer.ask(904, **fields)).code == 0
+        assert (await peer.ask(RequestCode.BROKER_HEARTBEAT, **fields)).code == ResponseCode.SUCCESS
 
 
 async def test_kv_configuration_and_wiped_permissions_survive_a_restart(tmp_path: Path) -> None:
     async with name_server(tmp_path) as running:
         peer = await running.connect()
-        assert (await peer.ask(100, namespace="ns", key="k", value="v")).code == 0
+        assert (
+            await peer.ask(RequestCode.PUT_KV_CONFIG, namespace="ns", key="k", value="v")
+        ).code == ResponseCode.SUCCESS
         await peer.register()
-        assert (await peer.ask(205, brokerName="broker-a")).ext == {"wipeTopicCount": "2"}
-        assert (await peer.ask(205, brokerName="unknown")).ext == {"wipeTopicCount": "0"}
-        assert (await peer.ask(318, b"orderMessageEnable=true\nnobodyKnowsThis=1")).code == 0
+        assert (await peer.ask(RequestCode.WIPE_WRITE_PERM_OF_BROKER, brokerName="broker-a")).ext == {
+            "wipeTopicCount": "2"
+        }
+        assert (await peer.ask(RequestCode.WIPE_WRITE_PERM_OF_BROKER, brokerName="unknown")).ext == {
+            "wipeTopicCount": "0"
+        }
+        assert (
+            await peer.ask(RequestCode.UPDATE_NAMESRV_CONFIG, b"orderMessageEnable=true\nnobodyKnowsThis=1")
+        ).code == ResponseCode.SUCCESS
     async with name_server(tmp_path) as running:
         peer = await running.connect()
-        assert (await peer.ask(101, namespace="ns", key="k")).ext == {"value": "v"}
+        assert (await peer.ask(RequestCode.GET_KV_CONFIG, namespace="ns", key="k")).ext == {"value": "v"}
         await peer.register()
-        assert decode_topic_route((await peer.ask(105, topic="T")).body).queue_datas[0].perm == 4
-        assert (await peer.ask(327, brokerName="broker-a")).ext == {"addTopicCount": "2"}
-        assert decode_topic_route((await peer.ask(105, topic="T")).body).queue_datas[0].perm == 6
-        text = bytes((await peer.ask(319)).body).decode()
+        assert (
+            decode_topic_route((await peer.ask(RequestCode.GET_ROUTEINFO_BY_TOPIC, topic="T")).body).queue_datas[0].perm
+            == 4
+        )
+        assert (await peer.ask(RequestCode.ADD_WRITE_PERM_OF_BROKER, brokerName="broker-a")).ext == {
+            "addTopicCount": "2"
+        }
+        assert (
+            decode_topic_route((await peer.ask(RequestCode.GET_ROUTEINFO_BY_TOPIC, topic="T")).body).queue_datas[0].perm
+            == 6
+        )
+        text = bytes((await peer.ask(RequestCode.GET_NAMESRV_CONFIG)).body).decode()
         assert "orderMessageEnable=true\n" in text
         assert "nobodyKnowsThis" not in text
-        await peer.ask(100, namespace="ORDER_TOPIC_CONFIG", key="T", value="broker-a:4")
-        assert decode_topic_route((await peer.ask(105, topic="T")).body).order_topic_conf == "broker-a:4"
+        await peer.ask(RequestCode.PUT_KV_CONFIG, namespace="ORDER_TOPIC_CONFIG", key="T", value="broker-a:4")
+        assert (
+            decode_topic_route((await peer.ask(RequestCode.GET_ROUTEINFO_BY_TOPIC, topic="T")).body).order_topic_conf
+            == "broker-a:4"
+        )
 
 
 async def test_settings_say_the_port_that_is_listened_on(tmp_path: Path) -> None:
     async with name_server(tmp_path) as running:
-        answer = await (await running.connect()).ask(319)
+        answer = await (await running.connect()).ask(RequestCode.GET_NAMESRV_CONFIG)
         assert f"listenPort={running.server.address[1]}" in bytes(answer.body).decode().splitlines()
 
 
@@ -226,18 +248,20 @@ async def test_settings_say_the_port_that_is_listened_on(tmp_path: Path) -> None
 async def test_bad_settings_change_nothing(tmp_path: Path, body: bytes, code: int, remark: str) -> None:
     async with name_server(tmp_path) as running:
         peer = await running.connect()
-        before = bytes((await peer.ask(319)).body)
-        answer = await peer.ask(318, body)
+        before = bytes((await peer.ask(RequestCode.GET_NAMESRV_CONFIG)).body)
+        answer = await peer.ask(RequestCode.UPDATE_NAMESRV_CONFIG, body)
         assert answer.code == code
         assert remark in (answer.remark or "")
-        assert bytes((await peer.ask(319)).body) == before
+        assert bytes((await peer.ask(RequestCode.GET_NAMESRV_CONFIG)).body) == before
 
 
 async def test_a_setting_may_have_any_name(tmp_path: Path) -> None:
     async with name_server(tmp_path) as running:
         peer = await running.connect()
-        assert (await peer.ask(318, b"peer=x\nevent=y\nself=z\nenableTopicList=false")).code == 0
-        assert b"enableTopicList=false" in bytes((await peer.ask(319)).body).splitlines()
+        assert (
+            await peer.ask(RequestCode.UPDATE_NAMESRV_CONFIG, b"peer=x\nevent=y\nself=z\nenableTopicList=false")
+        ).code == ResponseCode.SUCCESS
+        assert b"enableTopicList=false" in bytes((await peer.ask(RequestCode.GET_NAMESRV_CONFIG)).body).splitlines()
 
 
 @pytest.mark.parametrize(
@@ -260,7 +284,7 @@ async def test_bad_requests_get_an_answer(
         peer = await running.connect()
         answer = await peer.ask(code, **ext)
         assert (answer.code, remark in (answer.remark or "")) == (answer_code, True), answer.remark
-        assert (await peer.ask(106)).code == 0
+        assert (await peer.ask(RequestCode.GET_BROKER_CLUSTER_INFO)).code == ResponseCode.SUCCESS
 
 
 async def test_a_bad_body_gets_an_answer(tmp_path: Path) -> None:
@@ -269,17 +293,17 @@ async def test_a_bad_body_gets_an_answer(tmp_path: Path) -> None:
         fields = {"brokerName": "b", "brokerAddr": "1.2.3.4:1", "clusterName": "C", "brokerId": 0}
         not_utf8 = b'{"topicConfigSerializeWrapper":{"topicConfigTable":{"\xff":{}}}}'
         for body in (b"{", b"\x78\x9cgarbage", b"[]", b'{"topicConfigSerializeWrapper":3}', not_utf8):
-            assert (await peer.ask(103, body, **fields)).code == 1
+            assert (await peer.ask(RequestCode.REGISTER_BROKER, body, **fields)).code == ResponseCode.SYSTEM_ERROR
         assert running.server.routes.live_brokers() == []
 
 
 async def test_switched_off_topic_lists(tmp_path: Path) -> None:
     async with name_server(tmp_path) as running:
         peer = await running.connect()
-        await peer.ask(318, b"enableAllTopicList=false\nenableTopicList=false")
+        await peer.ask(RequestCode.UPDATE_NAMESRV_CONFIG, b"enableAllTopicList=false\nenableTopicList=false")
         for code in (206, 224, 311, 312, 313):
             answer = await peer.ask(code, cluster="C")
-            assert (answer.code, answer.remark) == (1, "disable")
+            assert (answer.code, answer.remark) == (ResponseCode.SYSTEM_ERROR, "disable")
 
 
 async def test_a_taken_port_and_a_taken_folder_are_named(tmp_path: Path) -> None:

@@ -89,7 +89,7 @@ def send(rigs: list[ProcessorRig], body: bytes, queue_id: int, tag: str) -> None
     for rig in rigs:
         ext = rig.send_ext("T", queue=queue_id, tag=tag)
         ext["i"] += f"UNIQ_KEY\x01K{rig.group.end_position}\x02"
-        assert rig.ask(RequestCode.SEND_MESSAGE_V2, ext, body).code == 0
+        assert rig.ask(RequestCode.SEND_MESSAGE_V2, ext, body).code == ResponseCode.SUCCESS
 
 
 def change_something(rng: random.Random, rigs: list[ProcessorRig], conns: list[RigConnection]) -> None:
@@ -109,12 +109,12 @@ def change_something(rng: random.Random, rigs: list[ProcessorRig], conns: list[R
     for rig, conn in zip(rigs, conns, strict=True):
         match what:
             case 0:
-                assert rig.ask(RequestCode.UPDATE_AND_CREATE_TOPIC, topic).code == 0
+                assert rig.ask(RequestCode.UPDATE_AND_CREATE_TOPIC, topic).code == ResponseCode.SUCCESS
             case 1:
                 body = json.dumps(group).encode()
-                assert rig.ask(RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, body=body).code == 0
+                assert rig.ask(RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, body=body).code == ResponseCode.SUCCESS
             case 2:
-                assert rig.ask(RequestCode.UPDATE_BROKER_CONFIG, body=settings).code == 0
+                assert rig.ask(RequestCode.UPDATE_BROKER_CONFIG, body=settings).code == ResponseCode.SUCCESS
             case 3:
                 rig.state.queues.trim(rig.group.committed_position * offset // 9)
             case 4:
@@ -122,7 +122,7 @@ def change_something(rng: random.Random, rigs: list[ProcessorRig], conns: list[R
             case 5:
                 rig.router.on_close(conn)
             case 6:
-                assert rig.ask(RequestCode.DELETE_TOPIC_IN_BROKER, {"topic": "T"}).code == 0
+                assert rig.ask(RequestCode.DELETE_TOPIC_IN_BROKER, {"topic": "T"}).code == ResponseCode.SUCCESS
                 rig.create_topic("T", QUEUES)
             case 7 | 8 | 9:
                 rig.tell(RequestCode.HEART_BEAT, body=beat, conn=conn)
@@ -290,7 +290,7 @@ async def test_an_error_is_the_answer_to_one_pull(tmp_path: Path, client: Client
     rig = rig_with_view(tmp_path)
     send([rig], b"body", 0, "a")
     pulls = known_pulls(rig, client)
-    assert [next(pulls)[0].code for _ in range(3)] == [0, 0, 0]
+    assert [next(pulls)[0].code for _ in range(3)] == [ResponseCode.SUCCESS, ResponseCode.SUCCESS, ResponseCode.SUCCESS]
 
     def broken(*_where: int, can_verify: bool) -> None:
         raise ValueError("a bug")

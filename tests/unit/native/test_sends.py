@@ -11,7 +11,7 @@ import pytest
 
 import native
 from broker.processors.send_batch import BatchSender
-from quorate.remoting.codes import RequestCode
+from quorate.remoting.codes import RequestCode, ResponseCode
 from quorate.remoting.command import Command, encode_command, encode_request
 from quorate.remoting.errors import RemoteProtocolError
 from quorate.remoting.frames import Frame, FrameReader
@@ -343,8 +343,14 @@ async def test_a_quota_and_other_requests_hold_within_one_read(tmp_path: Path) -
     answers = read_of(send, send, send, pull, send, send, pull, send)
     assert len(answers) == 8
     assert [answer.ext["queueOffset"] for answer in answers if "queueOffset" in answer.ext] == list("123456")
-    assert rig.ask(RequestCode.UPDATE_BROKER_CONFIG, {}, b"clientMessagesPerSecond=3\n").code == 0
-    assert sorted(answer.code for answer in read_of(*[send] * 5)) == [0, 0, 0, 2, 2]
+    assert rig.ask(RequestCode.UPDATE_BROKER_CONFIG, {}, b"clientMessagesPerSecond=3\n").code == ResponseCode.SUCCESS
+    assert sorted(answer.code for answer in read_of(*[send] * 5)) == [
+        ResponseCode.SUCCESS,
+        ResponseCode.SUCCESS,
+        ResponseCode.SUCCESS,
+        ResponseCode.SYSTEM_BUSY,
+        ResponseCode.SYSTEM_BUSY,
+    ]
 
 
 async def test_the_router_hands_over_batches_too(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -10,7 +10,7 @@ from trio.testing import wait_all_tasks_blocked
 
 import quorate
 from quorate import buffered, intake
-from quorate.remoting.codes import RequestCode
+from quorate.remoting.codes import RequestCode, ResponseCode
 from quorate.remoting.command import Command
 from quorate.remoting.message import MessageQueue, string_to_properties
 from quorate.remoting.message_codec import decode_stored, iter_batch
@@ -74,7 +74,9 @@ async def test_a_bad_message_fails_alone() -> None:
     env = make_env()
     async with fake_cluster(env) as cluster, quorate.connect(cluster.namesrv, env=env) as mq:
         cluster.groups["broker-a"].refuse = lambda request: (
-            (13, "the message is illegal") if request.code in (310, 320) and b"bad" in request.body else None
+            (ResponseCode.MESSAGE_ILLEGAL, "the message is illegal")
+            if request.code in (RequestCode.SEND_MESSAGE_V2, RequestCode.SEND_BATCH_MESSAGE) and b"bad" in request.body
+            else None
         )
         pending = [await mq.send_soon("t", b"bad" if n in (3, 57) else b"good %d" % n) for n in range(100)]
         for number, each in enumerate(pending):
@@ -126,14 +128,18 @@ async def test_equal_keys_keep_their_order_when_the_leader_changes() -> None:
         def is_lost(request: Command) -> bool:
             """Each third send is lost with its connection, and half of them are stored all the same."""
             nonlocal count
-            if request.code not in (310, 320):
+            if request.code not in (RequestCode.SEND_MESSAGE_V2, RequestCode.SEND_BATCH_MESSAGE):
                 return False
             count += 1
             if count % 3:
                 return False
             unique = string_to_properties(request.ext["i"])["UNIQ_KEY"]
             if count % 2 and ("t", unique) not in state.seen:
-                bodies = [(b, p.decode()) for _, b, p in iter_batch(request.body)] if request.code == 320 else []
+                bodies = (
+                    [(b, p.decode()) for _, b, p in iter_batch(request.body)]
+                    if request.code == RequestCode.SEND_BATCH_MESSAGE
+                    else []
+                )
                 made = [
                     state.append("t", int(request.ext["e"]), body, properties)
                     for body, properties in bodies or [(request.body, request.ext["i"])]
@@ -231,7 +237,9 @@ async def test_leaving_the_block_flushes_and_raises_once() -> None:
                 await mq.send_soon("t", b"x")
         state = cluster.groups["broker-a"]
         assert len(state.stored("t")) == 10
-        state.refuse = lambda request: (13, "illegal") if request.code == 310 else None
+        state.refuse = lambda request: (
+            (ResponseCode.MESSAGE_ILLEGAL, "illegal") if request.code == RequestCode.SEND_MESSAGE_V2 else None
+        )
         with pytest.raises(quorate.FlushFailed, match="illegal"):
             async with quorate.connect(cluster.namesrv, env=env) as mq:
                 await mq.send_soon("t", b"x")
@@ -270,7 +278,9 @@ async def test_messages_leave_a_queue_that_the_topic_has_no_more() -> None:
         cluster.topics["t"] = 4
         await mq.send("t", b"fetches the route")
         cluster.groups["broker-a"].refuse = lambda request: (
-            (29, gone % request.ext["e"]) if request.code in (310, 320) and request.ext["e"] != "0" else None
+            (ResponseCode.INVALID_PARAMETER, gone % request.ext["e"])
+            if request.code in (RequestCode.SEND_MESSAGE_V2, RequestCode.SEND_BATCH_MESSAGE) and request.ext["e"] != "0"
+            else None
         )
         wanted = await mq.send_soon("t", b"wanted", queue=MessageQueue("t", "broker-a", 3), timeout=5)
         cluster.topics["t"] = 1
@@ -341,7 +351,11 @@ async def test_failures_that_nobody_asks_for_take_no_memory(
     monkeypatch.setattr(buffered, "UNSEEN_MAX", 10)
     env = make_env()
     async with fake_cluster(env) as cluster, quorate.connect(cluster.namesrv, env=env) as mq:
-        cluster.groups["broker-a"].refuse = lambda request: (13, "illegal") if request.code in (310, 320) else None
+        cluster.groups["broker-a"].refuse = lambda request: (
+            (ResponseCode.MESSAGE_ILLEGAL, "illegal")
+            if request.code in (RequestCode.SEND_MESSAGE_V2, RequestCode.SEND_BATCH_MESSAGE)
+            else None
+        )
         for _ in range(30):
             await mq.send_soon("t", b"x")
         with pytest.raises(quorate.FlushFailed) as failed:

@@ -14,6 +14,7 @@ from test_buffered import in_queue, sizes
 
 import quorate
 from quorate import aio, blocking, buffered, intake
+from quorate.remoting.codes import RequestCode, ResponseCode
 from tests.support.client.fake_cluster import FakeCluster, fake_cluster
 from tests.support.env import test_env as make_env
 from tests.support.env import wait_until
@@ -21,7 +22,9 @@ from tests.support.env import wait_until
 
 def refuse_bad_ones(cluster: FakeCluster) -> None:
     cluster.groups["broker-a"].refuse = lambda request: (
-        (13, "the message is illegal") if request.code in (310, 320) and b"bad" in request.body else None
+        (ResponseCode.MESSAGE_ILLEGAL, "the message is illegal")
+        if request.code in (RequestCode.SEND_MESSAGE_V2, RequestCode.SEND_BATCH_MESSAGE) and b"bad" in request.body
+        else None
     )
 
 

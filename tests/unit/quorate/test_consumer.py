@@ -17,7 +17,7 @@ from quorate.client_instance import ClientInstance
 from quorate.consumer import ReceivedMessage
 from quorate.process_queue import CACHE_MESSAGES
 from quorate.remoting.bodies import encode_body
-from quorate.remoting.codes import RequestCode
+from quorate.remoting.codes import RequestCode, ResponseCode
 from quorate.remoting.command import Command
 from quorate.remoting.connection import Connection
 from quorate.remoting.fastjson import loads
@@ -349,13 +349,17 @@ async def test_failed_send_back_falls_back_to_a_send_and_then_to_another_try() -
     async with fake_cluster(env) as cluster, quorate.connect(cluster.namesrv, env=env) as mq:
         fill(cluster, 1, queues=1)
         state = cluster.groups["broker-a"]
-        state.refuse = lambda request: (1, "look message by offset failed") if request.code == 36 else None
+        state.refuse = lambda request: (
+            (ResponseCode.SYSTEM_ERROR, "look message by offset failed")
+            if request.code == RequestCode.CONSUMER_SEND_MSG_BACK
+            else None
+        )
         async with mq.subscribe("t", group="g", start="first") as inbox:
             message = await inbox.receive(timeout=5)
             assert message is not None
             await inbox.send_back(message)
             assert state.stored("%RETRY%g") == [b"0"]
-        (sent,) = [request for _, request in state.requests if request.code == 310]
+        (sent,) = [request for _, request in state.requests if request.code == RequestCode.SEND_MESSAGE_V2]
         assert "DELAY\x013\x02" in sent.ext["i"]
         assert "RETRY_TOPIC\x01t\x02" in sent.ext["i"]
         assert sent.ext["j"] == "1"
@@ -367,12 +371,16 @@ async def test_a_rejected_message_becomes_a_dead_letter_although_it_cannot_be_se
     async with fake_cluster(env) as cluster, quorate.connect(cluster.namesrv, env=env) as mq:
         fill(cluster, 1, queues=1)
         state = cluster.groups["broker-a"]
-        state.refuse = lambda request: (1, "look message by offset failed") if request.code == 36 else None
+        state.refuse = lambda request: (
+            (ResponseCode.SYSTEM_ERROR, "look message by offset failed")
+            if request.code == RequestCode.CONSUMER_SEND_MSG_BACK
+            else None
+        )
         async with mq.subscribe("t", group="g", start="first", max_reconsume_times=5) as inbox:
             async for message in inbox:
                 message.reject()
                 inbox.stop()
-        (sent,) = [request for _, request in state.requests if request.code == 310]
+        (sent,) = [request for _, request in state.requests if request.code == RequestCode.SEND_MESSAGE_V2]
         assert int(sent.ext["j"]) > int(sent.ext["l"]), "the broker moves it on, as it has come too often"
 
 
@@ -432,7 +440,11 @@ async def test_pulls_grow_while_there_is_more() -> None:
             assert len(await take(inbox, 300)) == 300
             await wait_until(lambda: len(parked_now(cluster)) == 1, what="the last pull to wait")
         requests = [request for _, request in cluster.groups["broker-a"].requests]
-        pulls = [request.ext for request in requests if request.code == 11 and request.ext["topic"] == "t"]
+        pulls = [
+            request.ext
+            for request in requests
+            if request.code == RequestCode.PULL_MESSAGE and request.ext["topic"] == "t"
+        ]
         assert [int(ext["maxMsgNums"]) for ext in pulls] == [10, 20, 40, 80, 80, 80, 10]
 
 
@@ -446,7 +458,11 @@ async def test_a_reset_reaches_a_member_that_pulls_nothing() -> None:
             assert len(await take(inbox, 6)) == 6
             assert await inbox.persist_now()
             state.offsets["g", "t", 0] = 2
-            state.refuse = lambda request: (0, "Offset has been previously reset") if request.code == 15 else None
+            state.refuse = lambda request: (
+                (ResponseCode.SUCCESS, "Offset has been previously reset")
+                if request.code == RequestCode.UPDATE_CONSUMER_OFFSET
+                else None
+            )
             assert await take(inbox, 1) == [b"6"]
             await inbox.persist_now()
             state.refuse = lambda request: None
@@ -564,7 +580,9 @@ async def test_pulling_stops_when_the_cache_is_full() -> None:
 
             def pulled() -> int:
                 return max(
-                    int(r.ext["queueOffset"]) for _, r in state.requests if r.code == 11 and r.ext["topic"] == "t"
+                    int(r.ext["queueOffset"])
+                    for _, r in state.requests
+                    if r.code == RequestCode.PULL_MESSAGE and r.ext["topic"] == "t"
                 )
 
             await wait_until(lambda: pulled() >= CACHE_MESSAGES - 32, what="a full cache")
@@ -591,7 +609,9 @@ async def test_refused_pulls_are_repeated() -> None:
     async with fake_cluster(env) as cluster, quorate.connect(cluster.namesrv, env=env) as mq:
         fill(cluster, 1, queues=1)
         refusals = iter([(215, "flow control"), (14, "no leader"), (24, "no subscription"), (2, "busy")])
-        cluster.groups["broker-a"].refuse = lambda r: next(refusals, None) if r.code == 11 else None
+        cluster.groups["broker-a"].refuse = lambda r: (
+            next(refusals, None) if r.code == RequestCode.PULL_MESSAGE else None
+        )
         async with mq.subscribe("t", group="g", start="first", consume_retries=False) as inbox:
             assert await take(inbox, 1) == [b"0"]
 
@@ -610,7 +630,7 @@ async def test_brokers_may_ask_and_command_the_consumer() -> None:
             assert len(await take(inbox, 10)) == 10
             connection = await broker_connection(cluster, mq.client_id)
             status = await connection.request(Command(221, 0, ext={"topic": "t", "group": "g"}), 5)
-            assert status.code == 0
+            assert status.code == ResponseCode.SUCCESS
             info = await connection.request(Command(307, 0, ext={"consumerGroup": "g", "clientId": mq.client_id}), 5)
             assert loads(info.body)["properties"]["PROP_CONSUME_TYPE"] == "CONSUME_PASSIVELY"
             queue = MessageQueue("t", "broker-a", 0)
@@ -618,11 +638,11 @@ async def test_brokers_may_ask_and_command_the_consumer() -> None:
             connection.send_oneway(Command(RequestCode.RESET_CONSUMER_CLIENT_OFFSET, 0, ext={"group": "g"}, body=body))
             assert await take(inbox, 6) == [b"4", b"5", b"6", b"7", b"8", b"9"]
             unknown = await connection.request(Command(309, 0, ext={"consumerGroup": "g"}), 5)
-            assert unknown.code == 3
+            assert unknown.code == ResponseCode.REQUEST_CODE_NOT_SUPPORTED
             other = await connection.request(Command(307, 0, ext={"consumerGroup": "nobody"}), 5)
-            assert other.code == 1
+            assert other.code == ResponseCode.SYSTEM_ERROR
             broken = await connection.request(Command(220, 0, ext={"group": "g"}, body=b"{"), 5)
-            assert broken.code == 1
+            assert broken.code == ResponseCode.SYSTEM_ERROR
 
 
 async def test_heartbeat_says_what_is_consumed() -> None:
@@ -719,10 +739,16 @@ async def test_pull_consumer_survives_a_failover_and_reports_refusals() -> None:
         await puller.pull(queue, 0)
         await cluster.kill(state.nodes[0])
         assert len((await puller.pull(queue, 0)).messages) == 2, "any member answers a pull"
-        state.refuse = lambda request: (16, "no permission") if request.code == 11 else None
+        state.refuse = lambda request: (
+            (ResponseCode.NO_PERMISSION, "no permission") if request.code == RequestCode.PULL_MESSAGE else None
+        )
         with pytest.raises(quorate.RequestRefused, match="no permission"):
             await puller.pull(queue, 0)
-        state.refuse = lambda request: (14, "none") if request.code in (11, 30) else None
+        state.refuse = lambda request: (
+            (ResponseCode.SERVICE_NOT_AVAILABLE, "none")
+            if request.code in (RequestCode.PULL_MESSAGE, RequestCode.GET_MAX_OFFSET)
+            else None
+        )
         with pytest.raises(quorate.Unavailable):
             await puller.pull(queue, 0, timeout=0.2)
         with pytest.raises(quorate.Unavailable):
@@ -884,7 +910,11 @@ async def test_who_leaves_while_queues_change_hands_stores_how_far_it_was() -> N
                 message = await inbox.receive(timeout=10)
                 assert message is not None
                 message.ack()
-            state.refuse = lambda request: (14, "no leader") if request.code == 15 else None
+            state.refuse = lambda request: (
+                (ResponseCode.SERVICE_NOT_AVAILABLE, "no leader")
+                if request.code == RequestCode.UPDATE_CONSUMER_OFFSET
+                else None
+            )
             inbox._membership._strategy = lambda _client_id, _queues, _members: []
             inbox.rebalance_soon()
             await wait_until(lambda: len(inbox.queues) < 4, what="the first queue on its way")

@@ -12,7 +12,7 @@ import quorate
 from quorate import membership
 from quorate.cli.exits import NOBODY_REACHED, Failure
 from quorate.cli.topic import _status
-from quorate.remoting.codes import RequestCode
+from quorate.remoting.codes import RequestCode, ResponseCode
 from tests.support.client.fake_cluster import fake_cluster
 from tests.support.env import test_env as make_env
 from tests.support.env import wait_until
@@ -36,7 +36,9 @@ async def test_the_first_topic_does_not_hold_up_the_pops_of_the_next() -> None:
     async with fake_cluster(env, groups=2, nodes=1) as cluster, quorate.connect(cluster.namesrv, env=env) as mq:
         cluster.topics |= dict.fromkeys(TOPICS, 1)
         there = cluster.groups["broker-b"]
-        there.refuse = lambda request: (210, "nothing") if request.code == RequestCode.POP_MESSAGE else None
+        there.refuse = lambda request: (
+            (ResponseCode.POLLING_TIMEOUT, "nothing") if request.code == RequestCode.POP_MESSAGE else None
+        )
         with without_leader("broker-a"):
             async with mq.subscribe(TOPICS, group="g", pop=True) as inbox, trio.open_nursery() as nursery:
                 nursery.start_soon(inbox.receive)

@@ -11,7 +11,7 @@ from test_consumer import fill
 
 import quorate
 from quorate import aio, blocking, consumer
-from quorate.remoting.codes import RequestCode
+from quorate.remoting.codes import RequestCode, ResponseCode
 from quorate.runtime import portal
 from tests.support.client.fake_cluster import fake_cluster
 from tests.support.env import test_env as make_env
@@ -36,7 +36,9 @@ async def test_popping_begins(look_s: float, monkeypatch: pytest.MonkeyPatch) ->
     async with fake_cluster(env, nodes=1) as cluster, quorate.connect(cluster.namesrv, env=env) as mq:
         cluster.topics["t"] = 1
         there = cluster.groups["broker-a"]
-        there.refuse = lambda request: (210, "nothing") if request.code == RequestCode.POP_MESSAGE else None
+        there.refuse = lambda request: (
+            (ResponseCode.POLLING_TIMEOUT, "nothing") if request.code == RequestCode.POP_MESSAGE else None
+        )
         async with mq.subscribe("t", group="g", start="first", pop=True) as inbox:
             await inbox.assigned.wait()
             assert await inbox.receive(timeout=0) is None

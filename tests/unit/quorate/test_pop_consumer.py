@@ -19,7 +19,7 @@ from quorate.pop import pop
 from quorate.pop_batch import PopBatch
 from quorate.pull import subscription_of
 from quorate.redelivery import PopRedelivery
-from quorate.remoting.codes import RequestCode
+from quorate.remoting.codes import RequestCode, ResponseCode
 from quorate.remoting.message import MessageExt
 from tests.support.broker.node_rig import Cluster
 from tests.support.client.fake_cluster import fake_cluster
@@ -332,8 +332,12 @@ async def test_a_broker_group_without_leader_does_not_keep_the_others_messages(s
     async with fake_cluster(env, groups=2, nodes=1) as cluster, quorate.connect(cluster.namesrv, env=env) as mq:
         cluster.topics["t"] = 4
         there, away = cluster.groups["broker-a"], cluster.groups["broker-b"]
-        there.refuse = lambda request: (210, "nothing") if request.code == RequestCode.POP_MESSAGE else None
-        away.refuse = lambda request: (14, "no leader") if request.code != RequestCode.HEART_BEAT else None
+        there.refuse = lambda request: (
+            (ResponseCode.POLLING_TIMEOUT, "nothing") if request.code == RequestCode.POP_MESSAGE else None
+        )
+        away.refuse = lambda request: (
+            (ResponseCode.SERVICE_NOT_AVAILABLE, "no leader") if request.code != RequestCode.HEART_BEAT else None
+        )
         async with mq.subscribe("t", group="g", start=start, pop=True) as inbox, trio.open_nursery() as nursery:
             nursery.start_soon(inbox.receive)
             await wait_until(lambda: any(request.code == RequestCode.POP_MESSAGE for _, request in there.requests))

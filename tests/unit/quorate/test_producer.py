@@ -11,7 +11,7 @@ from attrs import define, evolve, field
 import quorate
 from quorate import attempts, producer
 from quorate.producer import by_key
-from quorate.remoting.codes import RequestCode
+from quorate.remoting.codes import RequestCode, ResponseCode
 from quorate.remoting.message import Message, host_to_bytes, offset_msg_id, parse_offset_msg_id, string_to_properties
 from quorate.runtime.model import Listener, Net, Stream
 from tests.support.client.fake_cluster import FakeCluster, fake_cluster
@@ -106,9 +106,11 @@ async def test_oneway() -> None:
     async with fake_cluster(env) as cluster, quorate.connect(cluster.namesrv, env=env) as mq:
         await mq.send_oneway("t", b"x", tag="a", key="k")
         await wait_until(lambda: cluster.groups["broker-a"].stored("t") == [b"x"], what="the one-way message")
-        assert [request.is_oneway for _, request in cluster.groups["broker-a"].requests if request.code == 310] == [
-            True
-        ]
+        assert [
+            request.is_oneway
+            for _, request in cluster.groups["broker-a"].requests
+            if request.code == RequestCode.SEND_MESSAGE_V2
+        ] == [True]
 
 
 async def test_failover_within_one_group_costs_only_the_election() -> None:
@@ -167,7 +169,9 @@ async def test_a_failed_group_is_left_for_another_without_a_pause() -> None:
     env = make_env()
     async with fake_cluster(env, groups=2) as cluster, quorate.connect(cluster.namesrv, env=env) as mq:
         cluster.topics["t"] = 2
-        cluster.groups["broker-a"].refuse = lambda request: (14, "no leader") if request.code == 310 else None
+        cluster.groups["broker-a"].refuse = lambda request: (
+            (ResponseCode.SERVICE_NOT_AVAILABLE, "no leader") if request.code == RequestCode.SEND_MESSAGE_V2 else None
+        )
         receipts = [await mq.send("t", b"x") for _ in range(8)]
         assert {receipt.broker_name for receipt in receipts} == {"broker-b"}
         assert max(receipt.attempts for receipt in receipts) == 2
@@ -290,7 +294,7 @@ async def test_refusals_for_good_are_raised_at_once(code: int) -> None:
     env = make_env()
     async with fake_cluster(env) as cluster, quorate.connect(cluster.namesrv, env=env) as mq:
         cluster.groups["broker-a"].refuse = lambda request: (
-            (code, "the message is illegal") if request.code == 310 else None
+            (code, "the message is illegal") if request.code == RequestCode.SEND_MESSAGE_V2 else None
         )
         with pytest.raises(quorate.SendRefused, match="the message is illegal") as refused:
             await mq.send("t", b"x")
@@ -303,17 +307,21 @@ async def test_failures_say_whether_the_message_may_be_stored() -> None:
     async with fake_cluster(env, nodes=1) as cluster, quorate.connect(cluster.namesrv, env=env) as mq:
         cluster.topics["t"] = 1
         state = cluster.groups["broker-a"]
-        state.refuse = lambda request: (14, "no leader") if request.code == 310 else None
+        state.refuse = lambda request: (
+            (ResponseCode.SERVICE_NOT_AVAILABLE, "no leader") if request.code == RequestCode.SEND_MESSAGE_V2 else None
+        )
         with pytest.raises(quorate.SendFailed, match="is not stored") as failed:
             await mq.send("t", b"x", timeout=0.3)
         assert not failed.value.maybe_stored
         assert len(failed.value.attempts) >= 2, "one group: tried again until the timeout"
-        state.refuse = lambda request: (1, "outcome unknown") if request.code == 310 else None
+        state.refuse = lambda request: (
+            (ResponseCode.SYSTEM_ERROR, "outcome unknown") if request.code == RequestCode.SEND_MESSAGE_V2 else None
+        )
         with pytest.raises(quorate.SendFailed) as failed:
             await mq.send("t", b"x", timeout=0.2)
         assert failed.value.maybe_stored
         state.refuse = lambda request: None
-        state.swallow = lambda request: request.code == 310
+        state.swallow = lambda request: request.code == RequestCode.SEND_MESSAGE_V2
         with pytest.raises(quorate.SendFailed) as failed:
             await mq.send("t", b"x", timeout=0.2)
         assert failed.value.maybe_stored
@@ -362,7 +370,9 @@ async def test_a_late_answer_counts_while_others_are_tried(monkeypatch: pytest.M
         state = cluster.groups["broker-a"]
         slow, other = state.nodes[0], state.nodes[1]
         slow.is_frozen = True
-        state.refuse = lambda request: (14, "not leader") if state.requests[-1][0] == other.node_id else None
+        state.refuse = lambda request: (
+            (ResponseCode.SERVICE_NOT_AVAILABLE, "not leader") if state.requests[-1][0] == other.node_id else None
+        )
 
         async def answer() -> None:
             await wait_until(lambda: bool(sends(cluster)), what="the other node to be tried")

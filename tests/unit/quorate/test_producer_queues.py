@@ -7,6 +7,7 @@ import pytest
 import quorate
 from quorate import producer
 from quorate.producer import Selector, by_key
+from quorate.remoting.codes import RequestCode, ResponseCode
 from quorate.remoting.command import Command
 from quorate.remoting.message import MessageQueue
 from tests.support.client.fake_cluster import fake_cluster
@@ -23,7 +24,9 @@ async def test_a_queue_that_the_topic_has_no_more_is_left_for_another(selector: 
         await mq.send("t", b"fetches the route")
         cluster.topics["t"] = 1
         cluster.groups["broker-a"].refuse = lambda request: (
-            (29, GONE % request.ext["e"]) if request.code == 310 and request.ext["e"] != "0" else None
+            (ResponseCode.INVALID_PARAMETER, GONE % request.ext["e"])
+            if request.code == RequestCode.SEND_MESSAGE_V2 and request.ext["e"] != "0"
+            else None
         )
         receipts = [await mq.send("t", b"x", selector=selector) for _ in range(4)]
         assert [receipt.queue_id for receipt in receipts] == [0] * 4
@@ -41,11 +44,15 @@ async def test_a_refusal_says_nothing_about_an_earlier_attempt(monkeypatch: pyte
         asked: list[Command] = []
 
         def is_first(request: Command) -> bool:
-            asked.extend([request] if request.code == 310 else [])
-            return request.code == 310 and len(asked) == 1
+            asked.extend([request] if request.code == RequestCode.SEND_MESSAGE_V2 else [])
+            return request.code == RequestCode.SEND_MESSAGE_V2 and len(asked) == 1
 
         state.swallow = is_first
-        state.refuse = lambda request: (13, "the message is illegal") if request.code == 310 else None
+        state.refuse = lambda request: (
+            (ResponseCode.MESSAGE_ILLEGAL, "the message is illegal")
+            if request.code == RequestCode.SEND_MESSAGE_V2
+            else None
+        )
         with pytest.raises(quorate.SendFailed, match="the message is illegal") as failed:
             await mq.send("t", b"x", timeout=0.6)
         assert failed.value.maybe_stored

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from quorate.remoting import bodies, fastjson
-from quorate.remoting.codes import FRAME_LIMIT_BYTES, RequestCode, version_name
+from quorate.remoting.codes import FRAME_LIMIT_BYTES, RequestCode, ResponseCode, version_name
 from quorate.remoting.command import Command, encode_command, encode_request, encode_response
 from quorate.remoting.errors import BodyError, HeaderError, RemoteProtocolError
 from quorate.remoting.frames import FrameReader, RefusedFrame, decode_frame, peek_code
@@ -125,7 +125,7 @@ def test_any_json_object_as_header_is_read_or_refused(header: dict[str, Any]) ->
             continue
         if isinstance(result, Command):
             assert all(isinstance(value, str) for value in result.ext.values())
-            encode_response(result, 0)
+            encode_response(result, ResponseCode.SUCCESS)
 
 
 def test_a_number_of_a_send_that_no_java_int_holds_is_refused() -> None:
@@ -210,7 +210,7 @@ def test_members_may_be_missing() -> None:
     command = decode_frame(json_frame({"code": 105, "opaque": 8}))
     assert (command.flag, command.version, command.language, command.remark, command.ext) == (0, 0, "JAVA", None, {})
     command = decode_frame(json_frame({"code": "105", "opaque": 8, "language": None, "extFields": None, "more": [1]}))
-    assert (command.code, command.language, command.ext) == (105, "OTHER", {})
+    assert (command.code, command.language, command.ext) == (RequestCode.GET_ROUTEINFO_BY_TOPIC, "OTHER", {})
     with pytest.raises(RemoteProtocolError):
         decode_frame(json_frame({"opaque": 8}))
 
@@ -290,7 +290,7 @@ def test_send_answer_is_what_the_general_encoder_would_say(opaque: int, queue: i
     if key:
         expected["transactionId"] = key
     assert answer.ext == expected
-    assert (answer.code, answer.opaque, answer.flag, answer.version) == (0, opaque, 1, 479)
+    assert (answer.code, answer.opaque, answer.flag, answer.version) == (ResponseCode.SUCCESS, opaque, 1, 479)
 
 
 def test_pull_answer_head_counts_the_body_that_follows() -> None:

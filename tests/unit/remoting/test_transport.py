@@ -47,11 +47,13 @@ class Handler:
             if request.code == RequestCode.GET_CONSUMER_LIST_BY_GROUP or request.is_oneway:
                 self.flagged.append(request)
             elif request.code == RequestCode.GET_BROKER_RUNTIME_INFO:
-                connection.write(encode_response(request, 0, {"a": 1}, bytes(1024 * 1024)))
+                connection.write(encode_response(request, ResponseCode.SUCCESS, {"a": 1}, bytes(1024 * 1024)))
             elif request.code == RequestCode.GET_MAX_OFFSET:
                 connection.write(encode_response(request, ResponseCode.SYSTEM_ERROR, remark="no such queue"))
             else:
-                connection.write(encode_response(request, 0, {"n": request.ext.get("n", "")}, request.body))
+                connection.write(
+                    encode_response(request, ResponseCode.SUCCESS, {"n": request.ext.get("n", "")}, request.body)
+                )
 
     def on_read_done(self) -> None:
         self.turns += 1
@@ -106,7 +108,7 @@ async def test_answer_codes_timeouts_and_refused_addresses_are_told_apart() -> N
     async with running_server(env) as (_handler, address, _log, _stop), open_client(env, log=RecordingLog()) as client:
         with pytest.raises(ResponseError) as refused:
             await client.call(address, RequestCode.GET_MAX_OFFSET)
-        assert refused.value.code == 1
+        assert refused.value.code == ResponseCode.SYSTEM_ERROR
         assert "no such queue" in str(refused.value)
         with pytest.raises(RequestTimeout):
             await client.invoke(address, ask(client, RequestCode.GET_CONSUMER_LIST_BY_GROUP), 0.05)
@@ -162,7 +164,7 @@ async def test_server_asks_the_client_on_the_same_connection() -> None:
 
     def on_request(_connection: Connection, command: Command) -> bytes | None:
         asked.append(command)
-        return encode_response(command, 0, {"seen": command.ext["group"]}, b"state")
+        return encode_response(command, ResponseCode.SUCCESS, {"seen": command.ext["group"]}, b"state")
 
     async with (
         running_server(env) as (handler, address, _log, _stop),
@@ -185,7 +187,10 @@ async def test_client_without_a_handler_answers_code_3() -> None:
     async with running_server(env) as (handler, address, _log, _stop), open_client(env, log=RecordingLog()) as client:
         await client.call(address, 12)
         answer = await handler.opened[0].request(Command(307, 0), 5.0)
-        assert (answer.code, answer.remark) == (3, " request type 307 not supported")
+        assert (answer.code, answer.remark) == (
+            ResponseCode.REQUEST_CODE_NOT_SUPPORTED,
+            " request type 307 not supported",
+        )
 
 
 async def test_oneway_requests_arrive_and_are_not_answered() -> None:
@@ -193,7 +198,7 @@ async def test_oneway_requests_arrive_and_are_not_answered() -> None:
     async with running_server(env) as (handler, address, _log, _stop), open_client(env, log=RecordingLog()) as client:
         await client.invoke_oneway(address, ask(client, 15))
         await wait_until(lambda: len(handler.flagged) == 1, what="the one-way request")
-        assert handler.flagged[0].code == 15
+        assert handler.flagged[0].code == RequestCode.UPDATE_CONSUMER_OFFSET
 
 
 STRANGERS = {

@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 
 from quorate.remoting import bodies, fastjson
+from quorate.remoting.codes import RequestCode
 from quorate.remoting.command import Command, encode_command, encode_response
 from quorate.remoting.errors import BodyError
 from quorate.remoting.frames import FrameReader, decode_frame, peek_code
@@ -96,7 +97,7 @@ def test_frames_encode_to_the_same_content_and_length(vector: dict[str, Any]) ->
     assert decode_frame(FrameReader().cut(ours)[0]) == decode_frame(FrameReader().cut(theirs)[0])
 
 
-SENDS = [vector for vector in FRAMES if vector["code"] in (10, 310)]
+SENDS = [vector for vector in FRAMES if vector["code"] in (RequestCode.SEND_MESSAGE, RequestCode.SEND_MESSAGE_V2)]
 
 
 @pytest.mark.parametrize("vector", SENDS, ids=frame_id)
@@ -120,7 +121,7 @@ def test_send_headers_of_both_forms_and_serializations(vector: dict[str, Any]) -
 
 
 def test_pull_header_in_both_serializations() -> None:
-    vectors = [vector for vector in FRAMES if vector["code"] == 11]
+    vectors = [vector for vector in FRAMES if vector["code"] == RequestCode.PULL_MESSAGE]
     assert {vector["serialize"] for vector in vectors} == {"JSON", "ROCKETMQ"}
     for vector in vectors:
         header = decode_pull(FrameReader().cut(bytes.fromhex(vector["frame_hex"]))[0])
@@ -129,7 +130,7 @@ def test_pull_header_in_both_serializations() -> None:
         assert (header.commit_offset, header.suspend_timeout_ms) == (0, 15000)
         assert (header.subscription, header.sub_version) == ("TagA || TagB", 1700000000001)
         assert (header.expression_type, header.max_msg_bytes) == ("TAG", 262144)
-        assert (header.code, header.opaque, header.version) == (11, 4, 479)
+        assert (header.code, header.opaque, header.version) == (RequestCode.PULL_MESSAGE, 4, 479)
 
 
 def transcript_pairs() -> list[tuple[str, dict[str, Any]]]:

@@ -1,0 +1,103 @@
+"""Virtual time, an in-memory network and simulated threads for the tests in tests/unit.
+
+Time advances only when every task is waiting, and then jumps to the next deadline. A test therefore takes as long as
+its computation, and its result does not depend on the speed or the load of the machine. Files are real.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from random import Random
+from typing import Any, TypeVar
+
+import trio
+from attrs import evolve
+from trio.testing import MockClock
+
+from chaos.sim.machines.clock import EPOCH_MS, Agenda, NodeClock, VirtualTime, repeatable_scheduler
+from chaos.sim.machines.disk import Disk
+from chaos.sim.machines.life import Machine
+from chaos.sim.machines.network import Network
+from chaos.sim.machines.process import Process
+from quorate.runtime.clock import RealClock
+from quorate.runtime.model import Env, Listener, Net, Stream
+
+T = TypeVar("T")
+
+HOST = "127.0.0.1"
+LATENCY_S = 0.0005
+"""The mean time that bytes take through a connection."""
+THREAD_S = 0.0005
+"""The time that every call in a worker thread takes, such as an fdatasync."""
+
+_trio_run = trio.run
+
+
+class _Time(VirtualTime):
+    """The simulator's view of a `MockClock`, which `trio.testing.wait_all_tasks_blocked` needs."""
+
+    def __init__(self, clock: MockClock) -> None:
+        self._clock = clock
+
+    @property
+    def now(self) -> float:  # type: ignore[override]
+        return self._clock.current_time()
+
+
+class _Clock(RealClock):
+    def wall_ms(self) -> int:
+        return EPOCH_MS + int(self.monotonic() * 1000)
+
+
+class VirtualMachine:
+    """The clock and the loopback network of one test. It is the `Net` of the environments that it provides."""
+
+    def __init__(self, seed: int) -> None:
+        self.seed = seed
+        self.clock = MockClock(autojump_threshold=0)
+        self._net = trio.lowlevel.RunVar[Net | None]("net", None)
+
+    def adopt(self, env: Env) -> Env:
+        """Return `env` with this machine's clock and network."""
+        return evolve(env, clock=_Clock(self.clock.current_time), net=self)
+
+    def run(self, main: Callable[..., Awaitable[T]], *args: object, clock: Any = None, **options: Any) -> T:
+        """Replace `trio.run`. The order of tasks follows from the seed. A simulation keeps its own clock and seed."""
+        if isinstance(clock, VirtualTime):
+            return _trio_run(main, *args, clock=clock, **options)
+        with repeatable_scheduler(self.seed):
+            return _trio_run(main, *args, clock=self.clock, **options)
+
+    async def dial(self, host: str, port: int, *, timeout: float = 3.0) -> Stream:
+        return await self._network().dial(host, port, timeout=timeout)
+
+    async def listen(self, host: str, port: int) -> Listener:
+        return await self._network().listen(host, port)
+
+    def _network(self) -> Net:
+        """Return the network of this trio run, which starts on first use."""
+        net = self._net.get()
+        if net is None:
+            time = _Time(self.clock)
+            agenda = Agenda(time)
+            network = Network(self.seed, agenda, self.clock.current_time, lambda link, data: None)
+            network.link(HOST, HOST).latency = LATENCY_S
+            machine = Machine("test", HOST, self.seed, time, agenda, NodeClock(time), Disk("test", Random(self.seed)))
+            network.hosts[HOST] = machine
+            net = Process(machine, network).env.net
+            self._net.set(net)
+            trio.lowlevel.spawn_system_task(agenda.run)
+        return net
+
+
+async def run_in_simulated_thread(
+    function: Callable[..., T], *args: object, limiter: trio.CapacityLimiter | None = None
+) -> T:
+    """Replace `trio.to_thread.run_sync`: call `function` on the event loop after `THREAD_S`.
+
+    As with a real thread, a cancellation waits for the call to end. The function must not block.
+    """
+    async with limiter or trio.to_thread.current_default_thread_limiter():
+        with trio.CancelScope(shield=True):
+            await trio.sleep(THREAD_S)
+        return function(*args)

@@ -1,0 +1,59 @@
+"""Runs every unit test on virtual time (tests/support/virtual.py), and fails one that uses the real world."""
+
+from __future__ import annotations
+
+import os
+import socket
+import subprocess
+import threading
+import time
+from collections.abc import Callable, Iterator
+from typing import NoReturn
+
+import pytest
+import trio
+from trio.testing import MockClock
+
+from quorate.runtime.simulated import simulated_env
+from tests.support import env
+from tests.support.virtual import VirtualMachine, run_in_simulated_thread
+
+FORBIDDEN = {
+    "binds a socket": (socket.socket, "bind"),
+    "connects a socket": (socket.socket, "connect"),
+    "dials a socket": (socket.socket, "connect_ex"),
+    "starts a process": (subprocess.Popen, "_execute_child"),
+    "forks": (os, "fork"),
+    "starts a thread": (threading.Thread, "start"),
+    "sleeps in real time": (time, "sleep"),
+}
+
+
+def _forbidden(action: str) -> Callable[..., NoReturn]:
+    def fail(*args: object, **kwargs: object) -> NoReturn:
+        pytest.fail(f"This test {action}. Use `test_env()` for time and network, or move it to tests/integration.")
+
+    return fail
+
+
+@pytest.fixture(autouse=True)
+def virtual_machine(request: pytest.FixtureRequest) -> Iterator[VirtualMachine]:
+    machine = VirtualMachine(request.config.getoption("--virtual-seed"))
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(env, "virtual_machine", machine)
+        patch.setattr(trio, "run", machine.run)
+        patch.setattr(trio.to_thread, "run_sync", run_in_simulated_thread)
+        # No unit test can observe a sync, and its duration depends on the disk. fstat also rejects a closed descriptor.
+        patch.setattr(os, "fsync", os.fstat)
+        patch.setattr(os, "fdatasync", os.fstat, raising=False)
+        for action, (owner, name) in FORBIDDEN.items():
+            patch.setattr(owner, name, _forbidden(action))
+        token = simulated_env.set(machine.adopt(env.seeded_env(machine.seed)))
+        yield machine
+        simulated_env.reset(token)
+
+
+@pytest.fixture
+def autojump_clock(virtual_machine: VirtualMachine) -> MockClock:
+    """The clock that the test runs on, for tests that call `jump`."""
+    return virtual_machine.clock
