@@ -1,7 +1,7 @@
 """Processes of this machine: finds and signals them, for the supervisor and the `quorate` commands.
 
 This is not part of `Env`, because a node never starts processes and the simulator has none. It is in `runtime` because
-no other package may use `os` or `subprocess` (`tests/test_seams.py`).
+no other package may use `os` or `subprocess` (`tests/policy/test_seams.py`).
 """
 
 from __future__ import annotations

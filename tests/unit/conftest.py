@@ -39,6 +39,8 @@ def _forbidden(action: str) -> Callable[..., NoReturn]:
 @pytest.fixture(autouse=True)
 def virtual_machine(request: pytest.FixtureRequest) -> Iterator[VirtualMachine]:
     machine = VirtualMachine(request.config.getoption("--virtual-seed"))
+    if request.node.get_closest_marker("trio"):
+        request.node.add_marker(pytest.mark.trio(run=machine.run), append=False)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(env, "virtual_machine", machine)
         patch.setattr(trio, "run", machine.run)

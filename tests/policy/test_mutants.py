@@ -8,8 +8,8 @@ Only guards of such promises belong there, about a hundred in all. One entry for
 
 Leave comments out of `old`, so that they can be reworded.
 
-uv run pytest -m slow tests/test_mutants.py            # all of them
-uv run pytest -m slow tests/test_mutants.py -k vote    # those with "vote" in their names
+uv run pytest -m slow tests/policy/test_mutants.py            # all of them
+uv run pytest -m slow tests/policy/test_mutants.py -k vote    # those with "vote" in their names
 """
 
 from __future__ import annotations
