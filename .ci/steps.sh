@@ -1,13 +1,18 @@
-# What .ci/run and .ci/full share. To be sourced, from the root of the repository.
+# shellcheck shell=bash
+# Functions that .ci/run and .ci/full share. Source this file from the root of the repository.
+
+exec </dev/null
+export CI=true PYTHONUNBUFFERED=1 NO_COLOR=1
 
 logs=.cache/ci
 mkdir -p "$logs"
 names=()
-verdicts=()
-closings=()
-failed=0
+# A step that runs longer than this counts as hung. It is several times what the longest step needs on a busy machine.
+step_limit_seconds=1800
+# If set, a step fails when pytest skips a test.
+skips_fail=
 
-# uv from the path, else from pip, else (where pip refuses to install beside the system's packages) from a venv.
+# Find uv, or install it with pip. If pip refuses to install into the system's Python, use a virtual environment.
 need_uv() {
     command -v uv >/dev/null && uv --version >/dev/null 2>&1 && return 0
     local python
@@ -25,89 +30,87 @@ need_uv() {
             return 0
         fi
     done
-    echo "uv cannot be installed: no Python with pip was found, or pip has no way to its packages" >&2
+    echo "Cannot install uv: there is no Python with pip, or pip cannot reach its package index." >&2
     cat "$logs/uv.log" >&2
     return 1
 }
 
-# Which toolchains of stock clients are here; the interop tests of a missing one skip, and say so.
-toolchains() {
-    local tool found=""
-    for tool in java mvn go node npm cargo; do
-        if command -v "$tool" >/dev/null; then found="$found $tool"; else found="$found no-$tool"; fi
+# need_programs PROGRAM:PACKAGE...: install the Debian package of each program that is not on the path.
+need_programs() {
+    local each missing=() as_root=()
+    for each in "$@"; do
+        command -v "${each%:*}" >/dev/null || missing+=("${each#*:}")
     done
-    echo "clients' toolchains:$found"
+    [ "${#missing[@]}" -gt 0 ] || return 0
+    [ "$(id -u)" -eq 0 ] || as_root=(sudo --non-interactive)
+    echo "== installing ${missing[*]}"
+    "${as_root[@]}" apt-get update -qq &&
+        "${as_root[@]}" env DEBIAN_FRONTEND=noninteractive apt-get install -y -qq "${missing[@]}" && return 0
+    echo "Cannot install ${missing[*]} with apt-get. Install them, then run this script again." >&2
+    return 1
 }
 
-# The newest Python of this machine that we support and that is not the default one; nothing where there is none.
-newest_python() {
-    local version
-    for version in 3.13 3.12; do
-        uv python find "$version" 2>/dev/null && return
-        command -v pyenv >/dev/null && ls -d "$(pyenv root)/versions/$version".*/bin/python 2>/dev/null | tail -n 1 | grep . && return
-    done
-    return 0
+# The toolchains of the stock Java, Go and Node clients.
+need_client_toolchains() {
+    need_programs javac:default-jdk-headless mvn:maven go:golang-go node:nodejs npm:npm
 }
 
-# step NAME SECONDS COMMAND...: run it, keep its output, remember its verdict and its closing line. Where the whole run
-# has a limit of its own (all_seconds), no step may pass that either.
-step() {
-    local name="$1" limit="$2" log started code verdict left
-    shift 2
-    if [ -n "${all_seconds:-}" ]; then
-        left=$((all_seconds - SECONDS))
-        [ "$left" -ge 1 ] || left=1
-        [ "$limit" -le "$left" ] || limit="$left"
-    fi
-    log="$logs/$(echo "$name" | tr -c 'A-Za-z0-9\n' '-').log"
+# Print the path of a step's files, without the extension.
+files_of() {
+    echo "$logs/${1//[^A-Za-z0-9]/-}"
+}
+
+# run_step NAME COMMAND...: run the command, and write its output and its line of the summary to files.
+run_step() {
+    local name="$1" files started=$SECONDS code verdict closing
+    files="$(files_of "$name")"
+    shift
     echo "== $name: $*"
-    started=$SECONDS
-    timeout --kill-after=15 "$limit" "$@" 2>&1 | tee "$log"
+    timeout --kill-after=15 "$step_limit_seconds" "$@" 2>&1 | tee "$files.log"
     code="${PIPESTATUS[0]}"
+    closing="$(grep -v '^[[:space:]]*$' "$files.log" | tail -n 1 | tr -d '\r')"
     case "$code" in
         0) verdict=ok ;;
-        5) verdict="${no_tests_verdict:-FAILED with 5}" ;;
-        124 | 137) verdict="FAILED: stopped after $limit s" ;;
-        *) verdict="FAILED with $code" ;;
+        124) verdict="FAILED (hung)" ;;
+        *) verdict="FAILED (exit code $code)" ;;
     esac
-    case "$verdict" in FAILED*) failed=1 ;; esac
-    names+=("$name")
-    verdicts+=("$verdict in $((SECONDS - started)) s")
-    closings+=("$(grep -v '^[[:space:]]*$' "$log" | tail -n 1 | tr -d '\r')")
-}
-
-# step_if_time NEEDED NAME ...: as `step`, if so many seconds are left of the whole run's limit. Else it is named in the
-# summary as left out.
-step_if_time() {
-    local needed="$1"
-    shift
-    if [ $((all_seconds - SECONDS)) -ge "$needed" ]; then
-        step "$@"
-    else
-        names+=("$1")
-        verdicts+=("left out")
-        closings+=("the steps before took too long")
+    if [[ $verdict == ok && -n $skips_fail && $closing =~ [0-9]+\ (skipped|xfailed) ]]; then
+        verdict="FAILED (tests were skipped)"
     fi
+    echo "$verdict in $((SECONDS - started)) s; ${closing:-no output}" >"$files.result"
 }
 
-# As `step`, for a suite chosen by a mark: no such test (pytest's exit 5) is no failure.
-marked_step() {
-    local no_tests_verdict="ok (no tests with this mark)"
-    step "$@"
+register() {
+    names+=("$1")
+    rm -f "$(files_of "$1").result"
 }
 
-# Lists of verdicts, as Markdown.
+# step NAME COMMAND...: run one step. A failure does not stop the steps after it.
+step() {
+    register "$1"
+    run_step "$@"
+}
+
+# step_in_background NAME COMMAND...: as `step`, for one that uses a single core. Its output is printed when it ends.
+step_in_background() {
+    register "$1"
+    { output="$(run_step "$@")" && echo "$output"; } &
+}
+
+# Print one line for each step, as Markdown. Fails unless every step has reported success.
 summary() {
-    local index
-    for index in "${!names[@]}"; do
-        echo "- ${names[$index]}: ${verdicts[$index]}; ${closings[$index]:-no output}"
+    local name result failed=0
+    for name in "${names[@]}"; do
+        result="$(cat "$(files_of "$name").result" 2>/dev/null || echo "FAILED (no result)")"
+        echo "- $name: $result"
+        [[ $result == "ok "* ]] || failed=1
     done
+    return "$failed"
 }
 
-# Prints verdicts and closing lines; 0 where all is well.
+# Wait for the steps in the background, and print the summary. The status is that of the whole run.
 sum_up() {
+    wait
     echo "== summary after $SECONDS s"
-    summary
-    if [ "$failed" -eq 0 ]; then echo "== all green"; else echo "== NOT green"; fi
-    return "$failed"
+    if summary; then echo "== all green"; else echo "== NOT green" && return 1; fi
 }

@@ -1,4 +1,4 @@
-"""The default suite runs on all cores; a selection of tests, or a marked suite, in one process after the other."""
+"""Settings of every test run: bytecode caching, Hypothesis, options, and the number of workers."""
 
 from __future__ import annotations
 
@@ -27,17 +27,13 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_collection_finish() -> None:
-    """Thousands of tests and their modules stay to the end. A look for garbage among them would stop whichever test is
-    running for tenths of a second, while the timeouts of its brokers and clients go on."""
+    """Exclude the collected tests and their modules from garbage collection, where each pass over them would take
+    tenths of a second."""
     gc.collect()
     gc.freeze()
 
 
 def pytest_xdist_auto_num_workers(config: pytest.Config) -> int | None:
-    """Tests wait for a third of their time, so there is one worker more than there are cores. The cluster suite has
-    processes of its own to run beside them."""
+    """Run the default suite on all cores, and a selection of tests or a marked suite in one process."""
     is_whole = config.args_source is pytest.Config.ArgsSource.TESTPATHS
-    if not is_whole or "not slow" not in config.getoption("markexpr"):
-        return 0
-    cores = os.cpu_count() or 1
-    return cores + 1 if "not cluster" in config.getoption("markexpr") else cores
+    return os.cpu_count() if is_whole and "not cluster" in config.getoption("markexpr") else 0

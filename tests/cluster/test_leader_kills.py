@@ -15,6 +15,7 @@ from quorate.runtime.real import real_env
 from tests.support.cluster.faults import kill_leader_and_wait
 from tests.support.cluster.harness import cluster
 from tests.support.cluster.workload import Promises, check_stored, producing, read_all, same_logs, word_of
+from tests.support.env import HANG_S
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(300)]
 
@@ -23,7 +24,6 @@ GROUP = "readers"
 KILLS = 5
 SOME = 500
 """Messages between two kills."""
-STALLED_AFTER_S = 20.0
 
 
 async def consume(client: quorate.Client, seen: set[str]) -> None:
@@ -49,18 +49,19 @@ async def watch_offsets(client: quorate.Client, answers: dict[str, list[int]]) -
 async def all_consumed(env: Env, promises: Promises, seen: set[str]) -> None:
     """Wait for as long as more messages arrive."""
     missing = set(promises.acknowledged) - seen
-    patience = env.clock.monotonic() + STALLED_AFTER_S
+    patience = env.clock.monotonic() + HANG_S
     while missing:
         await trio.sleep(0.1)
         left = missing - seen
         if len(left) < len(missing):
-            missing, patience = left, env.clock.monotonic() + STALLED_AFTER_S
+            missing, patience = left, env.clock.monotonic() + HANG_S
         assert env.clock.monotonic() < patience, (
             f"acknowledged, but not consumed: {len(missing)} of {len(promises.acknowledged)}, "
             f"for example {sorted((promises.acknowledged[word], word) for word in missing)[:10]}"
         )
 
 
+@pytest.mark.smoke
 async def test_scenario_30_five_leader_kills_under_load_and_queue_offsets_go_on(tmp_path: Path) -> None:
     env = real_env()
     promises = Promises()
@@ -84,7 +85,7 @@ async def test_scenario_30_five_leader_kills_under_load_and_queue_offsets_go_on(
             found = await read_all(client, TOPIC)
             check_stored(found, promises)
             await all_consumed(env, promises, seen)
-            with trio.fail_after(STALLED_AFTER_S):
+            with trio.fail_after(HANG_S):
                 while sum(map(len, answers.values())) <= 50:  # noqa: ASYNC110 - whatever the watcher comes to
                     await trio.sleep(0.05)
             for queue, offsets in answers.items():

@@ -27,13 +27,14 @@ import pytest
 from attrs import Factory, define
 
 import quorate.blocking
-from tests.cluster.order_service.bank import CARDS
 from tests.support.cluster.faults import kill_leader
 from tests.support.cluster.harness import Cluster, cluster, wait_for
+from tests.support.order_service.bank import CARDS
+from tests.support.trees import TESTS
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(180)]
 
-PROGRAMS = Path(__file__).parent / "order_service"
+PROGRAMS = TESTS / "support" / "order_service"
 SOME = 50
 """Orders between two events, in each service."""
 HANDLERS = 16

@@ -1,5 +1,4 @@
-"""Builds the stock clients' programs, starts the clusters that they talk to, and runs each program once for all its
-tests.
+"""Fixtures for the clusters, the stock clients' programs and mqadmin.
 
 ``INTEROP_NAMESRV=host:port`` runs everything against another cluster instead, for example one of Apache RocketMQ. That
 shows whether the programs themselves are right.
@@ -23,9 +22,9 @@ from tests.support.interop.programs import (
 )
 from tests.support.interop.target import (
     Target,
-    _outside_namesrv,
     make_topics,
     our_cluster,
+    outside_namesrv,
 )
 from tests.support.trees import ROOT
 
@@ -38,12 +37,6 @@ join = true
 """
 
 
-# Programs.
-
-
-# Clusters.
-
-
 @pytest.fixture(scope="session")
 def target(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Target]:
     """One raft group of three brokers, or the outside cluster."""
@@ -53,7 +46,7 @@ def target(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Target]:
 @pytest.fixture(scope="session")
 def two_groups(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Target]:
     """Two raft groups of three brokers each."""
-    if _outside_namesrv():
+    if outside_namesrv():
         pytest.skip("an outside cluster is under test, which has the groups it has")
     yield from our_cluster(tmp_path_factory.mktemp("two-groups"), 2)
 
@@ -61,7 +54,7 @@ def two_groups(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Target]:
 @pytest.fixture(scope="module")
 def four_nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Target]:
     """One raft group of three brokers, with a fourth one beside it that is no member yet."""
-    if _outside_namesrv():
+    if outside_namesrv():
         pytest.skip("an outside cluster is under test, which has the members it has")
     folder = tmp_path_factory.mktemp("four-nodes")
     config = folder / "cluster.toml"

@@ -38,9 +38,17 @@ CLIENTS = {
 ONE_GROUP_ONLY = ("java-4.4.0", "java-4.9.8", "python-0.4.4", "rust-1.0.0")
 """What a second group changes shows with the others."""
 EVERY = [(client, scenario) for client, scenarios in CLIENTS.items() for scenario in scenarios]
+SMOKE = ("java-4.9.8", "java-5.3.3", "go-2.1.2", "node-3.12.0", "python-0.4.4")
+"""The CI gate runs the scenario `sync` of these clients: it sends messages, then consumes and checks them."""
 
 
-@pytest.mark.parametrize(("client", "scenario"), EVERY)
+def marked(client, scenario):
+    marks = [pytest.mark.rust] if client.startswith("rust") else []
+    marks += [pytest.mark.smoke] if client in SMOKE and scenario == "sync" else []
+    return pytest.param(client, scenario, marks=marks)
+
+
+@pytest.mark.parametrize(("client", "scenario"), [marked(*pair) for pair in EVERY])
 def test_one_group(programs, client, scenario):
     outcome = programs.outcome(client, scenario)
     assert outcome.ok, outcome.detail

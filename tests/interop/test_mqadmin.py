@@ -8,6 +8,7 @@ import re
 import pytest
 
 from benchmarks import wire
+from quorate.remoting.codes import RequestCode, ResponseCode
 
 pytestmark = [pytest.mark.interop, pytest.mark.timeout(600)]
 
@@ -41,6 +42,7 @@ def sent(target, topic):
     return {"offset_id": answer.ext["msgId"], "unique_key": unique_key, "offset": answer.ext["queueOffset"]}
 
 
+@pytest.mark.smoke
 def test_cluster_list(mqadmin, target):
     rows = mqadmin.table("clusterList")
     leaders = {row["Broker Name"]: row["Addr"] for row in rows if row["BID"] == "0"}
@@ -169,7 +171,10 @@ def test_delete_topic(mqadmin, target, cluster_name, suffix):
     assert name not in mqadmin.run("topicList").split()
     for address in wire.query_route(target.namesrv, wire.TEMPLATE_TOPIC).leaders.values():
         with wire.Wire(address) as connection:
-            assert connection.request(202, {"topic": name}).code == 17
+            assert (
+                connection.request(RequestCode.GET_TOPIC_STATS_INFO, {"topic": name}).code
+                == ResponseCode.TOPIC_NOT_EXIST
+            )
 
 
 def field(text: str, name: str) -> str:

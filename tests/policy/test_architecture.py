@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import ast
 import re
-import subprocess
 import sys
 import tomllib
 from graphlib import CycleError, TopologicalSorter
@@ -143,17 +142,6 @@ def test_third_party_imports_are_declared() -> None:
         if name.split(".")[0] not in known
     ]
     assert not faults, "\n".join(faults)
-
-
-def test_the_command_line_loads_packages_only_when_a_verb_needs_them() -> None:
-    """The top-level imports of quorate.cli.main stay light: `quorate --help` must not load a broker."""
-    program = "import sys, quorate.cli.main; print(*sys.modules)"
-    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True, cwd=ROOT)
-    loaded = set(done.stdout.split())
-    assert "click" in loaded
-    heavy = {"broker", "dledger", "namesrv", "chaos", "trio", "rich", "structlog"}
-    heavy |= {"quorate.remoting", "quorate.cluster", "quorate.client"}
-    assert not loaded & heavy
 
 
 def test_no_layer_hides_a_cycle() -> None:

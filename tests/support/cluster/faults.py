@@ -7,12 +7,13 @@ from typing import Any
 
 from quorate.runtime.model import Env
 from tests.support.cluster.harness import Cluster, config_with, wait_for
+from tests.support.env import HANG_S
 
 
 async def kill_leader_and_wait(env: Env, running: Cluster) -> str:
     def once() -> str:
         before = {name: running.pid(name) for name in running.brokers()}
-        hit = wait_for(lambda: kill_leader(running), 10, "a leader to kill")
+        hit = wait_for(lambda: kill_leader(running), HANG_S, "a leader to kill")
         running.wait_restarted(hit, than_pid=before[hit])
         return str(hit)
 

@@ -18,6 +18,7 @@ import quorate
 from quorate import Client, MessageExt, MessageQueue, SendFailed
 from quorate.runtime.model import Clock, Env
 from tests.support.cluster.harness import BROKERS, STATUS_EVERY_S, Cluster, differing, wait_for
+from tests.support.env import HANG_S
 
 SEND_WITHIN_S = 8.0
 SAME_LOGS_WITHIN_S = 60.0
@@ -64,7 +65,7 @@ class TimedPromises(Promises):
 
 async def queues_of(client: Client, topic: str) -> Sequence[MessageQueue]:
     """A name server learns about a new topic a moment after its creation."""
-    with trio.fail_after(10):
+    with trio.fail_after(HANG_S):
         while True:
             try:
                 return await client.pull_consumer("TOOLS_CONSUMER").queues(topic)

@@ -100,12 +100,12 @@ def _our_cluster(base: int, data: Path, groups: int, config: Path | None) -> Ite
         subprocess.run([*quorate, "down", "--data", str(data)], cwd=ROOT, check=False, timeout=60)
 
 
-def _outside_namesrv() -> str | None:
+def outside_namesrv() -> str | None:
     return os.environ.get("INTEROP_NAMESRV")
 
 
 def _outside() -> Target | None:
-    namesrv = _outside_namesrv()
+    namesrv = outside_namesrv()
     if not namesrv:
         return None
     route = wire.query_route(namesrv, wire.TEMPLATE_TOPIC)
