@@ -25,10 +25,29 @@ from quorate.runtime.model import Env, Stream
 from tests.support.env import test_env
 
 VERSION = DataVersion(counter=1, state_version=1, timestamp=1)
+NAME_SERVER_CODES = {
+    RequestCode.PUT_KV_CONFIG,
+    RequestCode.GET_KV_CONFIG,
+    RequestCode.DELETE_KV_CONFIG,
+    RequestCode.GET_ROUTEINFO_BY_TOPIC,
+    RequestCode.GET_BROKER_CLUSTER_INFO,
+    RequestCode.WIPE_WRITE_PERM_OF_BROKER,
+    RequestCode.GET_ALL_TOPIC_LIST_FROM_NAMESERVER,
+    RequestCode.DELETE_TOPIC_IN_NAMESRV,
+    RequestCode.GET_KVLIST_BY_NAMESPACE,
+    RequestCode.GET_TOPICS_BY_CLUSTER,
+    RequestCode.GET_SYSTEM_TOPIC_LIST_FROM_NS,
+    RequestCode.UPDATE_NAMESRV_CONFIG,
+    RequestCode.GET_NAMESRV_CONFIG,
+    RequestCode.QUERY_DATA_VERSION,
+    RequestCode.ADD_WRITE_PERM_OF_BROKER,
+    RequestCode.GET_BROKER_MEMBER_GROUP,
+}
+"""The requests of the recorded transcripts that went to a name server."""
 
 
 class Peer:
-    """A client of the name server that asks one question at a time."""
+    """A client of the name server that sends one request at a time."""
 
     def __init__(self, stream: Stream) -> None:
         self.stream = stream
@@ -100,6 +119,3 @@ async def name_server(folder: Path, env: Env | None = None) -> AsyncIterator[Run
             for peer in running.peers:
                 peer.stream.abort()
             nursery.cancel_scope.cancel()
-
-
-NAME_SERVER_CODES = {100, 101, 102, 105, 106, 205, 206, 216, 219, 224, 304, 318, 319, 322, 327, 901}

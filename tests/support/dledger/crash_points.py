@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import copy
+import pickle
 import random
 from collections.abc import Awaitable, Callable, Sequence
+from functools import lru_cache
 from typing import Any, TypeVar
 
 from attrs import evolve
@@ -14,6 +16,7 @@ from dledger.store.log_store import LogStore, format_folder
 from dledger.store.meta import MetaFile
 from dledger.store.recovery import RecoveredLog
 from quorate.runtime.model import Env
+from tests.support import env as environment
 from tests.support.dledger.crash_files import CrashFiles, PowerLoss
 from tests.support.dledger.store_kit import IDENTITY, SEGMENT, Framer, append, some_entries
 from tests.support.env import test_env
@@ -28,8 +31,14 @@ async def at_once(function: Callable[..., T], *args: Any) -> T:
     return function(*args)
 
 
+@lru_cache(maxsize=1)
+def _env_on(machine: object) -> Env:
+    """Return one environment for each test, because a test asks for thousands."""
+    return evolve(test_env(), run_in_thread=at_once, wait_in_thread=at_once)
+
+
 def env_of(files: CrashFiles) -> Env:
-    return evolve(test_env(), files=files, run_in_thread=at_once, wait_in_thread=at_once)
+    return evolve(_env_on(environment.virtual_machine), files=files)
 
 
 async def opened(files: CrashFiles) -> tuple[LogStore, RecoveredLog]:
@@ -58,11 +67,11 @@ async def at_every_operation(
     losses: Sequence[random.Random | bool] = LOSSES,
 ) -> None:
     """Perform `action` once for each of its operations, lose power there, and `check` what a restart finds."""
-    count = 0
+    count, image = 0, pickle.dumps(before)  # Unpickling is much faster than a deep copy.
     while True:
         is_done = False
         for loss in losses:
-            files = copy.deepcopy(before)
+            files = pickle.loads(image)
             files.operations_left = count
             try:
                 await action(files)

@@ -2,30 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import AbstractAsyncContextManager
 from pathlib import Path
 from typing import Any
-
-import trio
 
 from dledger.core.types import FRAME_MAGIC, HEADER_BYTES, parse_entry
 from dledger.store.rows import ROW_BYTES, last_row
 from quorate.runtime.files import RealFiles
-from tests.support.dledger.toy import Node, ToyCluster, toy_env
+from tests.support.dledger.toy import Node, ToyCluster, toy_cluster
 from tests.support.env import wait_until
 
 SEGMENT = 65_536
 MAGIC = FRAME_MAGIC.to_bytes(4, "little")
 
 
-@asynccontextmanager
-async def cluster(tmp_path: Path, size: int = 3, **settings: Any) -> AsyncIterator[ToyCluster]:
-    async with trio.open_nursery() as nursery:
-        toy = ToyCluster(toy_env(tmp_path), tmp_path, nursery, size, **{"segment_bytes": SEGMENT, **settings})
-        await toy.start()
-        yield toy
-        nursery.cancel_scope.cancel()
+def cluster(tmp_path: Path, size: int = 3, **settings: Any) -> AbstractAsyncContextManager[ToyCluster]:
+    return toy_cluster(tmp_path, size, **{"segment_bytes": SEGMENT, **settings})
 
 
 async def fill(toy: ToyCluster, batches: int, name: bytes = b"r") -> None:

@@ -1,12 +1,11 @@
-"""A state machine for tests, and helpers that run groups over loopback."""
+"""A state machine for tests, and helpers that run Raft groups in one trio run."""
 
 from __future__ import annotations
 
 import errno
-import os
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
-from itertools import cycle, islice
+from itertools import count, repeat
 from pathlib import Path
 from typing import Any
 
@@ -21,22 +20,12 @@ from dledger.group import EntryView, RaftGroup
 from quorate.runtime.files import RealFile
 from quorate.runtime.logs import get_logger
 from quorate.runtime.model import Env, Listener
-from tests.support.env import test_env, wait_until
+from quorate.runtime.net import TcpNet
+from tests.support.env import HANG_S, test_env, wait_until
 
 RECORD_BYTES = 32
-
-
-_WORKER = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0")[2:])
-_PORTS = cycle(range(10_000 + 2_000 * _WORKER, 12_000 + 2_000 * _WORKER))
-"""Of this test process alone, below those that the system gives to outgoing connections."""
-
-
-async def listen_for_good(env: Env) -> Listener:
-    """At a port that a node finds free when it comes back."""
-    for port in islice(_PORTS, 2_000):
-        with suppress(OSError):  # something else on this machine listens there
-            return await env.net.listen("127.0.0.1", port)
-    raise AssertionError("no port is free")
+FIRST_PORT = 10_000
+VIRTUAL_LIMIT_S = 10.0
 
 
 class ToyMachine:
@@ -237,10 +226,17 @@ class ToyCluster:
         self.is_error_expected = False
         self.node_settings: dict[str, dict[str, Any]] = {}
         """The settings in which one node's configuration differs."""
+        is_real = isinstance(env.net, TcpNet)
+        self._limit = HANG_S if is_real else VIRTUAL_LIMIT_S
+        self._ports = repeat(0) if is_real else count(FIRST_PORT)
+
+    async def listen(self) -> Listener:
+        """Listen on a new port. Only on the in-memory network is it sure to be free when its node restarts."""
+        return await self.env.net.listen("127.0.0.1", next(self._ports))
 
     async def add(self, name: str) -> Node:
         """Add one more blank node that knows the others. None of them knows it yet."""
-        listener = await listen_for_good(self.env)
+        listener = await self.listen()
         known = dict(self.peers)
         self.peers = {**self.peers, name: listener.address}
         for other in self.nodes:
@@ -267,7 +263,7 @@ class ToyCluster:
         return GroupConfig(**{**settings, **self.settings, **self.node_settings.get(node_id, {})})
 
     async def start(self, *names: str) -> None:
-        listeners = {name: await listen_for_good(self.env) for name in self.nodes}
+        listeners = {name: await self.listen() for name in self.nodes}
         self.peers = {name: listener.address for name, listener in listeners.items()}
         for name, node in self.nodes.items():
             if not names or name in names:
@@ -281,13 +277,13 @@ class ToyCluster:
     def leaders(self) -> list[Node]:
         return [node for node in self.alive() if node.running.is_ready_leader]
 
-    async def leader(self, limit: float = 10.0) -> Node:
-        await wait_until(lambda: len(self.leaders()) == 1, limit=limit, what="one ready leader")
+    async def leader(self, limit: float | None = None) -> Node:
+        await wait_until(lambda: len(self.leaders()) == 1, limit=limit or self._limit, what="one ready leader")
         return self.leaders()[0]
 
-    async def put(self, record: bytes, limit: float = 10.0) -> int:
+    async def put(self, record: bytes, limit: float | None = None) -> int:
         """Store one record, whichever node leads. Retries until it is applied there."""
-        with trio.fail_after(limit):
+        with trio.fail_after(limit or self._limit):
             while True:
                 node = await self.leader(limit)
                 done = trio.Event()
@@ -305,7 +301,7 @@ class ToyCluster:
                         return offset
                 await trio.sleep(0.01)
 
-    async def level(self, limit: float = 10.0) -> None:
+    async def level(self, limit: float | None = None) -> None:
         """Wait until all live nodes have applied the same entries, and all of them, and their leader knows it."""
 
         def is_level() -> bool:
@@ -317,7 +313,7 @@ class ToyCluster:
                 and all(self._is_told(leader) for leader in self.leaders())
             )
 
-        await wait_until(is_level, limit=limit, what="equal logs")
+        await wait_until(is_level, limit=limit or self._limit, what="equal logs")
 
     def _is_told(self, leader: Node) -> bool:
         known = leader.running.statistics()
@@ -330,15 +326,11 @@ class ToyCluster:
         return b"".join(path.read_bytes() for path in files if path.name.isdigit())[:end]
 
 
-def toy_env(folder: Path, seed: int = 0) -> Env:
-    return test_env(folder, seed=seed)
-
-
 @asynccontextmanager
 async def toy_cluster(folder: Path, size: int = 3, *names: str, **settings: Any) -> AsyncIterator[ToyCluster]:
     """A running group, with all its nodes or only the named ones. Killed at the end."""
     async with trio.open_nursery() as nursery:
-        toy = ToyCluster(toy_env(folder), folder, nursery, size, **settings)
+        toy = ToyCluster(test_env(folder), folder, nursery, size, **settings)
         await toy.start(*names)
         yield toy
         nursery.cancel_scope.cancel()
@@ -385,3 +377,15 @@ def full_folders(monkeypatch: pytest.MonkeyPatch) -> list[str]:
 
     monkeypatch.setattr(RealFile, "allocate", maybe_full)
     return full
+
+
+def assert_live_nodes_agree(toy: ToyCluster) -> None:
+    """Assert that the live nodes have the same committed log and have applied the same records."""
+    names = [node.node_id for node in toy.alive()]
+    first = toy.segment_bytes(names[0])
+    assert first
+    for name in names[1:]:
+        assert toy.segment_bytes(name) == first, name
+    applied = toy.nodes[names[0]].machine.applied
+    for name in names[1:]:
+        assert toy.nodes[name].machine.applied == applied

@@ -44,8 +44,8 @@ from dledger.wire import (
 from quorate.runtime.model import Stream
 from tests.support.dledger.peers import Recorder
 from tests.support.dledger.released import FOLDERS, V1, served, unpacked
-from tests.support.dledger.toy import ToyMachine, toy_cluster, toy_env
-from tests.support.env import wait_until
+from tests.support.dledger.toy import ToyMachine, toy_cluster
+from tests.support.env import test_env, wait_until
 
 TRACE_2 = V1.parent / "v2" / "trace.cbor.xz"
 KIND_OF_TOMORROW = 30
@@ -65,7 +65,7 @@ def digests(store: LogStore) -> list[list[Any]]:
 @pytest.mark.parametrize("name", FOLDERS)
 async def test_folder_of_format_1_opens_with_every_entry(tmp_path: Path, name: str) -> None:
     folder, recorded = unpacked(name, tmp_path)
-    env = toy_env(tmp_path)
+    env = test_env(tmp_path)
     identity = read_format(env.files, str(folder))
     assert identity is not None and identity.node_id == recorded["node_id"]
     for _ in range(2):  # the second time it may have been upgraded
@@ -85,7 +85,7 @@ async def test_folder_of_format_1_opens_with_every_entry(tmp_path: Path, name: s
 async def test_folder_of_format_1_is_served(tmp_path: Path, name: str) -> None:
     """Its checkpoint is loaded and the log after it replayed. Then it takes part, and stops in order."""
     folder, recorded = unpacked(name, tmp_path)
-    env = toy_env(tmp_path)
+    env = test_env(tmp_path)
     machine = ToyMachine()
     group = await served(env, folder, recorded, machine)
     async with trio.open_nursery() as nursery:
@@ -224,7 +224,7 @@ class NodeOf1:
 
 
 async def test_a_node_of_protocol_1_is_met_on_its_terms(tmp_path: Path) -> None:
-    env = toy_env(tmp_path)
+    env = test_env(tmp_path)
     secret = b"shared"
     ours, theirs = [await env.net.listen("127.0.0.1", 0) for _ in range(2)]
     config = GroupConfig(

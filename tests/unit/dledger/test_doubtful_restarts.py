@@ -4,7 +4,6 @@ again."""
 from __future__ import annotations
 
 import errno
-import threading
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
@@ -16,7 +15,7 @@ from dledger import lifecycle
 from dledger.core.membership import AddLearner, Remove
 from dledger.errors import LedgerError, LogDamaged, StoreFailed
 from dledger.fetch import FetchServer
-from dledger.store.checkpoint import read_checkpoint, write_checkpoint
+from dledger.store.checkpoint import read_checkpoint
 from dledger.store.faults import EntryDamaged, FaultyRange
 from dledger.store.format import Format
 from dledger.store.meta import MetaFile, format_meta
@@ -179,34 +178,6 @@ async def test_checkpoint_names_the_members_as_of_its_entry(tmp_path: Path) -> N
         assert await trio.to_thread.run_sync(group.save_checkpoint, index, blob)
         saved = read_checkpoint(toy.env.files, group.config.data_dir)
         assert saved is not None and (saved.index, saved.config_index) == (index, first)
-
-
-async def test_checkpoint_under_way_is_written_before_the_log_is_opened_anew(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Otherwise it could replace the one that came with fetched segments, although it covers less than was trimmed."""
-    async with cluster(tmp_path, 1) as toy:
-        node = toy.nodes["n0"]
-        await toy.put(b"one")
-        index, blob = node.machine.checkpoint()
-        begun, go_on = threading.Event(), threading.Event()
-
-        def slow(*args: Any, **settings: Any) -> None:
-            begun.set()
-            go_on.wait(10)
-            write_checkpoint(*args, **settings)
-
-        monkeypatch.setattr("dledger.group.write_checkpoint", slow)
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(trio.to_thread.run_sync, node.running.save_checkpoint, index, blob)
-            await wait_until(begun.is_set, what="the thread")
-            driver_of(node).reopen("test")
-            await wait_until(lambda: node.running._driver is None, what="the end of the run")
-            await trio.sleep(0.2)
-            is_early = len(node.machine.restored) > 1
-            go_on.set()
-        assert not is_early, "not restored again while the thread writes"
-        await wait_until(lambda: node.machine.restored[-1] == blob, what="the tables of the checkpoint")
 
 
 async def test_whoever_waits_for_a_change_of_members_hears_that_the_node_stops(tmp_path: Path) -> None:

@@ -1,25 +1,27 @@
-"""What the driver adds to core and store, with whole groups over loopback: reads by index, members, disks that stall or
+"""What the driver adds to core and store, with whole groups: reads by index, members, disks that stall or
 fill up, damage found at runtime."""
 
 from __future__ import annotations
 
 import errno
-import threading
-import time
+from functools import wraps
 from pathlib import Path
 from typing import Any
 
 import pytest
 import trio
 from attrs import evolve
+from trio.testing import MockClock
 
 from dledger import flusher
 from dledger.core.membership import AddLearner, Change, Promote, Remove
 from dledger.core.types import Role
 from dledger.driver import APP_MESSAGES_MAX, INBOX_MAX
 from dledger.errors import LogDamaged, Overloaded, Reopen
+from dledger.store.segments import sync_rows
 from quorate.runtime.files import RealFile, RealFiles
 from tests.support.dledger.driver import cluster, meta_of
+from tests.support.dledger.threads import Threads
 from tests.support.dledger.toy import Boot, Node, ToyCluster, driver_of
 from tests.support.env import wait_until
 
@@ -88,13 +90,19 @@ async def test_a_leader_nobody_follows_any_more_confirms_no_read(tmp_path: Path)
         assert reason is not None and leader.running.role is not Role.LEADER
 
 
-async def test_a_read_waits_until_its_index_is_applied(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_read_waits_until_its_index_is_applied(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, autojump_clock: MockClock
+) -> None:
+    def apply_without_end(now: float, *, is_sampled: bool = False) -> bool:
+        autojump_clock.jump(0.001)  # The turns follow each other without a wait, so only they can advance the clock.
+        return True
+
     async with cluster(tmp_path) as toy:
         await toy.put(b"one")
         leader = await toy.leader()
         driver = driver_of(leader)
         with monkeypatch.context() as patch:  # one turn applies this much; a longer catch-up takes several
-            patch.setattr(driver.applier, "apply", lambda now, *, is_sampled=False: True)
+            patch.setattr(driver.applier, "apply", apply_without_end)
             expected = driver.store.last_index + 1
             leader.machine.put(leader.running, b"two", lambda _: None)
             await wait_until(lambda: driver.core.commit_index == expected, what="the commit of the second record")
@@ -275,19 +283,21 @@ async def test_scenario_18_a_leader_whose_disk_stalls_gives_up_and_comes_back(
 class Disk:
     """Intercepts every write to the logs of some nodes: slow, stuck or full."""
 
-    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
+    def __init__(self, monkeypatch: pytest.MonkeyPatch, clock: MockClock) -> None:
         self.folders: list[str] = []
         self.seconds = 0.0
-        self.gate: threading.Event | None = None
+        self.gate: trio.Event | None = None
         self.error: OSError | None = None
         self.in_threads = 0
-        self._loop = threading.get_ident()
+        self._clock = clock
+        self._threads = Threads(monkeypatch, self._delay_thread)
         pwrite, pwritev = RealFile.pwrite, RealFile.pwritev
 
         def write(file: RealFile, data: Any, offset: int) -> None:
             self._before(file)
             pwrite(file, data, offset)
 
+        @wraps(pwritev)
         def write_many(file: RealFile, parts: Any, offset: int) -> None:
             self._before(file)
             pwritev(file, parts, offset)
@@ -295,21 +305,31 @@ class Disk:
         monkeypatch.setattr(RealFile, "pwrite", write)
         monkeypatch.setattr(RealFile, "pwritev", write_many)
 
+    def _affects(self, file: Any) -> bool:
+        return any(file.path.startswith(f"{folder}/log/") for folder in self.folders)
+
     def _before(self, file: RealFile) -> None:
-        if not any(file.path.startswith(f"{folder}/log/") for folder in self.folders):
+        if not self._affects(file):
             return
         if self.error is not None:
             raise self.error
-        if threading.get_ident() != self._loop:
+        if not self._threads.is_inside:
+            self._clock.jump(self.seconds)
+
+    async def _delay_thread(self, function: Any) -> None:
+        if getattr(function, "__name__", "") == "pwritev" and self._affects(function.__self__):
             self.in_threads += 1
             if self.gate is not None:
-                assert self.gate.wait(20)
-        if self.seconds:
-            time.sleep(self.seconds)
+                await self.gate.wait()
+            await trio.sleep(self.seconds)
 
 
-async def test_after_a_slow_write_the_loop_writes_no_more(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    disk = Disk(monkeypatch)
+@pytest.fixture
+def disk(monkeypatch: pytest.MonkeyPatch, autojump_clock: MockClock) -> Disk:
+    return Disk(monkeypatch, autojump_clock)
+
+
+async def test_after_a_slow_write_the_loop_writes_no_more(tmp_path: Path, disk: Disk) -> None:
     async with cluster(tmp_path, segment_bytes=65_536) as toy:
         await toy.put(b"one")
         disk.folders = [str(node.folder) for node in toy.alive()]
@@ -339,17 +359,22 @@ async def test_after_a_slow_write_the_loop_writes_no_more(tmp_path: Path, monkey
 async def test_the_rows_of_closed_segments_are_synced_and_nobody_waits_for_that(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    gate, sync_now, synced = threading.Event(), RealFile.sync_now, set()
+    gate, sync_now, synced = trio.Event(), RealFile.sync_now, set()
 
-    def held_up(file: RealFile) -> None:
+    async def hold_up(function: Any) -> None:
+        if function is sync_rows:
+            await gate.wait()
+
+    def noted(file: RealFile) -> None:
         if "/rows/" in file.path:
-            gate.wait()
+            assert gate.is_set(), "rows are synced only by the thread that is held up"
             synced.add(Path(file.path))
         sync_now(file)
 
     async with cluster(tmp_path, segment_bytes=65_536) as toy:
         leader = await toy.leader()
-        monkeypatch.setattr(RealFile, "sync_now", held_up)
+        Threads(monkeypatch, hold_up)
+        monkeypatch.setattr(RealFile, "sync_now", noted)
         try:
             while leader.running.committed_position <= 4 * 65_536:
                 leader = await toy.leader()
@@ -362,21 +387,17 @@ async def test_the_rows_of_closed_segments_are_synced_and_nobody_waits_for_that(
         await wait_until(lambda: closed <= synced, what="the rows of four segments to be synced")
 
 
-async def test_cuts_and_writes_in_threads_keep_their_order(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_cuts_and_writes_in_threads_keep_their_order(tmp_path: Path, disk: Disk) -> None:
     """A leader whose writes lag loses its term. Its tail is removed, and its successor's entries take the place."""
-    disk = Disk(monkeypatch)
     async with cluster(tmp_path) as toy:
         await toy.put(b"one")
         await toy.level()
-        before = [b"one"]
         old = await toy.leader()
-        while not driver_of(old).store.is_slow or not old.running.is_ready_leader:  # on a busy machine another may lead
-            old = await toy.leader()
-            disk.folders, disk.seconds = [str(old.folder)], 0.06
-            await toy.put(b"two")
-            before.append(b"two")
+        disk.folders, disk.seconds = [str(old.folder)], 0.06
+        await toy.put(b"two")
+        assert driver_of(old).store.is_slow and old.running.is_ready_leader
         # From here to the last record no other task runs, so its peers hear of none of them.
-        disk.seconds, disk.gate = 0.0, threading.Event()
+        disk.seconds, disk.gate = 0.0, trio.Event()
         try:
             peers = others(toy, old)
             for node in peers:
@@ -408,21 +429,18 @@ async def test_cuts_and_writes_in_threads_keep_their_order(tmp_path: Path, monke
             disk.gate.set()
         await toy.put(b"three")
         await toy.level()
-        assert [record.rstrip(b".") for record in old.machine.applied] == [*before, b"three"]
+        assert [record.rstrip(b".") for record in old.machine.applied] == [b"one", b"two", b"three"]
         assert old.machine.pending == []
         assert len({toy.segment_bytes(node.node_id) for node in toy.alive()}) == 1
 
 
-async def test_a_stuck_write_costs_leadership_also_with_async_flush(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    disk = Disk(monkeypatch)
+async def test_a_stuck_write_costs_leadership_also_with_async_flush(tmp_path: Path, disk: Disk) -> None:
     async with cluster(tmp_path, orphan_after_ms=10_000) as toy:
         await toy.put(b"one")
         old = await toy.leader()
         disk.folders, disk.seconds = [str(old.folder)], 0.06
         await toy.put(b"two")
-        disk.seconds, disk.gate = 0.0, threading.Event()
+        disk.seconds, disk.gate = 0.0, trio.Event()
         try:
             old.machine.put(old.running, b"three", lambda _: None)
             await wait_until(lambda: old.running.role is not Role.LEADER, limit=2.0, what="leadership to be given up")
@@ -436,9 +454,8 @@ async def test_a_stuck_write_costs_leadership_also_with_async_flush(
 
 
 async def test_a_write_that_finds_no_room_is_made_up_for_without_a_restart(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, disk: Disk
 ) -> None:
-    disk = Disk(monkeypatch)
     monkeypatch.setattr(flusher, "DISK_FULL_RETRY_SECONDS", 0.05)
     async with cluster(tmp_path) as toy:
         await toy.put(b"one")
@@ -675,11 +692,11 @@ async def test_a_peer_that_lags_far_behind_is_fed_without_reads_on_the_loop(
                 await wait_until(lambda count=number: len(outcomes) >= count, what="commits")  # type: ignore[misc]
         await wait_until(lambda: len(outcomes) == 6000, what="all commits")
         driver = driver_of(leader)
-        loop = threading.get_ident()
+        threads = Threads(monkeypatch)
         pread = RealFile.pread
 
         def off_the_loop(file: RealFile, nbytes: int, offset: int) -> bytes:
-            assert threading.get_ident() != loop or nbytes <= 64 or str(leader.folder) not in file.path, "on the loop"
+            assert threads.is_inside or nbytes <= 64 or str(leader.folder) not in file.path, "on the loop"
             return pread(file, nbytes, offset)
 
         monkeypatch.setattr(RealFile, "pread", off_the_loop)

@@ -10,7 +10,6 @@ from typing import Any, cast
 import pytest
 import trio
 import trio.testing
-from trio.testing import MockClock
 
 from dledger.core.messages import PreVoteReply
 from dledger.core.raft import Raft
@@ -171,7 +170,7 @@ def test_own_entries_that_wait_are_bounded() -> None:
     assert waiting.answers == ["gone"] * WAITING_MAX
 
 
-async def test_4_2_no_mark_is_saved_while_a_cut_may_take_it_down(autojump_clock: MockClock) -> None:
+async def test_4_2_no_mark_is_saved_while_a_cut_may_take_it_down() -> None:
     marks: list[int] = []
     is_cut_due = True
 

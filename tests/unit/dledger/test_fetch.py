@@ -11,7 +11,6 @@ from zlib import crc32
 
 import pytest
 import trio
-from trio.testing import MockClock
 
 from dledger.core.messages import AppendReply
 from dledger.errors import LogDamaged
@@ -255,7 +254,7 @@ async def lender(tmp_path: Path) -> AsyncIterator[tuple[FetchServer, Callable[..
         nursery.cancel_scope.cancel()
 
 
-async def test_segments_stay_while_a_peer_fetches_them(tmp_path: Path, autojump_clock: MockClock) -> None:
+async def test_segments_stay_while_a_peer_fetches_them(tmp_path: Path) -> None:
     async with lender(tmp_path) as (server, ask, _):
         await ask(FetchKind.CHUNK, 4096, 100)
         assert server.leased_position() is None, "nobody was told of segments yet"
@@ -269,7 +268,7 @@ async def test_segments_stay_while_a_peer_fetches_them(tmp_path: Path, autojump_
         assert server.leased_position() is None
 
 
-async def test_a_complete_transfer_frees_what_it_brought(tmp_path: Path, autojump_clock: MockClock) -> None:
+async def test_a_complete_transfer_frees_what_it_brought(tmp_path: Path) -> None:
     """What follows is kept for as long as it takes to install the segments."""
     async with lender(tmp_path) as (server, ask, link):
         await ask(FetchKind.MANIFEST)
@@ -282,7 +281,7 @@ async def test_a_complete_transfer_frees_what_it_brought(tmp_path: Path, autojum
         assert server.leased_position() is None
 
 
-async def test_a_peer_that_has_gone_holds_nothing_for_long(tmp_path: Path, autojump_clock: MockClock) -> None:
+async def test_a_peer_that_has_gone_holds_nothing_for_long(tmp_path: Path) -> None:
     async with lender(tmp_path) as (server, ask, link):
         await ask(FetchKind.MANIFEST)
         link.close()
@@ -291,7 +290,7 @@ async def test_a_peer_that_has_gone_holds_nothing_for_long(tmp_path: Path, autoj
         assert server.leased_position() is None
 
 
-async def test_a_peer_that_comes_back_goes_on_with_its_lease(tmp_path: Path, autojump_clock: MockClock) -> None:
+async def test_a_peer_that_comes_back_goes_on_with_its_lease(tmp_path: Path) -> None:
     async with lender(tmp_path) as (server, ask, link):
         await ask(FetchKind.MANIFEST)
         link.close()
@@ -343,7 +342,7 @@ async def test_peers_fetch_their_checkpoints_beside_each_other(tmp_path: Path) -
     assert (await piece(source, "n1", 60, first.identity)).status is FetchStatus.GONE
 
 
-async def test_checkpoints_in_memory_are_few(tmp_path: Path, autojump_clock: MockClock) -> None:
+async def test_checkpoints_in_memory_are_few(tmp_path: Path) -> None:
     source = a_source(tmp_path)
     files = source._env.files
     assert (await piece(source, "n1", 0)).status is FetchStatus.ABSENT

@@ -17,8 +17,8 @@ from dledger.store.meta import MetaFile
 from dledger.store.segments import segment_name
 from quorate.runtime.model import Env
 from tests.support.dledger.released import FOLDERS, served, unpacked
-from tests.support.dledger.toy import Boot, Node, ToyCluster, ToyMachine, toy_cluster, toy_env
-from tests.support.env import wait_until
+from tests.support.dledger.toy import Boot, Node, ToyCluster, ToyMachine, toy_cluster
+from tests.support.env import test_env, wait_until
 
 
 @asynccontextmanager
@@ -119,7 +119,7 @@ async def test_a_folder_of_format_1_does_not_say_and_its_configuration_counts(
     tmp_path: Path, name: str, flush: str
 ) -> None:
     folder, recorded = unpacked(name, tmp_path)
-    env: Env = evolve(toy_env(tmp_path), ids=Boot(1))
+    env: Env = evolve(test_env(tmp_path), ids=Boot(1))
     group = await served(env, folder, recorded, ToyMachine(), flush=flush)
     async with trio.open_nursery() as nursery:
         await nursery.start(group.run)

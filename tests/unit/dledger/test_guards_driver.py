@@ -9,7 +9,6 @@ from typing import Any, cast
 import pytest
 import trio
 from attrs import evolve
-from trio.testing import MockClock
 
 from dledger.config import GroupConfig
 from dledger.core import effects as fx
@@ -31,7 +30,7 @@ from dledger.store.manifest import SegmentSpan
 from dledger.store.meta import Meta, MetaFile
 from quorate.runtime.logs import get_logger
 from tests.support.dledger.driver import OldLog, cluster, meta_of
-from tests.support.dledger.toy import Node, ToyMachine, driver_of, lone_config, toy_env
+from tests.support.dledger.toy import Node, ToyMachine, driver_of, lone_config
 from tests.support.env import test_env, wait_until
 
 SEGMENT = 65_536
@@ -237,7 +236,7 @@ def a_life(folder: Path) -> tuple[LifeCycle, Format]:
 
 
 async def test_a_log_that_is_damaged_again_and_again_is_opened_anew_ever_later(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, autojump_clock: MockClock
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     life, identity = a_life(tmp_path)
     lasting = [0.0, 0.0, 0.0, REOPEN_SECONDS_MAX + 1, 0.0]
@@ -289,7 +288,7 @@ def identified(folder: Path, config: GroupConfig) -> Format:
 async def test_4_6_a_folder_is_formatted_only_when_asked_for(tmp_path: Path) -> None:
     with pytest.raises(FormatError, match="not formatted"):
         identified(tmp_path, lone_config(data_dir=str(tmp_path)))
-    assert toy_env(tmp_path).files.listdir(str(tmp_path)) == []
+    assert test_env(tmp_path).files.listdir(str(tmp_path)) == []
 
 
 async def test_4_6_a_log_without_a_format_is_not_touched(tmp_path: Path) -> None:
@@ -298,7 +297,7 @@ async def test_4_6_a_log_without_a_format_is_not_touched(tmp_path: Path) -> None
     for settings in ({"format_if_empty": True}, {"join": True}):
         with pytest.raises(FormatError, match="refusing to touch it"):
             identified(tmp_path, lone_config(data_dir=str(tmp_path), **settings))
-    assert toy_env(tmp_path).files.listdir(str(tmp_path)) == ["log"]
+    assert test_env(tmp_path).files.listdir(str(tmp_path)) == ["log"]
 
 
 async def test_scenario_23_a_blank_folder_recovers_from_its_first_moment_on(tmp_path: Path) -> None:

@@ -11,7 +11,6 @@ from typing import Any, cast
 import msgspec
 import pytest
 import trio
-from trio.testing import MockClock
 
 from dledger.config import GroupConfig
 from dledger.core.messages import AppendReply
@@ -356,7 +355,7 @@ def test_4_6_what_was_acknowledged_is_bounded_by_a_stop_in_order_or_by_the_run_i
     assert phase._ends_with_what_was_acknowledged(FAULT) is is_bounded
 
 
-async def test_a_log_is_replaced_only_when_nobody_else_may_have_the_entries(autojump_clock: MockClock) -> None:
+async def test_a_log_is_replaced_only_when_nobody_else_may_have_the_entries() -> None:
     """The peer that has trimmed them was reached a moment before the peer that has them, whether it is one entry or the
     whole log."""
     client = Answers(n1=FetchStatus.GONE)
@@ -368,9 +367,7 @@ async def test_a_log_is_replaced_only_when_nobody_else_may_have_the_entries(auto
     assert trio.current_time() > INSTALL_AFTER_SECONDS
 
 
-async def test_the_operators_word_ends_the_wait_for_segments_too(
-    monkeypatch: pytest.MonkeyPatch, autojump_clock: MockClock
-) -> None:
+async def test_the_operators_word_ends_the_wait_for_segments_too(monkeypatch: pytest.MonkeyPatch) -> None:
     """The peer that has trimmed the entries may be unable to supply segments with them."""
     cuts: list[FaultyRange] = []
 

@@ -24,8 +24,8 @@ from dledger.wire import Fetch, Fetched, FetchKind
 from quorate.runtime.files import RealFile
 from tests.support.dledger.damage import SEGMENT, assert_identical, cluster, fill, flip_body
 from tests.support.dledger.store_kit import IDENTITY
-from tests.support.dledger.toy import Node, ToyCluster, a_follower, toy_env
-from tests.support.env import wait_until
+from tests.support.dledger.toy import Node, ToyCluster, a_follower
+from tests.support.env import test_env, wait_until
 
 
 def first_indexes(toy: ToyCluster) -> list[int]:
@@ -401,7 +401,7 @@ async def wait_for(catch_up: SegmentCatchUp) -> None:
 @pytest.mark.parametrize("left", ["nothing", "a damaged manifest"])
 async def test_a_switch_that_a_crash_left_near_its_end_is_ended_and_the_mark_stays(tmp_path: Path, left: str) -> None:
     """The manifest is removed last, and only it tells where the new log ends."""
-    env, folder = toy_env(tmp_path), str(tmp_path)
+    env, folder = test_env(tmp_path), str(tmp_path)
     format_folder(env, folder, IDENTITY)
     meta = MetaFile.open(env.files, folder, IDENTITY)
     await meta.save_mark(7)

@@ -264,7 +264,7 @@ async def test_torn_at_every_byte(tmp_path: Path) -> None:
         (tmp_path / "rows" / segment_name(0)).unlink()  # evidence of the run before
 
 
-@settings(max_examples=60, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
+@settings(max_examples=60, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(data=st.data())
 def test_any_damage_is_cut_without_evidence_and_reported_with_it(
     built: tuple[Path, list[Entry]], data: st.DataObject

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from dledger.group import AddLearner, Promote, Remove
 from tests.support.dledger.damage import cluster
-from tests.support.dledger.toy import a_follower, listen_for_good
+from tests.support.dledger.toy import a_follower
 
 
 async def test_members_that_all_have_moved_are_found_where_the_configuration_says(tmp_path: Path) -> None:
@@ -22,7 +22,7 @@ async def test_members_that_all_have_moved_are_found_where_the_configuration_say
         rest = [node for node in toy.alive() if node is not gone]
         for node in toy.alive():
             await node.stop()
-        listeners = {node.node_id: await listen_for_good(toy.env) for node in rest}
+        listeners = {node.node_id: await toy.listen() for node in rest}
         toy.peers = {name: listener.address for name, listener in listeners.items()}
         toy.node_settings = {name: {"format_if_empty": False} for name in listeners}
         for node in rest:

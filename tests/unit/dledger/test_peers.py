@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import socket
 from pathlib import Path
 from typing import Any
 
@@ -12,11 +11,10 @@ import trio.testing
 from attrs import evolve
 
 import dledger.peers
+from chaos.sim.machines.network import SimStream
 from dledger.core.messages import Append, AppendReply, Vote
-from dledger.core.types import Entry, EntryType, frame_entry
+from dledger.core.types import EntryType, frame_entry
 from dledger.wire import KIND_HELLO, encode
-from quorate.runtime.model import File
-from quorate.runtime.net import TcpStream
 from tests.support.dledger.peers import connected, members
 from tests.support.env import test_env, wait_until
 
@@ -96,20 +94,6 @@ async def test_scenario_33_garbage_on_the_peer_port_closes_the_connection_with_o
         await wait_until(lambda: found[0].seen.messages, what="the others still talk")
 
 
-@pytest.mark.skipif(not hasattr(socket, "TCP_USER_TIMEOUT"), reason="the system has no such option")
-async def test_connections_break_when_nothing_is_acknowledged_for_two_seconds(tmp_path: Path) -> None:
-    """A host that loses its power closes nothing."""
-    async with members(tmp_path) as found:
-        await connected(found)
-        peers = found[0].peers
-        await wait_until(lambda: peers._accepted, what="the other's connection")
-        for link in (*peers._dialled.values(), *peers._accepted.values()):
-            wire = link.stream._socket  # type: ignore[attr-defined]
-            assert wire.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT) == 2000
-            assert wire.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE) == 1
-            assert wire.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL) == 1
-
-
 async def test_members_in_force_are_dialled_and_those_that_went_are_let_go(tmp_path: Path) -> None:
     async with members(tmp_path) as found:
         await connected(found)
@@ -153,15 +137,15 @@ async def test_a_dead_peer_is_lost_again_after_the_last_that_it_had_sent(
 ) -> None:
     """A busy follower has megabytes to read when its leader dies. Each Append says that there is a leader, so after the
     last one nobody would campaign before a whole election timeout."""
-    receive = TcpStream.receive_some
+    receive = SimStream.receive_some
     busy: set[tuple[str, int]] = set()
 
-    async def receive_late(stream: TcpStream, *max_bytes: int) -> bytes:
+    async def receive_late(stream: SimStream, *max_bytes: int) -> bytes:
         data = await receive(stream, *max_bytes)
         await wait_until(lambda: stream.local not in busy, what="time to read")
         return data
 
-    monkeypatch.setattr(TcpStream, "receive_some", receive_late)
+    monkeypatch.setattr(SimStream, "receive_some", receive_late)
     async with members(tmp_path) as found:
         await connected(found)
         n0, n1 = found
@@ -207,7 +191,7 @@ async def test_a_member_is_found_where_it_has_moved_to(tmp_path: Path, where: st
     async with members(tmp_path) as found:
         await connected(found)
         n0, n1 = found
-        old, new = n1.listener.address, ("127.0.0.1", free_port())
+        old, new = n1.listener.address, ("127.0.0.1", 30_000)
         config = {"peers": n0.peers._config.peers, "dial": {}, "joined": {}}
         config[where] = {**config[where], "n1": new}
         n0.peers._config = evolve(n0.peers._config, **config)  # type: ignore[arg-type]
@@ -219,12 +203,6 @@ async def test_a_member_is_found_where_it_has_moved_to(tmp_path: Path, where: st
             nursery.start_soon(n1.run)
             await wait_until(lambda: n0.peers.is_connected("n1"), what="the connection to the new address")
             nursery.cancel_scope.cancel()
-
-
-def free_port() -> int:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return int(probe.getsockname()[1])
 
 
 async def test_members_that_fall_out_at_once_do_not_redial_in_a_busy_loop(
@@ -243,29 +221,6 @@ async def test_members_that_fall_out_at_once_do_not_redial_in_a_busy_loop(
         peers.disconnect("n1", "for the test")
         await trio.sleep(1.0)
         assert 2 <= len(ups) <= 12
-
-
-async def test_a_large_entry_is_sent_from_the_log_if_it_is_written(tmp_path: Path) -> None:
-    entry = frame_entry(1, 1, 0, EntryType.DATA, 1, [bytes(range(256)) * 4_000], 0, 0)
-    async with members(tmp_path) as found:
-        await connected(found)
-        received = found[1].seen.messages
-        file = test_env(tmp_path).files.open(str(tmp_path / "log"), create=True)
-        file.pwrite(entry.frame, 70)
-        asked: list[Entry] = []
-
-        def place_of(entry: Entry) -> tuple[File, int] | None:
-            asked.append(entry)
-            return (file, 70) if len(asked) == 1 else None
-
-        found[0].peers.place_of = place_of
-        small = frame_entry(1, 1, 0, EntryType.DATA, 1, [b"small"], 0, 0)
-        for seq, each in enumerate((entry, entry, small), 1):
-            found[0].peers.send("n1", Append(1, 0, 0, 0, 0, seq, [each]))
-            await wait_until(lambda seq=seq: len(received) == seq, what="the entry")
-        file.close()
-        assert [message.entries for _, message in received if type(message) is Append] == [[entry], [entry], [small]]
-        assert asked == [entry, entry]
 
 
 async def test_slow_peer_costs_a_bounded_queue_and_votes_pass_it(

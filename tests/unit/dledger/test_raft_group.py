@@ -1,4 +1,4 @@
-"""Whole groups over loopback: they elect, replicate, lose members, come back, and agree byte for byte."""
+"""Whole groups: they elect, replicate, lose members, come back, and agree byte for byte."""
 
 from __future__ import annotations
 
@@ -17,20 +17,16 @@ from dledger.errors import FormatError, NotLeader, Overloaded, StoreFailed
 from dledger.group import RaftGroup
 from quorate.runtime.files import Locked, RealFile
 from quorate.runtime.logs import get_logger
-from tests.support.dledger.toy import RECORD_BYTES, Boot, ToyCluster, ToyMachine, driver_of, full_folders
+from tests.support.dledger.toy import (
+    RECORD_BYTES,
+    Boot,
+    ToyMachine,
+    assert_live_nodes_agree,
+    driver_of,
+    full_folders,
+)
 from tests.support.dledger.toy import toy_cluster as cluster
 from tests.support.env import wait_until
-
-
-def assert_identical(toy: ToyCluster) -> None:
-    names = [node.node_id for node in toy.alive()]
-    first = toy.segment_bytes(names[0])
-    assert first
-    for name in names[1:]:
-        assert toy.segment_bytes(name) == first, name
-    applied = toy.nodes[names[0]].machine.applied
-    for name in names[1:]:
-        assert toy.nodes[name].machine.applied == applied
 
 
 @pytest.mark.parametrize("flush", ["async", "sync"])
@@ -45,7 +41,7 @@ async def test_three_nodes_elect_replicate_and_agree(tmp_path: Path, flush: str)
         assert await leader.running.read_cold(offsets[7], RECORD_BYTES) == bytes(view)
         assert leader.running.read(leader.running.committed_position - 1, 2) is None
         await toy.level()
-        assert_identical(toy)
+        assert_live_nodes_agree(toy)
         # With flush = "sync" the slowest member's durable mark may still be under way, since any two of them make a
         # commit.
         await wait_until(
@@ -90,7 +86,7 @@ async def test_killed_leader_is_replaced_and_catches_up(tmp_path: Path) -> None:
             await toy.put(b"b%d" % number)
         await first.start()
         await toy.level()
-        assert_identical(toy)
+        assert_live_nodes_agree(toy)
         assert len(first.machine.applied) == 41
 
 
@@ -117,7 +113,7 @@ async def test_all_killed_and_restarted_keep_everything(tmp_path: Path) -> None:
             await node.start()
         await toy.put(b"after")
         await toy.level()
-        assert_identical(toy)
+        assert_live_nodes_agree(toy)
         assert [record.rstrip(b".") for record in toy.nodes["n0"].machine.applied] == [
             *(b"a%d" % number for number in range(30)),
             b"after",
@@ -142,7 +138,7 @@ async def test_restarted_follower_catches_up_with_ten_thousand_entries(tmp_path:
         assert leader.running.statistics().last_index >= 10_002
         await follower.start()
         await toy.level(limit=20)
-        assert_identical(toy)
+        assert_live_nodes_agree(toy)
 
 
 async def test_follower_with_an_uncommitted_tail_is_cut_to_the_leaders_log(tmp_path: Path) -> None:
@@ -169,7 +165,7 @@ async def test_follower_with_an_uncommitted_tail_is_cut_to_the_leaders_log(tmp_p
             await toy.put(b"b%d" % number)
         await old.start()
         await toy.level()
-        assert_identical(toy)
+        assert_live_nodes_agree(toy)
         assert old.machine.pending == [] and len(old.machine.applied) == 8
         assert old.running.statistics().counters["cuts"] == 1
 
@@ -185,13 +181,13 @@ async def test_rolls_over_many_segments_and_restarts(tmp_path: Path) -> None:
         await wait_until(lambda: len(outcomes) == 12_000, what="all commits")
         await toy.level()
         assert len(list((tmp_path / "n0" / "log").iterdir())) >= 6
-        assert_identical(toy)
+        assert_live_nodes_agree(toy)
         for node in list(toy.nodes.values()):
             await node.kill()
             await node.start()
         await toy.put(b"end")
         await toy.level()
-        assert_identical(toy)
+        assert_live_nodes_agree(toy)
 
 
 async def test_entries_of_their_own_and_operations(tmp_path: Path) -> None:
@@ -215,30 +211,7 @@ async def test_entries_of_their_own_and_operations(tmp_path: Path) -> None:
         await toy.level()
         for node in toy.alive():
             assert node.machine.ops == [b"ops", b"only"]
-        assert_identical(toy)
-
-
-async def test_large_entries_go_from_the_leaders_log_to_the_followers(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    sent: list[int] = []
-    send_to = RealFile.send_to
-
-    def counted(file: RealFile, connection: int, offset: int, nbytes: int) -> int:
-        sent.append(nbytes)
-        return send_to(file, connection, offset, nbytes)
-
-    monkeypatch.setattr(RealFile, "send_to", counted)
-    large = [random.Random(number).randbytes(300_000) for number in range(8)]  # three to a segment
-    async with cluster(tmp_path) as toy:
-        leader = await toy.leader()
-        for count, ops in enumerate(large, 1):
-            leader.running.propose(ops=ops, staged=([], ops, []))
-            await wait_until(
-                lambda wanted=large[:count]: all(node.machine.ops == wanted for node in toy.alive()), what="the entry"
-            )
-        assert_identical(toy)
-    assert set(sent) == {300_064}
+        assert_live_nodes_agree(toy)
 
 
 async def test_checkpoint_shortens_the_replay(tmp_path: Path) -> None:
@@ -286,7 +259,7 @@ async def test_transfer_moves_leadership_and_loses_nothing(tmp_path: Path) -> No
         await toy.put(b"three")
         await toy.level()
         assert outcomes in (["applied"], ["unknown"])
-        assert_identical(toy)
+        assert_live_nodes_agree(toy)
         assert len(toy.nodes[target].machine.applied) == 3
 
 
@@ -410,7 +383,7 @@ async def test_random_kills_lose_nothing_that_was_acknowledged(tmp_path: Path, s
             await toy.leader()
         await toy.put(b"end")
         await toy.level()
-        assert_identical(toy)
+        assert_live_nodes_agree(toy)
         stored = [record.rstrip(b".") for record in toy.nodes["n0"].machine.applied]
         assert len(stored) == len(set(stored))
         assert acknowledged and set(acknowledged) <= set(stored)
@@ -438,7 +411,7 @@ async def test_leader_with_a_full_disk_hands_over_and_comes_back(
         full.clear()
         await toy.level()
         await wait_until(lambda: old.running.statistics().disk_ok, what="the disk to be well again")
-        assert_identical(toy)
+        assert_live_nodes_agree(toy)
 
 
 @pytest.mark.chaos
@@ -462,7 +435,7 @@ async def test_follower_with_a_full_disk_does_not_fill_its_memory(
         assert follower.running.role is Role.FOLLOWER and follower.error is None
         full.clear()
         await toy.level()
-        assert_identical(toy)
+        assert_live_nodes_agree(toy)
 
 
 async def test_failed_sync_ends_the_node_and_not_the_group(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -498,7 +471,7 @@ async def test_power_loss_under_async_flush_makes_a_node_recover_first(tmp_path:
         await toy.put(b"two")
         await toy.level()
         await wait_until(lambda: not follower.running.statistics().recovering, what="the leader's confirmation")
-        assert_identical(toy)
+        assert_live_nodes_agree(toy)
         # What may have been lost stays known until the process ends, but no longer.
         assert follower.running.statistics().power_lost_index == 2
         assert follower.running.statistics().flush_interval_ms == follower.running.config.flush_interval_ms

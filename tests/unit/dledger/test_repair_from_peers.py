@@ -204,7 +204,6 @@ def both(number: int, kind: str) -> tuple[int, str, str, int, int]:
     max_examples=12,
     phases=[Phase.explicit, Phase.generate],
     derandomize=True,
-    deadline=None,
     suppress_health_check=[HealthCheck.function_scoped_fixture],
 )
 @given(pairs=st.lists(PAIR, min_size=1, max_size=3, unique_by=lambda pair: pair[0]))

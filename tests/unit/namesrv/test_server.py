@@ -1,10 +1,8 @@
-"""A whole name server on a real socket, with real frames."""
+"""A whole name server on the in-memory network, with real frames."""
 
 from __future__ import annotations
 
 import json
-import subprocess
-import sys
 from pathlib import Path
 from typing import Any
 
@@ -267,14 +265,34 @@ async def test_a_setting_may_have_any_name(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("code", "ext", "answer_code", "remark"),
     [
-        (99999, {}, 3, " request type 99999 not supported"),
-        (0, {}, 3, " request type 0 not supported"),
-        (105, {}, 1, "the custom field <topic> is null"),
-        (100, {"namespace": "n", "key": "k"}, 1, "the custom field <value> is null"),
-        (103, {"brokerName": "b", "clusterName": "C", "brokerId": "x"}, 1, "<brokerId> is not a number"),
-        (103, {"brokerName": "b", "clusterName": "C", "brokerAddr": "a", "brokerId": "-1"}, 1, "out of range"),
-        (103, {"bodyCrc32": "12345"}, 1, "crc32 not match"),
-        (100, {"namespace": "n", "key": "k", "value": "v" * 70_000}, 1, "over the control plane's limit"),
+        (99999, {}, ResponseCode.REQUEST_CODE_NOT_SUPPORTED, " request type 99999 not supported"),
+        (0, {}, ResponseCode.REQUEST_CODE_NOT_SUPPORTED, " request type 0 not supported"),
+        (RequestCode.GET_ROUTEINFO_BY_TOPIC, {}, ResponseCode.SYSTEM_ERROR, "the custom field <topic> is null"),
+        (
+            RequestCode.PUT_KV_CONFIG,
+            {"namespace": "n", "key": "k"},
+            ResponseCode.SYSTEM_ERROR,
+            "the custom field <value> is null",
+        ),
+        (
+            RequestCode.REGISTER_BROKER,
+            {"brokerName": "b", "clusterName": "C", "brokerId": "x"},
+            ResponseCode.SYSTEM_ERROR,
+            "<brokerId> is not a number",
+        ),
+        (
+            RequestCode.REGISTER_BROKER,
+            {"brokerName": "b", "clusterName": "C", "brokerAddr": "a", "brokerId": "-1"},
+            ResponseCode.SYSTEM_ERROR,
+            "out of range",
+        ),
+        (RequestCode.REGISTER_BROKER, {"bodyCrc32": "12345"}, ResponseCode.SYSTEM_ERROR, "crc32 not match"),
+        (
+            RequestCode.PUT_KV_CONFIG,
+            {"namespace": "n", "key": "k", "value": "v" * 70_000},
+            ResponseCode.SYSTEM_ERROR,
+            "over the control plane's limit",
+        ),
     ],
 )
 async def test_bad_requests_get_an_answer(
@@ -301,7 +319,13 @@ async def test_switched_off_topic_lists(tmp_path: Path) -> None:
     async with name_server(tmp_path) as running:
         peer = await running.connect()
         await peer.ask(RequestCode.UPDATE_NAMESRV_CONFIG, b"enableAllTopicList=false\nenableTopicList=false")
-        for code in (206, 224, 311, 312, 313):
+        for code in (
+            RequestCode.GET_ALL_TOPIC_LIST_FROM_NAMESERVER,
+            RequestCode.GET_TOPICS_BY_CLUSTER,
+            RequestCode.GET_UNIT_TOPIC_LIST,
+            RequestCode.GET_HAS_UNIT_SUB_TOPIC_LIST,
+            RequestCode.GET_HAS_UNIT_SUB_UNUNIT_TOPIC_LIST,
+        ):
             answer = await peer.ask(code, cluster="C")
             assert (answer.code, answer.remark) == (ResponseCode.SYSTEM_ERROR, "disable")
 
@@ -318,9 +342,3 @@ async def test_a_taken_port_and_a_taken_folder_are_named(tmp_path: Path) -> None
             async with trio.open_nursery() as nursery:
                 await nursery.start(NameServer(env, NamesrvConfig(("127.0.0.1", 0), str(tmp_path / "ns0"))).run)
         assert caught.group_contains(Locked, match="is in use by process")
-
-
-def test_a_single_name_server_does_not_load_the_replication_library() -> None:
-    program = "import sys, namesrv.server; print('pysyncobj' in sys.modules)"
-    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
-    assert done.stdout == "False\n"

@@ -132,7 +132,9 @@ def test_a_number_of_a_send_that_no_java_int_holds_is_refused() -> None:
     ext = {"a": "g", "b": "t", "c": "", "d": "4", "e": "0", "f": "0", "g": "1", "h": "0", "i": "", "j": "0", "l": "3"}
     for name in "defhjl":
         with pytest.raises(HeaderError, match="out of range"):
-            decode_send(json_frame({"code": 310, "opaque": 1, "extFields": {**ext, name: "8589934592"}}))
+            decode_send(
+                json_frame({"code": RequestCode.SEND_MESSAGE_V2, "opaque": 1, "extFields": {**ext, name: "8589934592"}})
+            )
 
 
 def test_deeply_nested_header_is_refused() -> None:
@@ -154,11 +156,11 @@ def test_length_over_the_limit_is_refused_before_anything_is_collected() -> None
 def test_the_largest_frame_passes() -> None:
     body = bytes(FRAME_LIMIT_BYTES - 200)
     reader = FrameReader()
-    data = encode_request(10, 1, {"a": "b"}, body)
+    data = encode_request(RequestCode.SEND_MESSAGE, 1, {"a": "b"}, body)
     frames = [frame for start in range(0, len(data), 262_144) for frame in reader.cut(data[start : start + 262_144])]
     assert [len(frame[2]) for frame in frames] == [len(body)]
     with pytest.raises(RemoteProtocolError):
-        encode_request(10, 1, {"a": "b"}, bytes(FRAME_LIMIT_BYTES))
+        encode_request(RequestCode.SEND_MESSAGE, 1, {"a": "b"}, bytes(FRAME_LIMIT_BYTES))
 
 
 def json_frame(header: dict[str, Any], body: bytes = b"") -> tuple[int, bytes, bytes]:
@@ -167,7 +169,7 @@ def json_frame(header: dict[str, Any], body: bytes = b"") -> tuple[int, bytes, b
 
 def test_node_client_sends_numbers_and_booleans() -> None:
     header = {
-        "code": 310,
+        "code": RequestCode.SEND_MESSAGE_V2,
         "language": "JAVA",
         "opaque": 3,
         "flag": 0,
@@ -186,7 +188,7 @@ def test_node_client_sends_numbers_and_booleans() -> None:
     pull = decode_pull(
         json_frame(
             {
-                "code": 11,
+                "code": RequestCode.PULL_MESSAGE,
                 "opaque": 1,
                 "extFields": {
                     "consumerGroup": "g",
@@ -207,7 +209,7 @@ def test_node_client_sends_numbers_and_booleans() -> None:
 
 
 def test_members_may_be_missing() -> None:
-    command = decode_frame(json_frame({"code": 105, "opaque": 8}))
+    command = decode_frame(json_frame({"code": RequestCode.GET_ROUTEINFO_BY_TOPIC, "opaque": 8}))
     assert (command.flag, command.version, command.language, command.remark, command.ext) == (0, 0, "JAVA", None, {})
     command = decode_frame(json_frame({"code": "105", "opaque": 8, "language": None, "extFields": None, "more": [1]}))
     assert (command.code, command.language, command.ext) == (RequestCode.GET_ROUTEINFO_BY_TOPIC, "OTHER", {})
@@ -222,7 +224,16 @@ LONG = {
 }  # fmt: skip
 
 
-@pytest.mark.parametrize("code", [10, 310, 320, 324, 325])
+@pytest.mark.parametrize(
+    "code",
+    [
+        RequestCode.SEND_MESSAGE,
+        RequestCode.SEND_MESSAGE_V2,
+        RequestCode.SEND_BATCH_MESSAGE,
+        RequestCode.SEND_REPLY_MESSAGE,
+        RequestCode.SEND_REPLY_MESSAGE_V2,
+    ],
+)
 @pytest.mark.parametrize("ext", [SHORT, LONG], ids=["letters", "long names"])
 @pytest.mark.parametrize("serialize", [0, 1])
 def test_both_send_forms_under_every_code(code: int, ext: dict[str, str], serialize: int) -> None:
@@ -230,13 +241,13 @@ def test_both_send_forms_under_every_code(code: int, ext: dict[str, str], serial
     header = decode_send(frame)
     assert (header.producer_group, header.topic, header.properties) == ("g", "t", "p")
     assert (header.code, header.opaque, header.flag, header.version) == (code, 5, 2, 317)
-    assert header.batch == (code == 320)
+    assert header.batch == (code == RequestCode.SEND_BATCH_MESSAGE)
 
 
 def test_batch_of_an_old_go_client_without_a_template() -> None:
     for template in ({"c": "", "d": ""}, {"c": "", "d": "0"}, {}):
         ext = {key: value for key, value in SHORT.items() if key not in "cd"} | template
-        header = decode_send(FrameReader().cut(encode_command(Command(320, 5, ext=ext)))[0])
+        header = decode_send(FrameReader().cut(encode_command(Command(RequestCode.SEND_BATCH_MESSAGE, 5, ext=ext)))[0])
         assert (header.default_topic, header.default_topic_queue_nums, header.batch) == ("", 0, True)
 
 
@@ -244,18 +255,22 @@ def test_batch_of_an_old_go_client_without_a_template() -> None:
 @pytest.mark.parametrize("serialize", [0, 1])
 def test_missing_required_send_field_is_a_header_error(missing: str, serialize: int) -> None:
     ext = {key: value for key, value in SHORT.items() if key != missing}
-    (frame,) = FrameReader().cut(encode_command(Command(310, 5, ext=ext, serialize=serialize)))
+    (frame,) = FrameReader().cut(encode_command(Command(RequestCode.SEND_MESSAGE_V2, 5, ext=ext, serialize=serialize)))
     with pytest.raises(HeaderError):
         decode_send(frame)
 
 
 @pytest.mark.parametrize("value", ["x", "1.5", "99999999999999999999", "2147483648", "1_0", "٣"])
 def test_unreadable_numbers_are_header_errors(value: str) -> None:
-    (frame,) = FrameReader().cut(encode_command(Command(310, 5, ext=SHORT | {"e": value})))
+    (frame,) = FrameReader().cut(encode_command(Command(RequestCode.SEND_MESSAGE_V2, 5, ext=SHORT | {"e": value})))
     with pytest.raises(HeaderError, match="<e>"):
         decode_send(frame)
     with pytest.raises(HeaderError, match="queueId"):
-        decode_pull(FrameReader().cut(encode_command(Command(11, 5, ext={"consumerGroup": "g", "topic": "t"})))[0])
+        decode_pull(
+            FrameReader().cut(
+                encode_command(Command(RequestCode.PULL_MESSAGE, 5, ext={"consumerGroup": "g", "topic": "t"}))
+            )[0]
+        )
 
 
 def test_header_fields_by_type() -> None:
@@ -294,7 +309,7 @@ def test_send_answer_is_what_the_general_encoder_would_say(opaque: int, queue: i
 
 
 def test_pull_answer_head_counts_the_body_that_follows() -> None:
-    head = format_pull_response_head(9, 0, "FOUND", 43, 0, 44, 5, 1)
+    head = format_pull_response_head(9, ResponseCode.SUCCESS, "FOUND", 43, 0, 44, 5, 1)
     answer = one(head + b"12345")
     assert bytes(answer.body) == b"12345"
     assert answer.remark == "FOUND"

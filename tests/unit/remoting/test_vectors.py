@@ -446,7 +446,9 @@ def test_tag_codes(vector: dict[str, Any]) -> None:
 def test_fields_reach_the_server_as_they_were_signed(vector: dict[str, Any]) -> None:
     body = bytes.fromhex(vector["body_hex"] or "")
     for serialize in (0, 1):
-        frame = encode_command(Command(11, 1, ext=vector["extFields"], body=body, serialize=serialize))
+        frame = encode_command(
+            Command(RequestCode.PULL_MESSAGE, 1, ext=vector["extFields"], body=body, serialize=serialize)
+        )
         command = decode_frame(FrameReader().cut(frame)[0])
         signed = "".join(command.ext[name] for name in sorted(command.ext) if name != "Signature").encode()
         mac = hmac.new(vector["secretKey"].encode(), signed + bytes(command.body), hashlib.sha1).digest()

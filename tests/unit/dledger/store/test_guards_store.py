@@ -136,30 +136,37 @@ async def test_4_6_a_trimmed_log_without_its_base_record_lacks_its_beginning(tmp
 
 
 @pytest.mark.parametrize("lost", [1, 3, 99])
-async def test_4_6_a_log_whose_first_segments_are_lost_with_their_rows_is_repaired_to_the_byte(
+def test_4_6_a_log_whose_first_segments_are_lost_with_their_rows_is_repaired_to_the_byte(
     tmp_path: Path, lost: int
 ) -> None:
-    await write_log(tmp_path / "whole", ENTRIES)
+    trio.run(write_log, tmp_path / "whole", ENTRIES)
     work = copied(tmp_path / "whole", tmp_path / "work")
     for sub in ("log", "rows"):
         for path in sorted((work / sub).iterdir())[:lost]:
             path.unlink()
     bench = Bench(work, ENTRIES, ENTRIES[-1].index)
-    store, recovered = await opened(test_env(work), work)
-    assert recovered.faults[0].first_index == 1
-    if lost < 99:
-        with pytest.raises(EntryDamaged):
-            store.config_entries(0)
-    store.abandon()
-    await trio.to_thread.run_sync(bench.heal)
+
+    async def check_damaged() -> None:
+        store, recovered = await opened(test_env(work), work)
+        assert recovered.faults[0].first_index == 1
+        if lost < 99:
+            with pytest.raises(EntryDamaged):
+                store.config_entries(0)
+        store.abandon()
+
+    async def check_repaired() -> None:
+        store, recovered = await opened(test_env(work), work)
+        assert not recovered.faults and store.last_index == (len(ENTRIES) if lost < 99 else 0)
+        if lost == 99:
+            await append(store, ENTRIES)
+        await store.close()
+        assert read_all((await opened(test_env(work), work))[0]) == ENTRIES
+
+    trio.run(check_damaged)
+    bench.heal()
     if lost < 99:
         assert log_files(work) == log_files(tmp_path / "whole")
-    store, recovered = await opened(test_env(work), work)
-    assert not recovered.faults and store.last_index == (len(ENTRIES) if lost < 99 else 0)
-    if lost == 99:
-        await append(store, ENTRIES)
-    await store.close()
-    assert read_all((await opened(test_env(work), work))[0]) == ENTRIES
+    trio.run(check_repaired)
 
 
 # Recovery

@@ -6,12 +6,13 @@ from __future__ import annotations
 import os
 import random
 import shutil
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from pathlib import Path
+from typing import Any
 
 import pytest
 import trio
-from trio.testing import MockClock
+from attrs import evolve
 
 from dledger.store.faults import EntryDamaged, read_suspects
 from dledger.store.repair import write_repair
@@ -29,6 +30,7 @@ from tests.support.dledger.store_kit import (
     write_log,
 )
 from tests.support.env import test_env
+from tests.support.virtual import THREAD_S
 
 ENTRIES = some_entries(Framer(), random.Random(21), 60, 1)
 LAST_BASE = ENTRIES[-1].position // SEGMENT * SEGMENT
@@ -88,7 +90,7 @@ async def test_a_file_that_is_not_in_its_place_any_more_is_noticed(
             again.abandon()
 
 
-async def test_files_are_looked_at_once_a_minute(tmp_path: Path, autojump_clock: MockClock) -> None:
+async def test_files_are_looked_at_once_a_minute(tmp_path: Path) -> None:
     await write_log(tmp_path, ENTRIES)
     store, _ = await opened(test_env(tmp_path), tmp_path)
     there = store.check_files
@@ -104,7 +106,7 @@ async def test_files_are_looked_at_once_a_minute(tmp_path: Path, autojump_clock:
     began = trio.current_time()
     with pytest.raises(EntryDamaged):
         await store.watch_files()
-    assert looked == pytest.approx([60, 120, 180])
+    assert looked == pytest.approx([60, 120 + THREAD_S, 180 + 2 * THREAD_S])
     store.abandon()
 
 
@@ -145,19 +147,25 @@ async def test_a_file_that_goes_while_it_is_looked_at_ends_nobody(
 async def test_a_file_that_a_trim_or_a_cut_removes_is_no_damage(tmp_path: Path) -> None:
     await write_log(tmp_path, ENTRIES)
     store, _ = await opened(test_env(tmp_path), tmp_path)
-    there = store._displaced
+    env = store._env
+    changes: list[Callable[[], Awaitable[None]]] = [
+        lambda: store.trim(2 * SEGMENT),
+        lambda: store.cut(ENTRIES[-20].index),
+    ]
 
-    def after(action: Callable[[], object], segments: list[object]) -> dict[int, str]:
-        action()
-        found = there(segments)  # type: ignore[arg-type]
+    async def after_a_change(function: Callable[..., Any], *args: object) -> Any:
+        """Remove files after the check has listed its segments, and before it examines them."""
+        store._env = env
+        assert function == store._displaced
+        await changes.pop(0)()
+        found = await env.run_in_thread(function, *args)
         assert found
         return found
 
-    for change in (lambda: store.trim(2 * SEGMENT), lambda: store.cut(ENTRIES[-20].index)):
-        store._displaced = lambda segments, change=change: after(  # type: ignore[method-assign]
-            lambda: trio.from_thread.run(change), segments
-        )
+    for _ in range(2):
+        store._env = evolve(env, run_in_thread=after_a_change, wait_in_thread=after_a_change)
         await store.check_files()
+    assert not changes
     store.abandon()
 
 

@@ -64,7 +64,7 @@ def test_the_true_ends_of_replaced_segments_are_reported_and_a_twin_repairs_them
     assert log_files(work) == log_files(logs.folder / "whole")
 
 
-@settings(max_examples=25, derandomize=True, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
+@settings(max_examples=25, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(damages=st.lists(DAMAGE, min_size=1, max_size=3))
 @example(damages=TWO_STALE)
 @example(damages=[*TWO_STALE, ("rows", 3, "flip", 0, 1)])

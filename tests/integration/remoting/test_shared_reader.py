@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import select
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from itertools import pairwise
@@ -10,6 +11,7 @@ import pytest
 import trio
 from attrs import evolve
 
+from quorate.remoting.codes import RequestCode
 from quorate.remoting.command import Command, encode_command
 from quorate.remoting.connection import Connection
 from quorate.remoting.frames import Frame
@@ -20,12 +22,11 @@ from quorate.runtime.clock import RealClock
 from quorate.runtime.logs import get_logger
 from quorate.runtime.model import Env, Stream
 from quorate.runtime.readable import CAN_WATCH
-from tests.support.env import test_env as make_env
-from tests.support.env import wait_until
+from tests.support.env import HANG_S, test_env, wait_until
 
 pytestmark = pytest.mark.skipif(not CAN_WATCH, reason="this system cannot watch many sockets through one descriptor")
 
-REQUEST = encode_command(Command(12, 1))
+REQUEST = encode_command(Command(RequestCode.QUERY_MESSAGE, 1))
 
 
 class Busy:
@@ -61,11 +62,11 @@ class Busy:
 
 @asynccontextmanager
 async def clients_of(handler: Busy, count: int) -> AsyncIterator[list[Stream]]:
-    env: Env = evolve(make_env(), clock=RealClock(lambda: handler.now))
+    env: Env = evolve(test_env(), clock=RealClock(lambda: handler.now))
     listener = await env.net.listen("127.0.0.1", 0)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(lambda: serve(env, listener, handler, log=get_logger("test")))
-        streams = [await env.net.dial(*listener.address) for _ in range(count)]
+        streams = [await env.net.dial(*listener.address, timeout=HANG_S) for _ in range(count)]
         await wait_until(lambda: len(handler.opened) == count, what="all connections")
         yield streams
         for stream in streams:
@@ -73,11 +74,20 @@ async def clients_of(handler: Busy, count: int) -> AsyncIterator[list[Stream]]:
         nursery.cancel_scope.cancel()
 
 
+def send_from_all(handler: Busy, streams: list[Stream]) -> None:
+    """Send a request on each stream, and block the event loop until all of them have reached the server's sockets."""
+    for stream in streams:
+        stream.send_nowait([REQUEST])
+    for connection in handler.opened:
+        poll = select.poll()
+        poll.register(connection._stream.descriptor, select.POLLIN)
+        assert poll.poll(HANG_S * 1000)
+
+
 async def test_what_many_clients_send_at_once_is_submitted_together() -> None:
     handler = Busy()
     async with clients_of(handler, 8) as streams:
-        for stream in streams:
-            stream.send_nowait([REQUEST])
+        send_from_all(handler, streams)
         await wait_until(lambda: handler.reads == 8, what="all requests")
         assert handler.reads_done == 1
 
@@ -85,10 +95,9 @@ async def test_what_many_clients_send_at_once_is_submitted_together() -> None:
 async def test_other_tasks_go_on_before_all_clients_are_served() -> None:
     handler = Busy(seconds=AT_MOST_S * 0.6)
     async with clients_of(handler, 10) as streams:
-        for stream in streams:
-            stream.send_nowait([REQUEST])
+        send_from_all(handler, streams)
         seen = [0]
-        with trio.fail_after(5):
+        with trio.fail_after(HANG_S):
             while seen[-1] < 10:
                 await trio.lowlevel.checkpoint()
                 seen.append(handler.reads)
@@ -117,7 +126,6 @@ async def test_a_connection_that_ends_in_the_same_pass_is_read_no_more() -> None
 
     handler = Jealous()
     async with clients_of(handler, 5) as streams:
-        for stream in streams:
-            stream.send_nowait([REQUEST])
+        send_from_all(handler, streams)
         await wait_until(lambda: len(handler.closed) == 4, what="the end of the others")
         assert handler.reads == 1

@@ -1,0 +1,172 @@
+"""The replicated control plane: three name servers in one process, and hostile bytes on its port."""
+
+from __future__ import annotations
+
+import gc
+import pickle
+import socket
+import struct
+import subprocess
+import sys
+import zlib
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import pytest
+import trio
+
+from namesrv.registry import Outcome, OutcomeUnknown, RegistryUnavailable
+from tests.support.env import HANG_S, wait_until
+from tests.support.replicated_registry import Member, Touch
+
+pytestmark = pytest.mark.filterwarnings("ignore::ResourceWarning")  # The library leaves its sockets to the collector.
+
+PROPOSAL_S = "namesrv.registry_pysyncobj.PROPOSAL_S"
+
+
+@pytest.fixture(autouse=True)
+def patient_proposals(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A proposal that must succeed waits for an election, however long that takes."""
+    monkeypatch.setattr(PROPOSAL_S, HANG_S)
+
+
+@pytest.fixture(autouse=True)
+def collected_sockets() -> Iterator[None]:
+    """Collect the library's sockets here, so that their warnings cannot fail a later test."""
+    yield
+    gc.collect()
+
+
+def free_ports(count: int) -> list[int]:
+    held = [socket.socket() for _ in range(count)]
+    for one in held:
+        one.bind(("127.0.0.1", 0))
+    ports = [one.getsockname()[1] for one in held]
+    for one in held:
+        one.close()
+    return ports
+
+
+@asynccontextmanager
+async def members(folder: Path, peers: dict[str, tuple[str, int]]) -> AsyncIterator[list[Member]]:
+    async with trio.open_nursery() as nursery:
+        started = [Member(name, peers, folder) for name in peers]
+        for member in started:
+            await nursery.start(member.run)
+        yield started
+        for member in started:
+            await member.stop()
+
+
+def three() -> dict[str, tuple[str, int]]:
+    return {f"ns{number}": ("127.0.0.1", port) for number, port in enumerate(free_ports(3))}
+
+
+async def test_three_name_servers_agree_and_remember(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    peers = three()
+    async with members(tmp_path, peers) as nodes:
+        first, second, third = nodes
+        assert await first.registry.propose(("kv_put", "ns", "k", "v1")) == Outcome(1, True)
+        assert await second.registry.propose(("kv_put", "ns", "k", "v2")) == Outcome(2, True)
+        assert await third.registry.propose(("wipe", "broker-a")) == Outcome(3, True)
+        await wait_until(lambda: all(node.registry.state.version == 3 for node in nodes), what="agreement")
+        assert {node.registry.state.snapshot() for node in nodes} == {first.registry.state.snapshot()}
+        await wait_until(lambda: not any(node.registry.stale for node in nodes), what="a quorum on every node")
+
+        await third.stop()
+        assert await first.registry.propose(("unwipe", "broker-a")) == Outcome(4, True)
+        await second.stop()
+        await wait_until(lambda: first.registry.stale, what="the loss of the quorum")
+        with monkeypatch.context() as patch, pytest.raises(RegistryUnavailable, match="no quorum"):
+            patch.setattr(PROPOSAL_S, 1.0)
+            await first.registry.propose(("kv_put", "ns", "k", "lost"))
+        assert first.registry.state.kv == {"ns": {"k": "v2"}}  # reading goes on
+    async with members(tmp_path, peers) as nodes:
+        for node in nodes[:1]:
+            assert node.registry.state.version >= 4  # from the mirror, before any quorum
+        await wait_until(lambda: all(node.registry.state.version >= 4 for node in nodes), what="catching up")
+        assert await nodes[2].registry.propose(("kv_put", "ns", "again", "v")) == Outcome(5, True)
+        assert nodes[2].registry.state.kv == {"ns": {"k": "v2", "again": "v"}}  # and not "lost"
+        assert nodes[2].registry.state.wiped == {}
+
+
+async def test_a_hostile_pickle_on_the_port_is_not_executed(tmp_path: Path) -> None:
+    peers = three()
+    trap = tmp_path / "executed"
+    pickled = pickle.dumps(Touch(trap), 2)
+    pickle.loads(pickled).close()
+    assert trap.exists()  # the trap works where unpickling is not restricted ...
+    trap.unlink()
+    async with members(tmp_path, peers) as nodes:
+        await nodes[0].registry.propose(("kv_put", "ns", "k", "v"))
+        for host, port in peers.values():
+            stream = await trio.open_tcp_stream(host, port)
+            data = zlib.compress(pickled)
+            await stream.send_all(struct.pack("i", len(data)) + data)
+            with trio.fail_after(HANG_S):
+                assert await stream.receive_some() == b""  # ... and here the connection just ends
+            await stream.aclose()
+        assert not trap.exists()
+        await nodes[1].registry.propose(("kv_put", "ns", "k", "w"))
+        await wait_until(lambda: nodes[0].registry.state.kv == {"ns": {"k": "w"}}, what="the change")
+
+
+def test_an_unrestricted_library_is_refused() -> None:
+    program = "import pysyncobj\ntry:\n    import namesrv.registry_pysyncobj\nexcept ImportError as e:\n    print(e)"
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True, timeout=HANG_S)
+    assert done.stdout == "pysyncobj was imported before its unpickler could be restricted\n"
+
+
+async def test_a_change_that_was_refused_for_want_of_a_quorum_never_takes_effect(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(PROPOSAL_S, 1.0)
+    peers = three()
+    async with trio.open_nursery() as nursery:
+        alone, *others = [Member(name, peers, tmp_path) for name in peers]
+        await nursery.start(alone.run)
+        with pytest.raises(RegistryUnavailable) as caught:
+            await alone.registry.propose(("kv_put", "ns", "refused", "v"))
+        assert not isinstance(caught.value, OutcomeUnknown)
+        for member in others:
+            await nursery.start(member.run)
+        monkeypatch.setattr(PROPOSAL_S, HANG_S)
+        assert await others[0].registry.propose(("kv_put", "ns", "k", "v")) == Outcome(1, True)
+        await wait_until(lambda: alone.registry.state.version == 1, what="the change")
+        assert alone.registry.state.kv == {"ns": {"k": "v"}}
+        for member in (alone, *others):
+            await member.stop()
+
+
+async def test_a_taken_peer_port_is_an_error_at_start(tmp_path: Path) -> None:
+    peers = three()
+    member = Member("ns0", peers, tmp_path)
+    with socket.socket() as holder:
+        holder.bind(peers["ns0"])
+        holder.listen()
+        with pytest.raises(OSError, match=f"cannot listen on 127.0.0.1:{peers['ns0'][1]}"):
+            await member.registry.run()
+
+
+async def test_a_full_disk_refuses_a_change_with_the_reason(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with members(tmp_path, three()) as nodes:
+        await nodes[0].registry.propose(("kv_put", "ns", "k", "v"))
+        monkeypatch.setattr("quorate.runtime.files.RealFiles.free_space", lambda self, path: (4096, 1 << 30))
+        with pytest.raises(RegistryUnavailable, match="ns0 is full"):
+            await nodes[0].registry.propose(("kv_put", "ns", "k", "w"))
+        assert nodes[0].registry.state.kv == {"ns": {"k": "v"}}
+
+
+async def test_the_peer_port_opens_again_after_a_failed_accept(tmp_path: Path) -> None:
+    peers = three()
+    async with members(tmp_path, peers) as nodes:
+        await nodes[0].registry.propose(("kv_put", "ns", "k", "v"))
+        nodes[0].registry._library._SyncObj__transport._server.unbind()  # what the library does then
+
+        def is_open() -> bool:
+            with socket.socket() as caller:
+                return caller.connect_ex(peers["ns0"]) == 0
+
+        await wait_until(is_open, what="the port")
+        assert await nodes[0].registry.propose(("kv_put", "ns", "k", "w")) == Outcome(2, True)

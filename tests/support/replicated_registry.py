@@ -1,0 +1,42 @@
+"""A member of the name servers' replicated registry, and an object that is unsafe to unpickle."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import trio
+
+from namesrv.config import NamesrvConfig
+from namesrv.mirror import Mirror
+from namesrv.registry_pysyncobj import ReplicatedRegistry
+from tests.support.env import test_env
+
+
+class Touch:
+    """Runs code when it is unpickled, as an attacker's object would."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = str(path)
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return open, (self._path, "w")
+
+
+class Member:
+    def __init__(self, name: str, peers: dict[str, tuple[str, int]], folder: Path) -> None:
+        env = test_env(folder)
+        self.folder = folder / name
+        self.folder.mkdir(exist_ok=True)
+        config = NamesrvConfig(("127.0.0.1", 0), str(self.folder), name, peers)
+        self.registry = ReplicatedRegistry(env, config, Mirror(env.files, str(self.folder / "control.cbor")))
+        self.scope = trio.CancelScope()
+        self.done = trio.Event()
+
+    async def run(self, *, task_status: trio.TaskStatus[None]) -> None:
+        with self.scope:
+            await self.registry.run(task_status=task_status)
+        self.done.set()
+
+    async def stop(self) -> None:
+        self.scope.cancel()
+        await self.done.wait()
