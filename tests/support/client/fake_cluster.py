@@ -1,4 +1,4 @@
-"""A name server and brokers in memory, behind real sockets: enough of RocketMQ to test the client against.
+"""A fake name server and fake brokers on the network of an `Env`: enough of RocketMQ to test the client.
 
 Each broker group has any number of nodes sharing one state, as replicas do; one of them leads. The state can be told to
 misbehave: refuse with a code, swallow requests, lose its leader.

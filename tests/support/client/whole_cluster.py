@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
@@ -31,3 +32,8 @@ async def whole_cluster(folder: Path, **settings: Any) -> AsyncIterator[tuple[qu
             await cluster.leader()
             yield mq, namesrv, cluster
         nursery.cancel_scope.cancel()
+
+
+def now(mq: quorate.Client) -> datetime:
+    """Return the time on the client's wall clock, which is virtual in unit tests."""
+    return datetime.fromtimestamp(mq.clock.wall_ms() / 1000, UTC)

@@ -2,23 +2,14 @@
 
 from __future__ import annotations
 
-import errno
 import json
-import os
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
-import trio
 
 import quorate.__main__
 from quorate.cli.main import VERBS
-from quorate.cli.run import run
 from quorate.cluster.config import default_text
-from quorate.cluster.layout import Layout, UpState, write_up_state
-from quorate.runtime.processes import own_process_id
-from quorate.runtime.real import real_env
 from tests.support.cli import invoke
 
 
@@ -39,13 +30,6 @@ def test_each_verb_has_help_with_examples(verb: str) -> None:
     assert VERBS[verb][1].rstrip(".").split()[0] in result.output
 
 
-def test_help_imports_nothing_heavy() -> None:
-    heavy = ("trio", "rich", "cattrs", "structlog", "msgspec")
-    code = f"import sys; import quorate.cli.main; print([name for name in {heavy} if name in sys.modules])"
-    ran = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
-    assert ran.stdout.strip() == "[]"
-
-
 def test_misspelt_verb_is_met_with_the_nearest() -> None:
     result = invoke("staus")
     assert result.exit_code == 2
@@ -57,13 +41,6 @@ def test_version() -> None:
     assert set(document) == {"quorate", "python", "trio"}
     assert document["quorate"] in invoke("version").output
     assert document["quorate"] in invoke("--version").output
-
-
-@pytest.mark.parametrize("shell", ["bash", "zsh", "fish"])
-def test_completion(shell: str) -> None:
-    result = invoke("completion", shell)
-    assert result.exit_code == 0
-    assert "_QUORATE_COMPLETE" in result.output
 
 
 @pytest.mark.parametrize("verb", [["ps"], ["down"], ["status"], ["kill", "leader"], ["restart", "n1"]])
@@ -78,17 +55,6 @@ def test_nothing_runs(verb: list[str], tmp_path: Path) -> None:
     document = json.loads(result.stderr)
     assert document["exit_code"] == 3
     assert "no cluster runs" in document["error"]
-
-
-def test_a_dead_supervisor_is_no_cluster(tmp_path: Path) -> None:
-    ended = subprocess.Popen([sys.executable, "-S", "-c", ""])
-    ended.wait()
-    gone = type(own_process_id())(pid=ended.pid, started_ticks=1)
-    state = UpState(
-        supervisor=gone, namesrv="127.0.0.1:1", control="", restarts_dead_nodes=True, ephemeral=False, started_ms=0
-    )
-    write_up_state(real_env().files, Layout(str(tmp_path)), state)
-    assert invoke("ps", "--data", str(tmp_path)).exit_code == 3
 
 
 @pytest.mark.parametrize(
@@ -172,36 +138,6 @@ def test_unwritable_data_folder(tmp_path: Path) -> None:
         assert result.exit_code == 1
         assert "cannot write to data folder" in result.stderr
         assert "--data DIR" in result.stderr
-
-
-def test_a_reader_that_has_gone_is_no_error() -> None:
-    """`quorate consume ... | head`"""
-
-    async def print_in_a_task() -> None:
-        async with trio.open_nursery():
-            raise BrokenPipeError
-
-    with pytest.raises(BrokenPipeError):
-        run(print_in_a_task)
-    reading, writing = os.pipe()
-    os.close(reading)
-    ran = subprocess.run([sys.executable, "-m", "quorate", "version"], stdout=writing, stderr=subprocess.PIPE)
-    os.close(writing)
-    assert (ran.returncode, ran.stderr) == (0, b"")
-
-
-def test_output_for_which_there_is_no_room_is_one_sentence() -> None:
-    """`quorate consume orders --group copy > /mnt/full/orders`"""
-
-    async def print_in_a_task() -> None:
-        async with trio.open_nursery():
-            raise OSError(errno.ENOSPC, "No space left on device")
-
-    with pytest.raises(OSError, match="No space"):
-        run(print_in_a_task)
-    with open("/dev/full", "wb") as full:
-        ran = subprocess.run([sys.executable, "-m", "quorate", "version"], stdout=full, stderr=subprocess.PIPE)
-    assert (ran.returncode, ran.stderr) == (1, b"quorate: the disk is full: the output could not be written\n")
 
 
 def test_ctrl_c_before_the_command_has_begun_leaves_no_traceback(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -6,20 +6,20 @@ import sys
 
 import pytest
 import trio
-from trio.testing import MockClock
 
 from quorate.cli.consume import explained_silence
-from quorate.runtime.real import real_env
+from tests.support.env import test_env as make_env
 
 
 async def test_who_waits_at_a_terminal_learns_for_what(
-    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], autojump_clock: MockClock
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
+    env = make_env()
     monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
-    async with explained_silence(real_env().clock, "last", False) as silence:
+    async with explained_silence(env.clock, "last", False) as silence:
         silence.cancel()  # a message came
         await trio.sleep(10)
     assert capsys.readouterr().err == ""
-    async with explained_silence(real_env().clock, "last", False):
+    async with explained_silence(env.clock, "last", False):
         await trio.sleep(10)
     assert capsys.readouterr().err == "waiting for new messages; --from-start gives a new group the old ones too\n"

@@ -72,7 +72,7 @@ async def test_a_small_terminal_shows_each_node_on_a_line_and_the_newest_events(
     assert lines[5].endswith("event 5")
 
 
-async def test_a_terminal_that_changes_its_size_is_drawn_afresh(tmp_path: Path, autojump_clock: MockClock) -> None:
+async def test_a_terminal_that_changes_its_size_is_drawn_afresh(tmp_path: Path) -> None:
     shown = io.StringIO()
     console = Console(file=shown, force_terminal=True, width=80, height=24)
     view = view_on(console, tmp_path)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import signal
 import sys
 from collections.abc import AsyncIterator, Awaitable
@@ -22,6 +21,7 @@ from quorate.cli import produce as produce_module
 from quorate.cli.main import cli
 from quorate.cli.outgoing import BODY_BYTES_MAX, Given, Outgoing
 from quorate.cli.produce import Sending, messages_of
+from quorate.remoting.codes import ResponseCode
 from quorate.remoting.message import Message
 
 
@@ -80,7 +80,7 @@ def test_marks_line_ends_and_empty_lines_are_no_messages(broker: Broker, encodin
 
 
 def test_a_refused_line_is_named_and_does_not_stop_the_rest(broker: Broker) -> None:
-    broker.refuse[b"large"] = quorate.SendRefused(13, "the message is illegal", "127.0.0.1:2")
+    broker.refuse[b"large"] = quorate.SendRefused(ResponseCode.MESSAGE_ILLEGAL, "the message is illegal", "127.0.0.1:2")
     result = produce(b"one\n\nlarge\nthree\n")
     assert result.exit_code == 1
     assert "line 3 not sent" in result.stderr and "1 of 3 lines not sent: 3" in result.stderr
@@ -200,7 +200,7 @@ async def test_what_was_sent_before_a_signal_still_gets_its_receipt(broker: Brok
         async def take(self) -> list[Outgoing]:
             self.times += 1
             if self.times == 2:
-                os.kill(os.getpid(), signal.SIGTERM)
+                signal.raise_signal(signal.SIGTERM)
                 await trio.sleep_forever()
             return [Outgoing(b"one", 1), Outgoing(b"two", 2)]
 

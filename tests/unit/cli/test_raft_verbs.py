@@ -19,6 +19,7 @@ from quorate.cli.exits import Failure
 from quorate.cli.main import cli
 from quorate.cluster.config import default_text
 from quorate.cluster.raft_groups import GroupView, NodeView
+from quorate.remoting.codes import ResponseCode
 from quorate.runtime.real import real_env
 
 JOINING = """
@@ -165,7 +166,7 @@ def test_a_voter_elsewhere_is_refused_and_a_stranger_is_not_removed(monkeypatch:
 async def test_a_backup_that_a_trim_overtakes_says_so(tmp_path: Path) -> None:
     class Trimmed:
         async def backup_chunk(self, address: str, **where: int) -> tuple[bytes, int]:
-            raise quorate.RequestRefused(1, "not committed in one segment of the log", address)
+            raise quorate.RequestRefused(ResponseCode.SYSTEM_ERROR, "not committed in one segment of the log", address)
 
     said = {"committed_position": 4096, "first_position": 0}
     client: Any = SimpleNamespace(admin=SimpleNamespace(raft=Trimmed()))

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import socket
-import threading
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -15,7 +14,7 @@ from namesrv.config import NamesrvConfig
 from namesrv.server import NameServer
 from quorate.cli.main import cli
 from quorate.cluster.config import default_text
-from quorate.runtime.real import real_env
+from tests.support.env import test_env as make_env
 
 VERBS = [
     "produce t x --timeout 0.1",
@@ -45,33 +44,31 @@ VERBS = [
 ]
 
 
-@pytest.fixture(scope="module")
-def lonely_name_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    """Its address. No broker knows it."""
-    config = NamesrvConfig(listen=("127.0.0.1", 0), data_dir=str(tmp_path_factory.mktemp("ns0")))
-    started, found = threading.Event(), []
+@pytest.fixture
+def lonely_name_server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
+    """Return the address of a name server that no broker knows. It runs in the event loop that the command starts."""
+    config = NamesrvConfig(listen=("127.0.0.1", 19876), data_dir=str(tmp_path / "lonely"))
+    env, run = make_env(), trio.run
 
-    async def serve() -> None:
+    async def serve(started: trio.Event) -> None:
         async with trio.open_nursery() as nursery:
-            host, port = await nursery.start(NameServer(real_env(), config).run)
-            found.extend([f"{host}:{port}", trio.lowlevel.current_trio_token(), nursery.cancel_scope])
+            await nursery.start(NameServer(env, config).run)
             started.set()
 
-    thread = threading.Thread(target=trio.run, args=(serve,))
-    thread.start()
-    assert started.wait(10)
-    address, token, scope = found
-    yield address
-    trio.from_thread.run_sync(scope.cancel, trio_token=token)
-    thread.join()
+    async def with_name_server(main: Callable[..., Awaitable[object]], *arguments: object) -> object:
+        started = trio.Event()
+        trio.lowlevel.spawn_system_task(serve, started)
+        await started.wait()
+        return await main(*arguments)
+
+    monkeypatch.setattr(trio, "run", partial(run, with_name_server))
+    return "127.0.0.1:19876"
 
 
-@pytest.fixture(scope="module")
-def silent_address() -> Iterator[str]:
-    """Nothing listens there, and nothing else can while the tests run."""
-    with socket.socket() as taken:
-        taken.bind(("127.0.0.1", 0))
-        yield f"127.0.0.1:{taken.getsockname()[1]}"
+@pytest.fixture
+def silent_address() -> str:
+    """Return an address of the in-memory network at which nothing listens."""
+    return "127.0.0.1:19877"
 
 
 @pytest.mark.parametrize("verb", VERBS)

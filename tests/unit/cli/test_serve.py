@@ -3,49 +3,13 @@
 from __future__ import annotations
 
 import logging
-import subprocess
-import sys
-import time
-from pathlib import Path
-from types import SimpleNamespace
-from typing import Any
 
 import pytest
-import trio
 
 from quorate.cli import serve
 from quorate.cluster.config import parse
 from quorate.cluster.layout import Layout
-from quorate.runtime.free_ports import take_ports
 from quorate.runtime.logs import get_logger
-from quorate.runtime.real import real_env
-
-
-class HoldingService:
-    """Ready at once; then it keeps the loop for a third of a second, and ends."""
-
-    async def run(self, *, task_status: trio.TaskStatus[object] = trio.TASK_STATUS_IGNORED) -> None:
-        task_status.started()
-        for _ in range(20):
-            await trio.lowlevel.checkpoint()
-        time.sleep(0.35)  # noqa: ASYNC251
-        for _ in range(20):
-            await trio.sleep(0.02)
-
-    async def stop(self, drain_s: float) -> None:
-        await trio.lowlevel.checkpoint()
-
-
-async def test_a_step_that_holds_the_loop_is_named_in_the_log(
-    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
-    monkeypatch.setattr(serve, "_service", lambda env, assignment: HoldingService())
-    assignment: Any = SimpleNamespace(node=SimpleNamespace(name="n0"), events=None, supervisor_pid=None)
-    with caplog.at_level(logging.WARNING):
-        await serve._run(real_env(), assignment)
-    lines = [record.getMessage() for record in caplog.records]
-    assert any("loop stalled" in line and "HoldingService.run" in line for line in lines), lines
-
 
 DIALLED = """
 [[namesrv]]
@@ -115,18 +79,3 @@ def test_a_node_that_joins_after_a_founder_moved_is_told_which_cluster_it_is() -
     moved = DIALLED.replace("127.0.0.1:40911", "127.0.0.1:50911")
     assert uuid_of(moved) != founded
     assert uuid_of(moved.replace('name = "broker-a"', f'name = "broker-a"\nidentity = "{founded}"')) == founded
-
-
-def test_a_name_server_names_the_setting_that_it_cannot_use(tmp_path: Path) -> None:
-    config = tmp_path / "cluster.toml"
-    config.write_text(DIALLED)
-    (tmp_path / "ns0").mkdir()
-    (tmp_path / "ns0" / "namesrv.properties").write_text("scanNotActiveBrokerInterval=5s")
-    words = ["serve", "ns0", "--config", str(config), "--data", str(tmp_path), "--port-base"]
-    with take_ports() as base:
-        ran = subprocess.run(
-            [sys.executable, "-m", "quorate", *words, str(base)], capture_output=True, text=True, check=False
-        )
-    assert ran.returncode == 1
-    said = ran.stderr.splitlines()[-1]
-    assert said == f"quorate: ns0: {tmp_path}/ns0/namesrv.properties: scanNotActiveBrokerInterval='5s' is not a number"

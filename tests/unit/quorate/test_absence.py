@@ -2,21 +2,20 @@
 
 from __future__ import annotations
 
-import time
-
 import attrs
 import pytest
-from test_consumer import fill, offsets, take
 from trio.testing import wait_all_tasks_blocked
 
 import quorate
 from quorate import membership
 from quorate.remoting.codes import PULL_COMMIT_OFFSET, RequestCode
 from quorate.runtime.clock import RealClock
-from quorate.runtime.model import Env
+from quorate.runtime.model import Clock, Env
 from tests.support.client.fake_cluster import FakeCluster, fake_cluster
+from tests.support.client.messages import fill, offsets, take
 from tests.support.env import test_env as make_env
 from tests.support.env import wait_until
+from tests.support.virtual import VirtualMachine
 
 LIMIT_S = 0.3
 
@@ -24,28 +23,33 @@ LIMIT_S = 0.3
 class Suspendable(RealClock):
     """While a machine is suspended, only the wall clock goes on."""
 
-    ahead_ms = 0
+    def __init__(self, machine: VirtualMachine, running: Clock) -> None:
+        super().__init__(running.monotonic)
+        self.jump = machine.clock.jump
+        self.ahead_ms = 0
+        self._running = running
 
     def wall_ms(self) -> int:
-        return super().wall_ms() + self.ahead_ms
+        return self._running.wall_ms() + self.ahead_ms
 
 
 @pytest.fixture
-def env(monkeypatch: pytest.MonkeyPatch) -> Env:
+def env(monkeypatch: pytest.MonkeyPatch, virtual_machine: VirtualMachine) -> Env:
     monkeypatch.setattr(membership, "MEMBER_S", LIMIT_S)
     monkeypatch.setattr(membership, "LOCK_VALID_S", LIMIT_S)
     monkeypatch.setattr(membership, "LOCK_RENEW_S", LIMIT_S / 10)
     monkeypatch.setattr(membership, "LOOK_UP_S", LIMIT_S / 10)
     monkeypatch.setattr(membership, "PERSIST_S", LIMIT_S / 10)
-    return attrs.evolve(make_env(), clock=Suspendable())
+    plain = make_env()
+    return attrs.evolve(plain, clock=Suspendable(virtual_machine, plain.clock))
 
 
 def be_away(env: Env, way: str) -> None:
     """No task runs meanwhile, and all timers are due afterwards."""
+    assert isinstance(env.clock, Suspendable)
     if way == "frozen":
-        time.sleep(LIMIT_S * 1.5)
+        env.clock.jump(LIMIT_S * 1.5)
     else:
-        assert isinstance(env.clock, Suspendable)
         env.clock.ahead_ms += int(LIMIT_S * 1500)
 
 

@@ -6,11 +6,11 @@ from datetime import timedelta
 
 import pytest
 import trio
-from test_consumer import fill, offsets
 
 import quorate
 from quorate.arguments import level_of
 from tests.support.client.fake_cluster import fake_cluster
+from tests.support.client.messages import fill, offsets
 from tests.support.env import test_env as make_env
 from tests.support.env import wait_until
 

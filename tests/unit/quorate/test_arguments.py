@@ -6,12 +6,12 @@ from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import pytest
-from test_consumer import fill, take
 
 import quorate
 from quorate.arguments import filters_of, start_of
 from quorate.remoting.message_codec import decode_stored
 from tests.support.client.fake_cluster import fake_cluster
+from tests.support.client.messages import fill, take
 from tests.support.env import test_env as make_env
 
 

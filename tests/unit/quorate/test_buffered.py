@@ -14,24 +14,10 @@ from quorate.remoting.codes import RequestCode, ResponseCode
 from quorate.remoting.command import Command
 from quorate.remoting.message import MessageQueue, string_to_properties
 from quorate.remoting.message_codec import decode_stored, iter_batch
-from tests.support.client.fake_cluster import FakeCluster, GroupState, fake_cluster
+from tests.support.client.fake_cluster import fake_cluster
+from tests.support.client.messages import in_queue, sizes
 from tests.support.env import test_env as make_env
 from tests.support.env import wait_until
-
-
-def sizes(cluster: FakeCluster, group: str = "broker-a") -> list[int]:
-    """Messages in each request, in order."""
-    found = []
-    for _, request in cluster.groups[group].requests:
-        if request.code == RequestCode.SEND_MESSAGE_V2:
-            found.append(1)
-        elif request.code == RequestCode.SEND_BATCH_MESSAGE:
-            found.append(len(list(iter_batch(request.body))))
-    return found
-
-
-def in_queue(state: GroupState, topic: str, queue_id: int) -> list[bytes]:
-    return [decode_stored(record).body for record in state.queues[topic, queue_id]]
 
 
 async def test_messages_leave_in_batches_and_each_has_its_own_receipt() -> None:

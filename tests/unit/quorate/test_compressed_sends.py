@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 import quorate
+from quorate.remoting.codes import RequestCode
 from quorate.remoting.message_codec import decode_stored_many
 from tests.support.client.whole_cluster import whole_cluster
 
@@ -30,7 +31,7 @@ async def stored_size(client: quorate.Client, receipt: quorate.SendReceipt) -> i
         "subscription": "*",
         "subVersion": 0,
     }
-    answer = await client.remoting.invoke(broker, client.remoting.request(11, fields), 3.0)
+    answer = await client.remoting.invoke(broker, client.remoting.request(RequestCode.PULL_MESSAGE, fields), 3.0)
     return len(decode_stored_many(answer.body)[0].body)
 
 

@@ -79,12 +79,3 @@ async def test_the_block_is_named_to_who_leaves_it_out() -> None:
                 raise AssertionError("not reached")
         with pytest.raises(RuntimeError, match=r"use `async with mq\.subscribe"), inbox:
             raise AssertionError("not reached")
-
-
-def test_the_block_is_named_in_scripts_too() -> None:
-    with quorate.blocking.connect("127.0.0.1:9876") as mq:
-        inbox: Any = mq.subscribe("t", group="g")
-        with pytest.raises(AttributeError, match=r"no 'receive' here: use `with mq\.subscribe"):
-            inbox.receive()
-        with pytest.raises(RuntimeError, match=r"use `with mq\.subscribe"):
-            next(iter(inbox))

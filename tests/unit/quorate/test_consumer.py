@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator
-from contextlib import contextmanager
 from typing import Any
 
 import pytest
@@ -13,7 +11,6 @@ import trio
 import quorate
 from quorate import attempts, consumer, membership
 from quorate.client import Client
-from quorate.client_instance import ClientInstance
 from quorate.consumer import ReceivedMessage
 from quorate.process_queue import CACHE_MESSAGES
 from quorate.remoting.bodies import encode_body
@@ -26,37 +23,13 @@ from quorate.remoting.message import SYSFLAG_COMPRESSED, MessageQueue
 from quorate.remoting.message_codec import decode_stored
 from quorate.runtime.model import Env
 from tests.support.client.fake_cluster import FakeCluster, Parked, fake_cluster
+from tests.support.client.messages import fill, offsets, take, without_leader
 from tests.support.env import test_env as make_env
 from tests.support.env import wait_until
 
 
-def fill(cluster: FakeCluster, count: int, *, queues: int = 4, tag: str = "", group: str = "broker-a") -> None:
-    cluster.topics["t"] = queues
-    for number in range(count):
-        properties = (f"TAGS\x01{tag}\x02" if tag else "") + f"UNIQ_KEY\x01id{number}\x02"
-        cluster.groups[group].append("t", number % queues, f"{number}".encode(), properties)
-
-
-def offsets(cluster: FakeCluster, name: str = "g") -> dict[int, int]:
-    return {
-        queue: offset
-        for (group, topic, queue), offset in cluster.groups["broker-a"].offsets.items()
-        if group == name and topic == "t"
-    }
-
-
 def parked_now(cluster: FakeCluster) -> list[Parked]:
     return [parked for node in cluster.groups["broker-a"].nodes.values() for parked in node.parked]
-
-
-async def take(inbox: quorate.Inbox, count: int) -> list[bytes]:
-    bodies: list[bytes] = []
-    with trio.fail_after(10):
-        async for message in inbox:
-            bodies.append(message.body)
-            if len(bodies) == count:
-                break
-    return bodies
 
 
 async def test_consumes_everything_once_and_stores_offsets_on_leaving() -> None:
@@ -608,7 +581,14 @@ async def test_refused_pulls_are_repeated() -> None:
     env = make_env()
     async with fake_cluster(env) as cluster, quorate.connect(cluster.namesrv, env=env) as mq:
         fill(cluster, 1, queues=1)
-        refusals = iter([(215, "flow control"), (14, "no leader"), (24, "no subscription"), (2, "busy")])
+        refusals = iter(
+            [
+                (ResponseCode.FLOW_CONTROL, "flow control"),
+                (ResponseCode.SERVICE_NOT_AVAILABLE, "no leader"),
+                (ResponseCode.SUBSCRIPTION_NOT_EXIST, "no subscription"),
+                (ResponseCode.SYSTEM_BUSY, "busy"),
+            ]
+        )
         cluster.groups["broker-a"].refuse = lambda r: (
             next(refusals, None) if r.code == RequestCode.PULL_MESSAGE else None
         )
@@ -629,19 +609,30 @@ async def test_brokers_may_ask_and_command_the_consumer() -> None:
         async with mq.subscribe("t", group="g", start="first") as inbox:
             assert len(await take(inbox, 10)) == 10
             connection = await broker_connection(cluster, mq.client_id)
-            status = await connection.request(Command(221, 0, ext={"topic": "t", "group": "g"}), 5)
+            status = await connection.request(
+                Command(RequestCode.GET_CONSUMER_STATUS_FROM_CLIENT, 0, ext={"topic": "t", "group": "g"}), 5
+            )
             assert status.code == ResponseCode.SUCCESS
-            info = await connection.request(Command(307, 0, ext={"consumerGroup": "g", "clientId": mq.client_id}), 5)
+            info = await connection.request(
+                Command(RequestCode.GET_CONSUMER_RUNNING_INFO, 0, ext={"consumerGroup": "g", "clientId": mq.client_id}),
+                5,
+            )
             assert loads(info.body)["properties"]["PROP_CONSUME_TYPE"] == "CONSUME_PASSIVELY"
             queue = MessageQueue("t", "broker-a", 0)
             body = encode_body({"offsetTable": {queue: 4}})
             connection.send_oneway(Command(RequestCode.RESET_CONSUMER_CLIENT_OFFSET, 0, ext={"group": "g"}, body=body))
             assert await take(inbox, 6) == [b"4", b"5", b"6", b"7", b"8", b"9"]
-            unknown = await connection.request(Command(309, 0, ext={"consumerGroup": "g"}), 5)
+            unknown = await connection.request(
+                Command(RequestCode.CONSUME_MESSAGE_DIRECTLY, 0, ext={"consumerGroup": "g"}), 5
+            )
             assert unknown.code == ResponseCode.REQUEST_CODE_NOT_SUPPORTED
-            other = await connection.request(Command(307, 0, ext={"consumerGroup": "nobody"}), 5)
+            other = await connection.request(
+                Command(RequestCode.GET_CONSUMER_RUNNING_INFO, 0, ext={"consumerGroup": "nobody"}), 5
+            )
             assert other.code == ResponseCode.SYSTEM_ERROR
-            broken = await connection.request(Command(220, 0, ext={"group": "g"}, body=b"{"), 5)
+            broken = await connection.request(
+                Command(RequestCode.RESET_CONSUMER_CLIENT_OFFSET, 0, ext={"group": "g"}, body=b"{"), 5
+            )
             assert broken.code == ResponseCode.SYSTEM_ERROR
 
 
@@ -854,22 +845,6 @@ async def test_a_group_is_made_by_its_name() -> None:
         await mq.admin.create_group(made, consume_enable=True)
         now = cluster.group_configs["g"]
         assert (now.retry_max_times, now.retry_queue_nums, now.consume_enable) == (3, 2, True)
-
-
-@contextmanager
-def without_leader(name: str) -> Iterator[None]:
-    """Whatever needs the leader of this broker group waits until the end of the block."""
-    there, is_over = ClientInstance.call_group, trio.Event()
-
-    async def call_group(client: Any, broker_name: str, topic: str, code: int, *rest: Any, **options: Any) -> Command:
-        if broker_name == name and code != RequestCode.GET_CONSUMER_LIST_BY_GROUP:
-            await is_over.wait()
-        return await there(client, broker_name, topic, code, *rest, **options)
-
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(ClientInstance, "call_group", call_group)
-        yield
-    is_over.set()
 
 
 @pytest.mark.parametrize("orderly", [False, True])

@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-from datetime import UTC, datetime, timedelta
+from datetime import timedelta
 from pathlib import Path
 
 import pytest
 import trio
 
 import quorate
-from quorate import blocking, dead_letters
+from quorate import dead_letters
 from quorate.producer import Producer
 from quorate.remoting.codes import PERM_WRITE
-from tests.support.client.whole_cluster import whole_cluster
+from tests.support.client.whole_cluster import now, whole_cluster
 
 
 async def receive(mq: quorate.Client, group: str, count: int, *, topic: str = "t", reject: bool = False) -> list[str]:
@@ -30,7 +30,7 @@ async def receive(mq: quorate.Client, group: str, count: int, *, topic: str = "t
 
 async def test_letters_are_listed_and_sent_again_to_their_group_alone(tmp_path: Path) -> None:
     async with whole_cluster(tmp_path) as (mq, _, _):
-        before = datetime.now(UTC)
+        before = now(mq)
         ids = {}
         for number in range(5):
             receipt = await mq.send("t", f"{number}", tag="new", key=f"k{number}", properties={"colour": "red"})
@@ -43,7 +43,7 @@ async def test_letters_are_listed_and_sent_again_to_their_group_alone(tmp_path: 
         first = letters[0]
         assert (first.group, first.topic, first.tag, first.properties) == ("billing", "t", "new", {"colour": "red"})
         assert (first.reconsume_times, first.is_resent) == (1, False)
-        assert before - timedelta(seconds=1) < first.sent_at <= first.died_at <= datetime.now(UTC)
+        assert before - timedelta(seconds=1) < first.sent_at <= first.died_at <= now(mq)
 
         assert await mq.admin.resend_dead_letters("billing", first) == 1
         assert await mq.admin.resend_dead_letters("billing", [first, first.message_id]) == 0, "it was sent again before"
@@ -169,7 +169,7 @@ async def test_a_write_only_topic_is_opened_for_reading(tmp_path: Path) -> None:
 
 
 async def test_what_is_wrong_is_said(tmp_path: Path) -> None:
-    async with whole_cluster(tmp_path) as (mq, namesrv, _):
+    async with whole_cluster(tmp_path) as (mq, _, _):
         await mq.admin.create_group("billing")
         assert await mq.admin.dead_letters("billing") == []
         assert await mq.admin.resend_dead_letters("billing") == 0
@@ -184,9 +184,3 @@ async def test_what_is_wrong_is_said(tmp_path: Path) -> None:
             await mq.admin.resend_dead_letters("billing", [], topic="t")
         with pytest.raises(quorate.InvalidArgument, match="since is a datetime"):
             await mq.admin.dead_letters("billing", since="yesterday")  # type: ignore[arg-type]
-
-        def script() -> list[blocking.DeadLetter]:
-            with blocking.connect(namesrv) as there:
-                return there.admin.dead_letters("billing")
-
-        assert await trio.to_thread.run_sync(script) == []

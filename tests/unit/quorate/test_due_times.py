@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -10,25 +9,19 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-import trio
 
 import quorate
-from broker.records import UNIT
-from broker.topics import TIMER_TOPIC
-from quorate import aio, blocking
 from quorate.attempts import LATE_AFTER_S
 from quorate.recall import recall
 from quorate.remoting.codes import ResponseCode
 from quorate.remoting.message import Message
 from quorate.remoting.recall_handle import recall_handle
-from tests.support.client.whole_cluster import whole_cluster
-
-HOUR_S = 3600
+from tests.support.client.whole_cluster import now, whole_cluster
 
 
 async def test_messages_come_when_they_are_due(tmp_path: Path) -> None:
     async with whole_cluster(tmp_path) as (mq, _, _):
-        soon = datetime.now(UTC) + timedelta(seconds=0.6)
+        soon = now(mq) + timedelta(seconds=0.6)
         sent_ms = mq.clock.wall_ms()
         await mq.send("orders", "at", at=soon)
         await mq.send("orders", "delay", delay=0.4)
@@ -49,34 +42,7 @@ async def test_messages_come_when_they_are_due(tmp_path: Path) -> None:
         assert all(came[body] >= due for body, due in due_ms.items()), (came, due_ms)
 
 
-async def test_any_client_can_recall_a_message(tmp_path: Path) -> None:
-    """That it then never comes is shown on virtual time, in tests/unit/broker/test_timers.py."""
-    async with whole_cluster(tmp_path) as (mq, namesrv, cluster):
-        by_receipt = await mq.send("orders", "by receipt", delay=HOUR_S)
-        kept = (await mq.send("orders", "by handle", delay=HOUR_S)).recall_handle
-        soon = await (await mq.send_soon("orders", "soon", delay=HOUR_S))
-        await mq.send("orders", "not recalled", delay=HOUR_S)
-        assert await mq.recall(by_receipt)
-
-        async def in_asyncio() -> None:
-            async with aio.connect(namesrv) as other:
-                assert await other.recall(kept), "another client, which has no route yet"
-
-        def without_loop() -> None:
-            with blocking.connect(namesrv) as other:
-                assert other.recall(soon)
-
-        await trio.to_thread.run_sync(lambda: asyncio.run(in_asyncio()))
-        await trio.to_thread.run_sync(without_loop)
-        state = cluster.nodes[await cluster.leader()].state
-        units = state.queues.units(TIMER_TOPIC, 0, 0, 9)
-        waiting = [state.read_records(position, 1)[0] for position, _, _ in UNIT.iter_unpack(units)]
-        recalled = {record.body: state.timers.is_recalled(b"orders", record.properties) for record in waiting}
-        assert recalled == {b"by receipt": True, b"by handle": True, b"soon": True, b"not recalled": False}
-
-
-async def test_a_message_that_has_come_is_not_recalled(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("quorate.recall.LATE_AFTER_S", HOUR_S)  # a slow answer has a test of its own below
+async def test_a_message_that_has_come_is_not_recalled(tmp_path: Path) -> None:
     async with whole_cluster(tmp_path) as (mq, _, _):
         delayed = await mq.send("orders", "delayed", delay=0.01)
         async with mq.subscribe("orders", group="g", start="first") as inbox:
@@ -94,7 +60,7 @@ async def test_a_message_that_has_come_is_not_recalled(tmp_path: Path, monkeypat
         ({"delay": "1"}, "not '1'"),
         ({"delay": float("inf")}, "not inf"),
         ({"at": 1_700_000_000}, "at is a datetime"),
-        ({"delay": 1, "at": datetime.now(UTC)}, "give only one"),
+        ({"delay": 1, "at": datetime(2030, 1, 1, tzinfo=UTC)}, "give only one"),
         ({"delay": 1, "delay_level": 3}, "leave out delay and at"),
     ],
 )

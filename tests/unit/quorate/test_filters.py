@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-import asyncio
 from pathlib import Path
 from typing import Any
 
 import pytest
-import trio
 
 import quorate
-from quorate import aio, blocking
 from tests.support.client.whole_cluster import whole_cluster
 
 WRONG = "wrong at character 10: > compares numbers only"
@@ -53,25 +50,13 @@ async def test_pulls_on_demand(tmp_path: Path) -> None:
     ],
 )
 async def test_a_wrong_expression_is_refused_before_joining(tmp_path: Path, expression: str, said: str) -> None:
-    async with whole_cluster(tmp_path) as (mq, namesrv, cluster):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
         await mq.send("orders", "x")
         arguments: dict[str, Any] = {"group": "g", "filter": quorate.Sql(expression)}
         with pytest.raises(quorate.InvalidArgument, match=said):
             async with mq.subscribe("orders", **arguments):
                 pass
         assert "g" not in mq.inboxes
-
-        async def in_asyncio() -> None:
-            async with aio.connect(namesrv) as other, other.subscribe("orders", **arguments):
-                pass
-
-        def without_loop() -> None:
-            with blocking.connect(namesrv) as other, other.subscribe("orders", **arguments):
-                pass
-
-        for program in (lambda: asyncio.run(in_asyncio()), without_loop):
-            with pytest.raises(quorate.InvalidArgument, match=said):
-                await trio.to_thread.run_sync(program)
         assert cluster.nodes["n0"].broker.clients.consumer_group("g") is None
 
 

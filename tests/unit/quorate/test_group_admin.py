@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from datetime import UTC, datetime
+from datetime import datetime
 from pathlib import Path
 
 import pytest
@@ -11,7 +11,7 @@ import trio
 import quorate
 from quorate.remoting.codes import RequestCode, ResponseCode
 from quorate.remoting.command import Command, encode_response
-from tests.support.client.whole_cluster import whole_cluster
+from tests.support.client.whole_cluster import now, whole_cluster
 from tests.support.env import wait_until
 
 QUEUES = 2
@@ -21,7 +21,7 @@ async def fill(mq: quorate.Client, count: int, topic: str = "t") -> list[datetim
     """The same number of messages in each queue, and when each round of them was sent."""
     times = []
     for number in range(count):
-        times.append(datetime.now(UTC))
+        times.append(now(mq))
         for queue_id in range(QUEUES):
             await mq.send(topic, f"{number}", queue=quorate.MessageQueue(topic, "broker-a", queue_id))
         await trio.sleep(0.002)  # so that the next round has a later time

@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-import asyncio
 import re
-import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
-from contextvars import ContextVar
 from typing import Any
 
 import pytest
@@ -15,37 +12,13 @@ import trio
 from prometheus_client import REGISTRY
 
 import quorate
-from quorate import aio, blocking, hooks
-from quorate.hooks import Handling, HookChain, Sending
+from quorate import hooks
+from quorate.hooks import Sending
 from quorate.producer import Producer
 from quorate.remoting.codes import RequestCode, ResponseCode
-from quorate.remoting.message import Message
-from quorate.runtime.logs import get_logger
 from tests.support.client.fake_cluster import fake_cluster
+from tests.support.client.hooks import EXPECTED, SPAN, Seen, Spans, chain, deal_with, message
 from tests.support.env import test_env as make_env
-
-SPAN: ContextVar[str] = ContextVar("SPAN", default="none")
-
-
-class Spans(quorate.Hooks):
-    """Does with a context variable what tracers do."""
-
-    def __init__(self, name: str) -> None:
-        self.name = name
-        self.seen: list[str] = []
-
-    @contextmanager
-    def sending(self, sending: Sending) -> Iterator[None]:
-        self.seen.append(f"{self.name} in {SPAN.get()}")
-        token = SPAN.set(self.name)
-        try:
-            yield
-        except Exception as error:
-            self.seen.append(f"{self.name} failed: {error}")
-            raise
-        finally:
-            SPAN.reset(token)
-            self.seen.append(f"{self.name} left, {SPAN.get()}")
 
 
 class Broken(quorate.Hooks):
@@ -57,14 +30,6 @@ class Broken(quorate.Hooks):
         self.calls += 1
         raise LookupError("no such metric")
         yield
-
-
-def chain(*hooks: quorate.Hooks) -> HookChain:
-    return HookChain(hooks, "me", get_logger("test"))
-
-
-def message() -> Message:
-    return Message(topic="orders", body=b"x", properties={})
 
 
 def test_the_first_hook_is_the_outermost() -> None:
@@ -80,22 +45,6 @@ def test_an_error_passes_through_a_hook_and_reaches_the_program() -> None:
     with pytest.raises(quorate.QuorateError, match="lost"), chain(spans).sending("orders", [message()]):
         raise quorate.QuorateError("lost")
     assert "send failed: lost" in spans.seen
-
-
-def test_without_a_block_the_program_keeps_its_own_context_variables() -> None:
-    spans = Spans("send")
-    token = SPAN.set("request")
-    try:
-        around = chain(spans).sending("orders", [message()]).begin()
-        assert SPAN.get() == "request"
-        assert around.context is not None and around.context[SPAN] == "send"
-        thread = threading.Thread(target=around.end)
-        thread.start()
-        thread.join()
-        around.end()
-    finally:
-        SPAN.reset(token)
-    assert spans.seen == ["send in request", "send left, request"]
 
 
 def test_a_hook_that_fails_is_reported_once_and_changes_nothing(caplog: pytest.LogCaptureFixture) -> None:
@@ -152,49 +101,6 @@ async def test_the_example_counts(monkeypatch: pytest.MonkeyPatch) -> None:
     assert REGISTRY.get_sample_value("sent_back_total", {"group": "g"}) == 1
 
 
-class Seen(quorate.Hooks):
-    """What one client did, in words, with the context variable of the program in which it did it."""
-
-    def __init__(self) -> None:
-        self.events: list[str] = []
-        self.calls = 0
-        """Of the handler."""
-
-    @contextmanager
-    def sending(self, sending: Sending) -> Iterator[None]:
-        place = SPAN.get()
-        yield
-        receipt = sending.receipt
-        assert receipt is not None and receipt.message_id == sending.messages[0].unique_key
-        self.events.append(f"{place} sent {len(sending.messages)}")
-
-    @contextmanager
-    def handling(self, handling: Handling) -> Iterator[None]:
-        place = SPAN.get()
-        token = SPAN.set("handler")
-        try:
-            yield
-        except LookupError:
-            self.events.append(f"{place} failed at {len(handling.messages)}")
-        else:
-            self.events.append(f"{place} handled {len(handling.messages)}")
-        finally:
-            SPAN.reset(token)
-
-    def sent_back(self, group: str, message: quorate.MessageExt, *, is_dead_letter: bool) -> None:
-        self.events.append("dead letter" if is_dead_letter else "sent back")
-
-
-EXPECTED = [
-    *("request sent 1", "request sent 1", "request sent 3"),
-    *("worker handled 1", "worker handled 1"),
-    *("worker failed at 1", "sent back"),
-    *("worker handled 1", "dead letter"),
-    "worker handled 1",
-]
-"""One line for each thing that the three programs below do."""
-
-
 async def test_hooks_see_a_program_under_trio() -> None:
     env, seen = make_env(), Seen()
     async with fake_cluster(env) as cluster, quorate.connect(cluster.namesrv, env=env, hooks=[seen]) as mq:
@@ -218,74 +124,3 @@ async def test_hooks_see_a_program_under_trio() -> None:
             with trio.fail_after(10):
                 await inbox.run_handler(handler, concurrency=1)
     assert sorted(seen.events) == sorted(EXPECTED)
-
-
-async def test_hooks_see_a_program_under_asyncio() -> None:
-    seen = Seen()
-    async with fake_cluster(make_env()) as cluster:
-
-        async def program() -> None:
-            async with aio.connect(cluster.namesrv, hooks=[seen]) as mq:
-                SPAN.set("request")
-                await mq.send("t", b"1")
-                await (await mq.send_soon("t", b"2"))
-                await mq.send_batch("t", [b"3", b"4", b"5"])
-                SPAN.set("worker")
-                async with mq.subscribe("t", group="g", start="first") as inbox:
-                    message = await inbox.receive()
-                    assert message is not None and SPAN.get() == "worker"
-                    await message.ack()
-                    async for _message in inbox:
-                        assert SPAN.get() == "worker"
-                        break
-
-                    async def handler(message: aio.ReceivedMessage) -> None:
-                        assert SPAN.get() == "handler"
-                        deal_with(seen, inbox, message)
-
-                    await inbox.run_handler(handler, concurrency=1)
-
-        with trio.fail_after(10):
-            await trio.to_thread.run_sync(asyncio.run, program(), abandon_on_cancel=True)
-    assert sorted(seen.events) == sorted(EXPECTED)
-
-
-async def test_hooks_see_a_program_of_threads() -> None:
-    seen = Seen()
-    async with fake_cluster(make_env()) as cluster:
-
-        def program() -> None:
-            with blocking.connect(cluster.namesrv, hooks=[seen]) as mq:
-                SPAN.set("request")
-                mq.send("t", b"1")
-                mq.send_soon("t", b"2").result()
-                mq.send_batch("t", [b"3", b"4", b"5"])
-                SPAN.set("worker")
-                with mq.subscribe("t", group="g", start="first") as inbox:
-                    message = inbox.receive()
-                    assert message is not None and SPAN.get() == "worker"
-                    message.ack()
-                    for _message in inbox:
-                        assert SPAN.get() == "worker"
-                        break
-
-                    def handler(message: blocking.ReceivedMessage) -> None:
-                        assert SPAN.get() == "handler"
-                        deal_with(seen, inbox, message)
-
-                    inbox.run_handler(handler, concurrency=1)
-
-        with trio.fail_after(10):
-            await trio.to_thread.run_sync(program, abandon_on_cancel=True)
-    assert sorted(seen.events) == sorted(EXPECTED)
-
-
-def deal_with(seen: Seen, inbox: Any, message: Any) -> None:
-    """The first message fails, the next one is a dead letter, the last one stops the worker."""
-    seen.calls += 1
-    if seen.calls == 1:
-        raise LookupError("no such order")
-    if seen.calls == 2:
-        message.reject()
-    if seen.calls == 3:
-        inbox.stop()

@@ -6,7 +6,6 @@ import json
 
 import pytest
 import trio
-from test_consumer import take, without_leader
 
 import quorate
 from quorate import membership
@@ -14,6 +13,7 @@ from quorate.cli.exits import NOBODY_REACHED, Failure
 from quorate.cli.topic import _status
 from quorate.remoting.codes import RequestCode, ResponseCode
 from tests.support.client.fake_cluster import fake_cluster
+from tests.support.client.messages import take, without_leader
 from tests.support.env import test_env as make_env
 from tests.support.env import wait_until
 
@@ -65,7 +65,10 @@ async def test_locks_elsewhere_are_renewed(monkeypatch: pytest.MonkeyPatch) -> N
 async def test_a_new_topic_is_created_where_that_is_possible() -> None:
     env = make_env()
     async with fake_cluster(env, groups=2, nodes=1) as cluster, quorate.connect(cluster.namesrv, env=env) as mq:
-        cluster.groups["broker-a"].refuse = lambda _request: (14, "not leader; leader=none")
+        cluster.groups["broker-a"].refuse = lambda _request: (
+            ResponseCode.SERVICE_NOT_AVAILABLE,
+            "not leader; leader=none",
+        )
         there = cluster.groups["broker-b"].requests
         async with trio.open_nursery() as nursery:
             nursery.start_soon(mq.admin.create_topic, "t")
@@ -83,12 +86,18 @@ async def test_a_change_without_a_name_server_fails_as_all_else_does() -> None:
             await mq.admin.create_topic("t")
 
 
-async def test_the_status_of_a_topic_names_what_is_missing(capsys: pytest.CaptureFixture[str]) -> None:
+async def test_the_status_of_a_topic_names_what_is_missing(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
     env = make_env()
+    monkeypatch.setattr("quorate.cli.connect.real_env", lambda: env)
     async with fake_cluster(env, groups=2, nodes=1) as cluster:
         cluster.topics["t"] = 1
         cluster.groups["broker-b"].append("t", 0, b"x", "")
-        cluster.groups["broker-a"].refuse = lambda _request: (14, "not leader; leader=none")
+        cluster.groups["broker-a"].refuse = lambda _request: (
+            ResponseCode.SERVICE_NOT_AVAILABLE,
+            "not leader; leader=none",
+        )
         with pytest.raises(Failure, match="queues are missing here: group broker-a") as failed:
             await _status("t", (cluster.namesrv, None, None), True)
         assert failed.value.exit_code == NOBODY_REACHED

@@ -5,14 +5,14 @@ from __future__ import annotations
 import logging
 
 import pytest
-from test_consumer import fill, take
 
 import quorate
 from quorate import assignment, membership, pull
 from quorate.pull import PullResult
-from quorate.remoting.codes import RequestCode
+from quorate.remoting.codes import RequestCode, ResponseCode
 from quorate.remoting.command import Command
 from tests.support.client.fake_cluster import fake_cluster
+from tests.support.client.messages import fill, take
 from tests.support.env import test_env as make_env
 from tests.support.env import wait_until
 
@@ -96,7 +96,7 @@ async def test_offsets_that_are_refused_are_told_once(
 async def test_heartbeats_that_are_refused_are_told_once(caplog: pytest.LogCaptureFixture) -> None:
     env = make_env()
     async with fake_cluster(env, nodes=1) as cluster, quorate.connect(cluster.namesrv, env=env) as mq:
-        refused = (1, "no more clients")
+        refused = (ResponseCode.SYSTEM_ERROR, "no more clients")
         cluster.groups["broker-a"].refuse = lambda r: refused if r.code == RequestCode.HEART_BEAT else None
         await mq.send("t", b"x")
         for _ in range(3):

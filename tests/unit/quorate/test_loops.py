@@ -8,11 +8,11 @@ from typing import Any
 
 import pytest
 import trio
-from test_consumer import fill, offsets, take
 
 import quorate
 from quorate.loops import how_left, is_loop
 from tests.support.client.fake_cluster import fake_cluster
+from tests.support.client.messages import fill, offsets, take
 from tests.support.env import test_env as make_env
 
 

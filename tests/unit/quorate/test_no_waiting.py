@@ -2,18 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
-import time
-
 import pytest
-import trio
-from test_consumer import fill
 
 import quorate
-from quorate import aio, blocking, consumer
+from quorate import consumer
 from quorate.remoting.codes import RequestCode, ResponseCode
-from quorate.runtime import portal
 from tests.support.client.fake_cluster import fake_cluster
+from tests.support.client.messages import fill
 from tests.support.env import test_env as make_env
 from tests.support.env import wait_until
 
@@ -43,32 +38,3 @@ async def test_popping_begins(look_s: float, monkeypatch: pytest.MonkeyPatch) ->
             await inbox.assigned.wait()
             assert await inbox.receive(timeout=0) is None
             await wait_until(lambda: any(request.code == RequestCode.POP_MESSAGE for _, request in there.requests))
-
-
-@pytest.mark.parametrize("loop", ["asyncio", "none"])
-async def test_a_program_may_look_seldom(loop: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """What was fetched for it has gone back by then."""
-    monkeypatch.setattr(portal, "FRESH_S", 0.01)
-    found: list[bytes] = []
-
-    async def look() -> None:
-        async with aio.connect(cluster.namesrv) as mq, mq.subscribe("t", group="g", start="first") as inbox:
-            while len(found) < 3:
-                found.extend(message.body for message in await inbox.receive_batch(timeout=0))
-                await asyncio.sleep(0.03)
-
-    def look_without_loop() -> None:
-        with (
-            blocking.connect(cluster.namesrv) as mq,
-            mq.subscribe("t", group="g", start="first") as inbox,
-        ):
-            while len(found) < 3:
-                found.extend(message.body for message in inbox.receive_batch(timeout=0))
-                time.sleep(0.03)
-
-    async with fake_cluster(make_env()) as cluster:
-        fill(cluster, 3, queues=1)
-        with trio.fail_after(5):
-            program = look_without_loop if loop == "none" else lambda: asyncio.run(asyncio.wait_for(look(), 4))
-            await trio.to_thread.run_sync(program, abandon_on_cancel=True)
-    assert found == [b"0", b"1", b"2"]

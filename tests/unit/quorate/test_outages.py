@@ -7,13 +7,13 @@ from functools import partial
 
 import pytest
 import trio
-from test_consumer import fill, take
 
 import quorate
 from quorate import outages, route_cache
 from quorate.remoting.server import serve
 from quorate.runtime.logs import get_logger
 from tests.support.client.fake_cluster import fake_cluster
+from tests.support.client.messages import fill, take
 from tests.support.env import test_env as make_env
 from tests.support.env import wait_until
 

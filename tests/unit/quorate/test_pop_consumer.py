@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections import Counter
 from datetime import timedelta
 from pathlib import Path
@@ -12,7 +11,6 @@ import pytest
 import trio
 
 import quorate
-from quorate import aio, blocking
 from quorate.arguments import DELAYS_S, invisible_time_of
 from quorate.consumer import DEAD_LETTER
 from quorate.pop import pop
@@ -21,25 +19,13 @@ from quorate.pull import subscription_of
 from quorate.redelivery import PopRedelivery
 from quorate.remoting.codes import RequestCode, ResponseCode
 from quorate.remoting.message import MessageExt
-from tests.support.broker.node_rig import Cluster
 from tests.support.client.fake_cluster import fake_cluster
+from tests.support.client.jobs import fill, out
 from tests.support.client.whole_cluster import whole_cluster
 from tests.support.env import test_env as make_env
 from tests.support.env import wait_until
 
 WITHIN_S = 30
-
-
-def out(cluster: Cluster) -> int:
-    """Messages that the broker waits for."""
-    return int(cluster.nodes["n0"].broker.state.tables.pop.out)
-
-
-async def fill(mq: quorate.Client, count: int, *, queues: int = 1) -> None:
-    await mq.admin.create_topic("jobs", queues=queues)
-    for number in range(count):
-        await mq.send_soon("jobs", str(number), queue=quorate.MessageQueue("jobs", "broker-a", number % queues))
-    await mq.flush()
 
 
 async def test_members_share_a_queue(tmp_path: Path) -> None:
@@ -252,41 +238,6 @@ async def test_what_comes_for_an_inbox_that_was_left_goes_to_others(tmp_path: Pa
             message = await inbox.receive(timeout=10)  # far less than the invisible time
             assert message is not None and message.body == b"late" and message.reconsume_times == 1
             message.ack()
-
-
-async def test_the_other_two_ways_in(tmp_path: Path) -> None:
-    async with whole_cluster(tmp_path) as (mq, namesrv, cluster):
-        await fill(mq, 200, queues=4)
-        found: list[bytes] = []
-
-        async def in_asyncio() -> None:
-            async def work(message: aio.ReceivedMessage) -> None:
-                found.append(message.body)
-                if len(found) == 100:
-                    inbox.stop()
-
-            async with (
-                aio.connect(namesrv) as other,
-                other.subscribe("jobs", group="g", start="first", pop=True) as inbox,
-            ):
-                await inbox.run_handler(work)
-
-        def without_loop() -> None:
-            with (
-                blocking.connect(namesrv) as other,
-                other.subscribe("jobs", group="g", start="first", pop=True) as inbox,
-            ):
-                for message in inbox:
-                    found.append(message.body)
-                    if len(set(found)) == 200:
-                        break
-
-        with trio.fail_after(WITHIN_S):
-            await trio.to_thread.run_sync(lambda: asyncio.run(in_asyncio()))
-            assert len(found) < 200
-            await trio.to_thread.run_sync(without_loop)
-        assert sorted(found, key=int) == [b"%d" % number for number in range(200)]
-        assert out(cluster) == 0
 
 
 async def test_acknowledgements_travel_together(tmp_path: Path) -> None:

@@ -148,7 +148,7 @@ async def test_an_answer_lost_with_its_connection_does_not_store_twice() -> None
 
         def store_but_do_not_answer(request: object) -> bool:
             nonlocal count
-            if getattr(request, "code", 0) == 310:
+            if getattr(request, "code", None) == RequestCode.SEND_MESSAGE_V2:
                 count += 1
                 if count == 1:
                     ext = request.ext  # type: ignore[attr-defined]
@@ -289,7 +289,9 @@ async def test_a_connected_node_that_says_nothing_is_left_for_the_next(monkeypat
                 await mq.send("t", b"z")
 
 
-@pytest.mark.parametrize("code", [13, 29, 3])
+@pytest.mark.parametrize(
+    "code", [ResponseCode.MESSAGE_ILLEGAL, ResponseCode.INVALID_PARAMETER, ResponseCode.REQUEST_CODE_NOT_SUPPORTED]
+)
 async def test_refusals_for_good_are_raised_at_once(code: int) -> None:
     env = make_env()
     async with fake_cluster(env) as cluster, quorate.connect(cluster.namesrv, env=env) as mq:
@@ -377,7 +379,7 @@ async def test_a_late_answer_counts_while_others_are_tried(monkeypatch: pytest.M
         async def answer() -> None:
             await wait_until(lambda: bool(sends(cluster)), what="the other node to be tried")
             if not is_stored:
-                state.refuse = lambda request: (14, "not leader")
+                state.refuse = lambda request: (ResponseCode.SERVICE_NOT_AVAILABLE, "not leader")
             slow.answer_late()
             if not is_stored:  # else nobody but the late answer can tell
                 slow.is_frozen = False

@@ -1,10 +1,8 @@
-"""The client's rules without I/O: assignment, the state of a queue, routes, light import."""
+"""The client's rules without I/O: assignment, the state of a queue, routes, public names."""
 
 from __future__ import annotations
 
 import json
-import subprocess
-import sys
 from typing import Any
 
 import pytest
@@ -131,12 +129,6 @@ def test_routes_respect_permissions_and_templates() -> None:
     template = route_of("t", data, 0.0, provisional=True)
     assert {queue.broker_name for queue in template.writable} == {"c"}
     assert len(template.writable) == 4
-
-
-def test_importing_the_package_loads_neither_trio_nor_msgspec() -> None:
-    code = "import quorate, sys; print(sorted({'trio', 'msgspec', 'attrs'} & set(sys.modules)))"
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
-    assert done.stdout.strip() == "[]"
 
 
 def test_every_public_name_is_there() -> None:

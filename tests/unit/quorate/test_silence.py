@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable
 
 import pytest
-from test_consumer import fill, take
 
 import quorate
 from quorate import assignment
-from quorate.remoting.codes import RequestCode
+from quorate.remoting.codes import RequestCode, ResponseCode
 from tests.support.client.fake_cluster import fake_cluster
+from tests.support.client.messages import fill, take
 from tests.support.env import test_env as make_env
 from tests.support.env import wait_until
 
@@ -75,7 +75,7 @@ async def test_pulls_that_are_refused_for_good_are_reported(
     told = warnings(caplog, "pulls are refused")
     async with fake_cluster(env) as cluster, quorate.connect(cluster.namesrv, env=env) as mq:
         fill(cluster, 1, queues=1)
-        refused = (16, "the group may not consume")
+        refused = (ResponseCode.NO_PERMISSION, "the group may not consume")
         cluster.groups["broker-a"].refuse = lambda r: refused if r.code == RequestCode.PULL_MESSAGE else None
         async with mq.subscribe("t", group="g", start="first", consume_retries=False) as inbox:
             await wait_until(told, what="a warning")

@@ -11,6 +11,7 @@ import pytest
 from opentelemetry import trace
 from opentelemetry.sdk.metrics import MeterProvider
 from opentelemetry.sdk.metrics.export import InMemoryMetricReader
+from opentelemetry.sdk.resources import Resource
 from opentelemetry.sdk.trace import ReadableSpan, TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
@@ -30,11 +31,12 @@ class Collected:
     """Everything that the hooks of one chain report."""
 
     def __init__(self) -> None:
+        resource = Resource.get_empty()  # Detecting the default resource would start a thread.
         self._spans = InMemorySpanExporter()
-        self.provider = TracerProvider(shutdown_on_exit=False)
+        self.provider = TracerProvider(resource=resource, shutdown_on_exit=False)
         self.provider.add_span_processor(SimpleSpanProcessor(self._spans))
         self._metrics = InMemoryMetricReader()
-        meters = MeterProvider([self._metrics], shutdown_on_exit=False)
+        meters = MeterProvider([self._metrics], resource=resource, shutdown_on_exit=False)
         hooks = OpenTelemetryHooks(tracer_provider=self.provider, meter_provider=meters)
         self.chain = HookChain([hooks], "me@1", get_logger("test"))
 

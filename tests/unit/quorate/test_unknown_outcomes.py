@@ -6,7 +6,7 @@ import pytest
 
 import quorate
 from broker.answers import refusal_of
-from quorate.remoting.codes import RequestCode
+from quorate.remoting.codes import RequestCode, ResponseCode
 from quorate.remoting.command import Command
 from tests.support.client.fake_cluster import fake_cluster
 from tests.support.env import test_env as make_env
@@ -39,7 +39,7 @@ async def test_a_request_that_may_be_carried_out_is_not_called_refused(is_leader
 
 
 async def test_a_reply_whose_outcome_is_unknown_is_sent_again() -> None:
-    env, codes = make_env(), [refusal_of(None), (0, "")]
+    env, codes = make_env(), [refusal_of(None), (ResponseCode.SUCCESS, "")]
     async with fake_cluster(env, nodes=1) as cluster, quorate.connect(cluster.namesrv, env=env) as mq:
         cluster.topics["t"] = 1
         cluster.groups["broker-a"].refuse = lambda request: (

@@ -15,8 +15,8 @@ from quorate.remoting.command import Command
 from quorate.remoting.errors import ConnectFailed
 from quorate.route_cache import RouteCache
 from quorate.runtime.logs import get_logger
-from quorate.runtime.real import real_env
 from quorate.topic_admin import TopicAdmin
+from tests.support.env import test_env as make_env
 
 ROUTE = (
     b'{"brokerDatas":[{"brokerName":"a","cluster":"c","brokerAddrs":{"0":"h:1"}}],"queueDatas":[{"brokerName":"a",'
@@ -46,7 +46,7 @@ class NameServers:
 
 def cache_of(servers: NameServers) -> RouteCache:
     remoting: Any = servers
-    return RouteCache(remoting, list(servers.topics), real_env().clock, get_logger("test"))
+    return RouteCache(remoting, list(servers.topics), make_env().clock, get_logger("test"))
 
 
 async def test_the_others_are_asked_as_well() -> None:

@@ -1,17 +1,14 @@
-import threading
 from pathlib import Path
 
 import pytest
 import trio
-import trio.testing
 
-from quorate.runtime.clock import PlainTime
 from quorate.runtime.real import RealIds, real_env
 from tests.support.env import test_env, wait_until
 
 
-async def test_the_clock_follows_trio(autojump_clock: trio.testing.MockClock) -> None:
-    clock = test_env().clock
+async def test_the_clock_follows_trio() -> None:
+    clock = real_env().clock
     start = clock.monotonic()
     await clock.sleep(5)
     assert clock.monotonic() == pytest.approx(start + 5)
@@ -28,7 +25,7 @@ async def test_the_clock_follows_trio(autojump_clock: trio.testing.MockClock) ->
 
 
 def test_wall_time_is_in_milliseconds() -> None:
-    assert 1_600_000_000_000 < test_env().clock.wall_ms() < 10_000_000_000_000
+    assert 1_600_000_000_000 < real_env().clock.wall_ms() < 10_000_000_000_000
 
 
 def test_streams_of_chance_are_named() -> None:
@@ -66,23 +63,7 @@ def test_the_boot_id_is_the_machines(tmp_path: Path, monkeypatch: pytest.MonkeyP
     assert RealIds().boot_id == RealIds().boot_id == "0b1c29a5-5a35-4b4e-9a3a-7f1f4d1a9c11"
 
 
-async def test_slow_work_runs_in_a_thread() -> None:
-    assert await test_env().run_in_thread(threading.get_ident) != threading.get_ident()
-
-
-async def test_wait_until_names_what_it_waited_for(autojump_clock: trio.testing.MockClock) -> None:
+async def test_wait_until_names_what_it_waited_for() -> None:
     await wait_until(lambda: True)
     with pytest.raises(TimeoutError, match=r"a leader did not come true within 2 s"):
         await wait_until(lambda: False, limit=2, what="a leader")
-
-
-def test_a_node_looks_at_its_clock_without_a_detour_through_trio() -> None:
-    env = real_env(monotonic=PlainTime.current_time)
-
-    async def wait() -> float:
-        began = env.clock.monotonic()
-        assert began <= trio.current_time() <= env.clock.monotonic(), "deadlines of both mean the same moment"
-        await env.clock.sleep_until(began + 0.01)
-        return env.clock.monotonic() - began
-
-    assert trio.run(wait, clock=PlainTime()) >= 0.01

@@ -5,51 +5,26 @@ from __future__ import annotations
 import errno
 import json
 import os
-import subprocess
-import sys
-import threading
 from collections.abc import Callable
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import trio
+from trio.testing import MockClock
 
 from quorate.runtime.faults import STAGING, FaultyFiles, PlanError, parse_plan
 from quorate.runtime.files import RealFile, RealFiles
 from quorate.runtime.real import FAULTS_VARIABLE, fault_plan, real_env
 from tests.support.env import wait_until
-from tests.support.trees import ROOT
+from tests.support.faulty_disk import Disk
 
 
-class Disk:
-    """One faulty folder; `power_cut` is what a new process finds after kill -9: only what the real files hold."""
-
-    def __init__(self, folder: Path, **faults: object) -> None:
-        self.folder = folder / "data"
-        self.folder.mkdir()
-        self.plan = folder / "plan.json"
-        self.change(**faults)
-        self.files = FaultyFiles(str(self.plan))
-
-    def change(self, **faults: object) -> None:
-        aside = self.plan.with_suffix(".new")
-        aside.write_text(json.dumps({"folders": {str(self.folder): faults}}))
-        aside.rename(self.plan)
-
-    def path(self, name: str) -> str:
-        return str(self.folder / name)
-
-    def power_cut(self) -> None:
-        self.files = FaultyFiles(str(self.plan))
-        with self.files.lock(self.path("lock")):
-            pass
-
-    def synced(self, name: str, content: bytes) -> None:
-        file = self.files.open(self.path(name), create=True)
-        file.pwrite(content, 0)
-        file.sync_now()
-        self.files.sync_dir(str(self.folder))
-        file.close()
+@pytest.fixture(autouse=True)
+def _virtual_time(autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The layer polls its plan and delays I/O through the `time` module."""
+    virtual = SimpleNamespace(monotonic=autojump_clock.current_time, sleep=autojump_clock.jump)
+    monkeypatch.setattr("quorate.runtime.faults.time", virtual)
 
 
 @pytest.fixture
@@ -236,30 +211,6 @@ def test_pages_written_back_early_make_torn_tails(tmp_path: Path) -> None:
     assert all(left[page * 4096 : page * 4096 + 4096] == bytes([left[page * 4096]]) * 4096 for page in range(64))
 
 
-def test_a_killed_process_loses_what_it_did_not_sync(lossy: Disk) -> None:
-    """A real process, with the variable set as for a node."""
-    lossy.synced("log", bytes(8))
-    program = f"""
-import os, signal
-from quorate.runtime.real import real_env
-env = real_env()
-assert env.ids.boot_id.startswith("other boot/")
-with env.files.lock({lossy.path("lock")!r}):
-    file = env.files.open({lossy.path("log")!r})
-    file.pwrite(b"kept", 0)
-    file.sync_now()
-    file.pwrite(b"lost", 4)
-    assert file.pread(8, 0) == b"keptlost"
-    os.kill(os.getpid(), signal.SIGKILL)
-"""
-    document = json.loads(lossy.plan.read_text()) | {"boot_id": "other boot"}
-    lossy.plan.write_text(json.dumps(document))
-    environment = os.environ | {FAULTS_VARIABLE: str(lossy.plan)}
-    ended = subprocess.run([sys.executable, "-c", program], env=environment, cwd=ROOT, check=False)
-    assert ended.returncode == -9
-    assert Path(lossy.path("log")).read_bytes() == b"kept" + bytes(4)
-
-
 @pytest.mark.parametrize("is_lossy", [False, True])
 def test_the_end_of_a_process_is_a_power_loss_where_it_takes_what_is_unsynced(tmp_path: Path, is_lossy: bool) -> None:
     plan = {"boot_id": "second", "folders": {"/a": {}, "/b": {"lose_unsynced": is_lossy}}}
@@ -371,32 +322,6 @@ async def test_more_room_is_the_relief(tmp_path: Path, monkeypatch: pytest.Monke
     assert not has_room(1)
     disk.change()
     await wait_until(lambda: has_room(1000))
-
-
-async def test_stalls_end_when_the_plan_says_so(tmp_path: Path) -> None:
-    disk = Disk(tmp_path, stall_writes=True, stall_syncs=True)
-    file = disk.files.open(disk.path("a"), create=True)
-    done: list[str] = []
-
-    def write() -> None:
-        file.pwrite(b"x", 0)
-        done.append("write")
-
-    async def sync() -> None:
-        await file.sync()
-        done.append("sync")
-
-    async with trio.open_nursery() as nursery:
-        writer = threading.Thread(target=write)
-        writer.start()
-        nursery.start_soon(sync)
-        await trio.sleep(0.1)
-        assert done == []
-        disk.change(stall_syncs=True)
-        await wait_until(lambda: done == ["write"])
-        disk.change()
-    assert done == ["write", "sync"]
-    writer.join()
 
 
 async def test_delays(tmp_path: Path) -> None:

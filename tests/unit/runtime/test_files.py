@@ -1,8 +1,7 @@
 import errno
 import os
-import subprocess
-import sys
 from pathlib import Path
+from random import Random
 from unittest import mock
 
 import pytest
@@ -85,7 +84,7 @@ def test_pread_nowait_reads_where_the_flag_is_unknown(tmp_path: Path) -> None:
 @pytest.mark.parametrize("count", [1, 40, 2000])
 def test_parts_come_back_to_back_and_the_process_outlives_a_truncated_file(tmp_path: Path, count: int) -> None:
     file = opened(tmp_path)
-    content = os.urandom(1 << 20)
+    content = Random(0).randbytes(1 << 20)
     file.pwrite(content, 0)
     base = 1 << 30
     parts = [(base + number * 500, 1 + number % 100) for number in range(count)]
@@ -197,25 +196,6 @@ def test_folders(tmp_path: Path) -> None:
     assert files.listdir(str(tmp_path)) == []
     free, total = files.free_space(str(tmp_path))
     assert 0 <= free <= total
-
-
-def test_the_lock_names_the_other_process_and_the_folder(tmp_path: Path) -> None:
-    program = (
-        "import sys; from quorate.runtime.real import real_env\n"
-        "with real_env().files.lock(sys.argv[1]):\n    print('held', flush=True); sys.stdin.read()"
-    )
-    with subprocess.Popen(
-        [sys.executable, "-c", program, str(tmp_path / "lock")], stdin=subprocess.PIPE, stdout=subprocess.PIPE
-    ) as holder:
-        assert holder.stdout is not None
-        assert holder.stdout.readline() == b"held\n"
-        with pytest.raises(Locked) as caught:
-            test_env(tmp_path).files.lock(str(tmp_path / "lock"))
-        holder.kill()
-    assert caught.value.pid == holder.pid
-    assert f"{tmp_path} is in use by process {holder.pid};" in str(caught.value)
-    with test_env(tmp_path).files.lock(str(tmp_path)):  # a killed holder leaves nothing to clean up
-        assert (tmp_path / "lock").read_text() == f"{os.getpid()}\n"
 
 
 def test_a_lock_is_taken_on_a_full_disk_too(tmp_path: Path) -> None:

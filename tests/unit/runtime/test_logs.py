@@ -2,8 +2,6 @@ import errno
 import json
 import logging
 import os
-import subprocess
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 from unittest import mock
@@ -82,17 +80,6 @@ def test_the_standard_library_decides_what_is_shown(caplog: pytest.LogCaptureFix
     ]
 
 
-def test_without_any_configuration_warnings_reach_stderr() -> None:
-    code = """
-from quorate.runtime import logs
-log = logs.get_logger("quorate")
-log.info("not shown")
-log.warning("route missing", topic="t")
-"""
-    ran = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
-    assert ran.stderr == "route missing (topic='t')\n"
-
-
 def test_files_rotate_by_size_and_the_oldest_goes(tmp_path: Path) -> None:
     path = tmp_path / "node.log"
     file = logs.RotatingFile(str(path), max_bytes=100, keep=3)
@@ -139,14 +126,6 @@ def test_a_file_goes_on_after_a_restart(tmp_path: Path) -> None:
     assert (tmp_path / "node.log").read_text() == "one\ntwo\n"
 
 
-def test_getting_a_logger_does_not_load_structlog() -> None:
-    program = (
-        "import sys; from quorate.runtime import logs, real; logs.get_logger('x'); print('structlog' in sys.modules)"
-    )
-    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
-    assert done.stdout == "False\n"
-
-
 def test_a_full_disk_costs_lines_and_no_line_runs_into_another(tmp_path: Path) -> None:
     path = tmp_path / "node.log"
     file = logs.RotatingFile(str(path))
@@ -164,17 +143,3 @@ def test_a_full_disk_costs_lines_and_no_line_runs_into_another(tmp_path: Path) -
             file.write_line(line)
     file.close()
     assert path.read_text() == "first \nthird\nfourth\n"
-
-
-def test_output_that_nobody_can_take_ends_no_node() -> None:
-    code = """
-import sys
-from quorate.runtime import logs
-logs.configure_logging(None, json=True)
-for _ in range(1000):
-    logs.get_logger("x").error("event", padding="x" * 100)
-print("goes on", file=sys.stdout)
-"""
-    with open("/dev/full", "wb") as full:
-        ran = subprocess.run([sys.executable, "-c", code], stdout=subprocess.PIPE, stderr=full, text=True, check=False)
-    assert ran.stdout == "goes on\n"

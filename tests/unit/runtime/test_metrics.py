@@ -11,14 +11,14 @@ import trio
 from quorate.runtime import metrics
 from quorate.runtime.logs import get_logger
 from quorate.runtime.model import Stream
-from quorate.runtime.real import real_env
+from tests.support.env import test_env as make_env
 
 PAGE = b"dledger_term 7\n"
 
 
 @asynccontextmanager
 async def scraper() -> AsyncIterator[Stream]:
-    env = real_env()
+    env = make_env()
     listener = await env.net.listen("127.0.0.1", 0)
     async with trio.open_nursery() as nursery:
         await nursery.start(metrics.serve_metrics, env, listener, lambda: PAGE, get_logger("test"))

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import errno
-import threading
 from pathlib import Path
 
 import pytest
@@ -69,28 +68,6 @@ def test_what_was_removed_or_replaced_while_it_was_closed_is_not_taken_for_the_f
     with pytest.raises(OSError, match="replaced") as caught:
         file.pread(1, 0)
     assert caught.value.errno == errno.ESTALE and not file.is_at(file.path)
-
-
-def test_a_file_stays_open_for_the_thread_that_reads_from_it(tmp_path: Path) -> None:
-    """If it were closed, the next file could get its number, and the thread would read from that one."""
-    filled(tmp_path, 40)
-    shared = SharingFiles(RealFiles(), 1)
-    files = [shared.open(f"{tmp_path}/{number}") for number in range(40)]
-    wrong: list[object] = []
-
-    def read(mine: list[tuple[int, File]]) -> None:
-        for _ in range(100):
-            for number, file in mine:
-                found = file.pread(4, 0)
-                if found != b"%04d" % number:
-                    wrong.append((number, found))
-
-    threads = [threading.Thread(target=read, args=(list(enumerate(files))[start::4],)) for start in range(4)]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join()
-    assert not wrong
 
 
 def test_without_a_descriptor_left_the_others_are_given_up(tmp_path: Path) -> None:

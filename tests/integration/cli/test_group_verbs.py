@@ -5,21 +5,23 @@ from __future__ import annotations
 import json
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
-from datetime import datetime
 from pathlib import Path
 
-import click
 import pytest
 import trio
 from click.testing import CliRunner, Result
 
 import quorate
 from quorate.cli.main import cli
-from quorate.cli.times import TIME
-from quorate.runtime.real import real_env
+from tests.support.client.patience import raise_timeouts
 from tests.support.client.whole_cluster import whole_cluster
 
 Command = Callable[..., Awaitable[Result]]
+
+
+@pytest.fixture(autouse=True)
+def _patient_client(monkeypatch: pytest.MonkeyPatch) -> None:
+    raise_timeouts(monkeypatch)
 
 
 @asynccontextmanager
@@ -120,12 +122,3 @@ async def test_mistakes_get_one_sentence(tmp_path: Path) -> None:
             result = await command(*arguments)
             assert (result.exit_code, text in result.stderr) == (code, True), result.output
             assert len(result.stderr.strip().splitlines()) <= 4
-
-
-def test_times_as_people_type_them() -> None:
-    assert TIME.convert("2026-03-01T14:30Z", None, None) == 1_772_375_400_000
-    assert TIME.convert("2026-03-01 14:30", None, None) == datetime(2026, 3, 1, 14, 30).timestamp() * 1000
-    now_ms = real_env().clock.wall_ms()
-    assert 0 <= TIME.convert("2h", None, None) - (now_ms - 7_200_000) < 60_000
-    with pytest.raises(click.BadParameter, match="write 2026-03-01T14:30, or 2h"):
-        TIME.convert("yesterday", None, None)

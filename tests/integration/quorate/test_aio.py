@@ -4,31 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable
 from typing import Any
 
 import pytest
 import trio
-from test_consumer import fill, offsets
 
 import quorate
 from quorate import aio
-from quorate.remoting.codes import RequestCode
 from tests.support.client.fake_cluster import fake_cluster
+from tests.support.client.messages import fill, offsets
+from tests.support.client.programs import run_in_asyncio
+from tests.support.env import HANG_S, wait_until
 from tests.support.env import test_env as make_env
-from tests.support.env import wait_until
-
-Program = Callable[[], Awaitable[Any]]
-
-
-async def run(program: Program, limit: float = 10) -> Any:
-    """What the program returns, run by asyncio."""
-
-    async def limited() -> Any:
-        async with asyncio.timeout(limit):
-            return await program()
-
-    return await trio.to_thread.run_sync(asyncio.run, limited())
 
 
 async def take(inbox: aio.Inbox, count: int) -> list[bytes]:
@@ -52,7 +39,7 @@ async def test_sends_and_consumes() -> None:
                     assert inbox.assigned.is_set()
                     assert len(inbox.queues) == 4
 
-        await run(program)
+        await run_in_asyncio(program)
         assert sum(offsets(cluster).values()) == 100
         assert not any(node.members["g"] for node in cluster.groups["broker-a"].nodes.values()), "left everywhere"
 
@@ -70,7 +57,7 @@ async def test_only_steps_that_were_left_are_acknowledged() -> None:
                         raise LookupError("mine")
 
         with pytest.raises(LookupError, match="mine"):
-            await run(program)
+            await run_in_asyncio(program)
         assert offsets(cluster) == {0: 4}, "three acknowledged, the fourth handed back to the broker"
         assert len(cluster.groups["broker-a"].sent_back) == 1, "what the program never saw was not tried"
 
@@ -87,7 +74,7 @@ async def test_an_error_that_left_the_loop_has_its_message_delivered_again_where
                         raise LookupError("mine")
                 assert await take(inbox, 3) == [b"3", b"4", b"5"]
 
-        await run(program)
+        await run_in_asyncio(program)
         assert offsets(cluster) == {0: 6}
         assert len(cluster.groups["broker-a"].sent_back) == 1
 
@@ -99,7 +86,7 @@ async def test_what_was_received_and_not_acknowledged_comes_again() -> None:
         async def program() -> None:
             async with aio.connect(cluster.namesrv) as mq:
                 async with mq.subscribe("t", group="g", start="first") as inbox:
-                    received = [await inbox.receive(timeout=5) for _ in range(3)]
+                    received = [await inbox.receive(timeout=HANG_S) for _ in range(3)]
                     assert received[0] is not None
                     received[0].ack()
                     with pytest.raises(ValueError, match="before"):
@@ -108,7 +95,7 @@ async def test_what_was_received_and_not_acknowledged_comes_again() -> None:
                     assert await take(inbox, 4) == [b"1", b"2", b"3", b"4"]
                     assert await inbox.receive(timeout=0.01) is None
 
-        await run(program)
+        await run_in_asyncio(program)
 
 
 @pytest.mark.parametrize("way", ["task", "handler", "timeout"])
@@ -117,12 +104,14 @@ async def test_a_cancelled_worker_does_not_acknowledge_its_open_message(way: str
         fill(cluster, 5, queues=1)
 
         async def program() -> None:
-            working = asyncio.Event()
+            working, limit = asyncio.Event(), asyncio.timeout(None)
 
             async def work(message: aio.ReceivedMessage) -> None:
                 if message.body == b"2":
+                    if way == "timeout":
+                        limit.reschedule(asyncio.get_running_loop().time())
                     working.set()
-                    await asyncio.sleep(60)
+                    await asyncio.Event().wait()
 
             async def loop(inbox: aio.Inbox) -> None:
                 async for message in inbox:
@@ -131,7 +120,7 @@ async def test_a_cancelled_worker_does_not_acknowledge_its_open_message(way: str
             async with aio.connect(cluster.namesrv) as mq, mq.subscribe("t", group="g", start="first") as inbox:
                 if way == "timeout":
                     with pytest.raises(TimeoutError):
-                        async with asyncio.timeout(0.5):
+                        async with limit:
                             await loop(inbox)
                     return
                 task = asyncio.create_task(loop(inbox) if way == "task" else inbox.run_handler(work, concurrency=1))
@@ -140,7 +129,7 @@ async def test_a_cancelled_worker_does_not_acknowledge_its_open_message(way: str
                 with pytest.raises(asyncio.CancelledError):
                     await task
 
-        await run(program)
+        await run_in_asyncio(program)
         assert offsets(cluster) == {0: 2}
 
 
@@ -156,14 +145,14 @@ async def test_a_message_in_work_elsewhere_is_not_acknowledged_by_leaving_the_bl
                 async for message in inbox:
                     if message.body == b"2":
                         working.set()
-                        await asyncio.sleep(60)
+                        await asyncio.Event().wait()
 
             async with aio.connect(cluster.namesrv) as mq, mq.subscribe("t", group="g", start="first") as inbox:
                 task = asyncio.create_task(loop(inbox))
                 await working.wait()
             task.cancel()
 
-        await run(program)
+        await run_in_asyncio(program)
         assert offsets(cluster) == {0: 2}
 
 
@@ -178,7 +167,7 @@ async def test_the_whole_program_is_cancelled() -> None:
                     await take(inbox, 12)
                     async for _message in inbox:
                         ready.set()
-                        await asyncio.sleep(60)
+                        await asyncio.Event().wait()
 
             ready = asyncio.Event()
             task = asyncio.create_task(consume())
@@ -187,7 +176,7 @@ async def test_the_whole_program_is_cancelled() -> None:
             with pytest.raises(asyncio.CancelledError):
                 await task
 
-        await run(program)
+        await run_in_asyncio(program)
         assert sum(offsets(cluster).values()) == 12
         assert cluster.groups["broker-a"].sent_back == []
 
@@ -198,13 +187,16 @@ async def test_handlers_run_in_the_programs_loop() -> None:
 
         async def program() -> int:
             loop, done, together, most = asyncio.get_running_loop(), 0, 0, 0
-            finished = asyncio.Event()
+            finished, overlapped = asyncio.Event(), asyncio.Event()
 
             async def handle(message: aio.ReceivedMessage) -> None:
                 nonlocal done, together, most
                 assert asyncio.get_running_loop() is loop
                 together += 1
                 most = max(most, together)
+                if together > 1:
+                    overlapped.set()
+                await overlapped.wait()
                 await asyncio.sleep(0.01)
                 together -= 1
                 done += 1
@@ -216,13 +208,11 @@ async def test_handlers_run_in_the_programs_loop() -> None:
             async with aio.connect(cluster.namesrv) as mq, mq.subscribe("t", group="g", start="first") as inbox:
                 task = asyncio.create_task(inbox.run_handler(handle, concurrency=8))
                 await finished.wait()
-                await asyncio.sleep(0.05)  # the last ones return
-                task.cancel()
-                with pytest.raises(asyncio.CancelledError):
-                    await task
+                inbox.stop()
+                await task
             return most
 
-        assert 1 < await run(program) <= 8
+        assert 1 < await run_in_asyncio(program) <= 8
         assert [back["originTopic"] for back in cluster.groups["broker-a"].sent_back] == ["t"]
         assert sum(offsets(cluster).values()) == 40
 
@@ -246,7 +236,7 @@ async def test_nak_has_the_message_delivered_again() -> None:
                     message.reject()
                     break
 
-        await run(program)
+        await run_in_asyncio(program)
         assert [back["delayLevel"] for back in cluster.groups["broker-a"].sent_back] == ["4", "0", "-1"]
         assert offsets(cluster) == {0: 3}
 
@@ -257,14 +247,13 @@ async def test_a_cancelled_send_leaves_the_client_in_order() -> None:
         async def program() -> None:
             async with aio.connect(cluster.namesrv) as mq:
                 await mq.send("t", b"first")
-                cluster.groups["broker-a"].swallow = lambda request: request.code == RequestCode.SEND_MESSAGE_V2
+                cluster.groups["broker-a"].swallow = lambda request: request.body == b"swallowed"
                 with pytest.raises(TimeoutError):
                     async with asyncio.timeout(0.1):
-                        await mq.send("t", b"swallowed", timeout=60)
-                cluster.groups["broker-a"].swallow = lambda request: False
+                        await mq.send("t", b"swallowed", timeout=2 * HANG_S)
                 await mq.send("t", b"last")
 
-        await run(program)
+        await run_in_asyncio(program)
         assert cluster.groups["broker-a"].stored("t") == [b"first", b"last"]
 
 
@@ -283,7 +272,7 @@ async def test_errors_come_as_they_are_with_the_place_where_they_arose() -> None
                     async with mq.subscribe("t", group=""):
                         raise AssertionError("not reached")
 
-        await run(program)
+        await run_in_asyncio(program)
 
 
 async def test_a_busy_loop_does_not_stop_the_heartbeats(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -295,11 +284,13 @@ async def test_a_busy_loop_does_not_stop_the_heartbeats(monkeypatch: pytest.Monk
             async with aio.connect(cluster.namesrv) as mq, mq.subscribe("t", group="g") as inbox:
                 await inbox.assigned.wait()
                 before = len(node.heartbeats)
-                time.sleep(0.5)  # noqa: ASYNC251 - as programs do by mistake
+                deadline = time.monotonic() + HANG_S
+                while len(node.heartbeats) < before + 3 and time.monotonic() < deadline:
+                    time.sleep(0.01)  # noqa: ASYNC251 - as programs do by mistake
                 return len(node.heartbeats) - before
 
         fill(cluster, 1)
-        assert await run(program) >= 3
+        assert await run_in_asyncio(program) >= 3
 
 
 async def test_a_client_ends_with_its_loop_and_belongs_to_it() -> None:
@@ -321,16 +312,16 @@ async def test_a_client_ends_with_its_loop_and_belongs_to_it() -> None:
             with pytest.raises(RuntimeError, match="the client is closed"):
                 await mq.send("t", b"")
 
-        await run(program)
+        await run_in_asyncio(program)
 
 
 async def test_a_wrong_address_is_refused_at_once() -> None:
     async def program() -> None:
-        async with aio.connect("10.0.0.1"):
+        async with aio.connect("127.0.0.1"):
             raise AssertionError("not reached")
 
     with pytest.raises(quorate.InvalidArgument):
-        await run(program)
+        await run_in_asyncio(program)
 
 
 async def test_the_wrong_client_for_the_loop_names_the_right_one() -> None:
@@ -341,7 +332,7 @@ async def test_the_wrong_client_for_the_loop_names_the_right_one() -> None:
 
 async def test_a_failure_behind_the_client_reaches_whoever_waits(monkeypatch: pytest.MonkeyPatch) -> None:
     async def fail(self: Any) -> None:
-        await trio.sleep(0.1)
+        await wait_until(lambda: cluster.groups["broker-a"].requests, what="the send to be in flight")
         raise ZeroDivisionError("a fault of ours")
 
     monkeypatch.setattr("quorate.heartbeats.Heartbeats.run", fail)
@@ -350,10 +341,10 @@ async def test_a_failure_behind_the_client_reaches_whoever_waits(monkeypatch: py
 
         async def program() -> None:
             async with aio.connect(cluster.namesrv) as mq:
-                await mq.send("t", b"", timeout=60)
+                await mq.send("t", b"", timeout=2 * HANG_S)
 
         with pytest.raises(ZeroDivisionError, match="a fault of ours"):
-            await run(program)
+            await run_in_asyncio(program)
 
 
 async def test_the_leader_dies_while_many_send() -> None:
@@ -362,10 +353,10 @@ async def test_the_leader_dies_while_many_send() -> None:
 
         async def program() -> None:
             async with aio.connect(cluster.namesrv) as mq:
-                await asyncio.gather(*(mq.send("t", f"{number}", timeout=8) for number in range(300)))
+                await asyncio.gather(*(mq.send("t", f"{number}", timeout=HANG_S) for number in range(300)))
 
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(run, program)
+            nursery.start_soon(run_in_asyncio, program)
             await wait_until(lambda: len(state.stored("t")) > 50, what="some messages")
             await cluster.kill(state.nodes[0])
             state.nodes[1].lead()

@@ -10,6 +10,7 @@ import trio
 from quorate.runtime.model import Listener, Net, Stream
 from quorate.runtime.net import TcpStream
 from quorate.runtime.readable import CAN_WATCH, ReadableStreams
+from tests.support.env import HANG_S
 from tests.support.env import test_env as make_env
 
 pytestmark = pytest.mark.skipif(not CAN_WATCH, reason="this system cannot watch many sockets through one descriptor")
@@ -24,7 +25,7 @@ class Pairs:
         self.opened: list[Stream] = []
 
     async def dial(self) -> Stream:
-        self.opened.append(await self._net.dial(*self._listener.address))
+        self.opened.append(await self._net.dial(*self._listener.address, timeout=HANG_S))
         return self.opened[-1]
 
     async def accept(self) -> TcpStream:
@@ -50,7 +51,7 @@ async def pairs() -> AsyncIterator[Pairs]:
 
 async def names(streams: ReadableStreams[str]) -> set[str]:
     """Those that can be read now or soon."""
-    with trio.fail_after(5):
+    with trio.fail_after(HANG_S):
         await trio.lowlevel.wait_readable(streams.descriptor)
         return {name for _, name in streams.ready()}
 

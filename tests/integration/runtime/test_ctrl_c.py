@@ -16,8 +16,7 @@ import trio
 from quorate.crossing import Crossing
 from quorate.runtime.from_threads import ThreadPortal, ThreadShelf
 from quorate.runtime.thread_events import ThreadEvent
-
-PATIENCE_S = 10
+from tests.support.env import HANG_S
 
 
 def is_interrupted(action, moment):
@@ -50,7 +49,7 @@ def result_in_a_thread(function):
     """Ends the test where it would hang."""
     results = queue.SimpleQueue()
     threading.Thread(target=lambda: results.put(function()), daemon=True).start()
-    return results.get(timeout=PATIENCE_S)
+    return results.get(timeout=HANG_S)
 
 
 @pytest.fixture
@@ -79,7 +78,8 @@ def test_calling_into_the_portal(portal):
     assert moment > 10
 
 
-def test_waiting_at_an_empty_shelf(portal):
+def test_waiting_at_an_empty_shelf(portal, monkeypatch):
+    monkeypatch.setattr("quorate.runtime.portal.FRESH_S", HANG_S)
     for moment in moments():
         sender, receiver = trio.open_memory_channel(1)
         shelf = ThreadShelf(portal, lambda limit, receiver=receiver: receiver.receive(), pytest.fail)
@@ -97,6 +97,6 @@ def test_handing_a_message_over(portal):
         if not is_interrupted(lambda crossing=crossing: crossing.put("interrupted"), moment):
             break
         crossing.put("next")
-        first = accepted.get(timeout=PATIENCE_S)
-        assert (accepted.get(timeout=PATIENCE_S) if first == "interrupted" else first) == "next"
+        first = accepted.get(timeout=HANG_S)
+        assert (accepted.get(timeout=HANG_S) if first == "interrupted" else first) == "next"
     assert moment > 3

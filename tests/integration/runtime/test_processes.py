@@ -30,6 +30,7 @@ from quorate.runtime.processes import (
     unwritable_reason,
 )
 from quorate.runtime.real import real_env
+from tests.support.env import HANG_S
 
 
 def test_a_process_id_knows_its_own_process_only() -> None:
@@ -130,12 +131,12 @@ async def test_a_child_keeps_its_compiled_modules_where_it_may(
 async def test_a_child_dies_with_its_parent(tmp_path: Path) -> None:
     inner = (
         "import sys, time; from quorate.runtime.processes import die_with_parent; "
-        "die_with_parent(int(sys.argv[1])); print(1, flush=True); time.sleep(60)"
+        "die_with_parent(int(sys.argv[1])); print(1, flush=True); time.sleep(180)"
     )
     outer = (
         "import os, subprocess, sys, time\n"
         f"child = subprocess.Popen([sys.executable, '-c', {inner!r}, str(os.getpid())], stdout=subprocess.PIPE)\n"
-        "child.stdout.readline()\nprint(child.pid, flush=True)\ntime.sleep(60)\n"
+        "child.stdout.readline()\nprint(child.pid, flush=True)\ntime.sleep(180)\n"
     )
     parent = subprocess.Popen([sys.executable, "-c", outer], stdout=subprocess.PIPE, text=True)  # noqa: ASYNC220
     assert parent.stdout is not None
@@ -144,7 +145,7 @@ async def test_a_child_dies_with_its_parent(tmp_path: Path) -> None:
     parent.kill()
     parent.wait()
     parent.stdout.close()
-    with trio.fail_after(5):
+    with trio.fail_after(HANG_S):
         while child.is_running:  # noqa: ASYNC110 - another process's end
             await trio.sleep(0.01)
 
@@ -155,7 +156,7 @@ async def test_the_listener_of_a_port_is_found() -> None:
     os.close(lower)  # the look at all descriptors gets this number for its own, which is gone when it comes to it
     port = listener.address[1]
     assert listening_process(port) == own_process_id()
-    stream = await real_env().net.dial("127.0.0.1", port, timeout=2)
+    stream = await real_env().net.dial("127.0.0.1", port, timeout=HANG_S)
     begins_at = stream.local[1]
     assert (listening_process(begins_at), connected_process(begins_at)) == (None, own_process_id())
     outgoing = outgoing_ports()
@@ -197,7 +198,7 @@ async def test_control_socket_answers_and_survives_nonsense(tmp_path: Path) -> N
                         assert await stream.receive_some() == b""
                     except trio.BrokenResourceError:
                         pass  # closed before all of it was sent
-            assert await ask_local(path, {"do": "it"}, timeout_s=5) == {"echo": {"do": "it"}}
+            assert await ask_local(path, {"do": "it"}, timeout_s=HANG_S) == {"echo": {"do": "it"}}
             stream = await trio.open_unix_socket(path)
             async with stream:
                 await stream.send_all(b"[1]\n")
@@ -205,4 +206,4 @@ async def test_control_socket_answers_and_survives_nonsense(tmp_path: Path) -> N
             nursery.cancel_scope.cancel()
         assert mode_of(path) == 0
         with pytest.raises(OSError, match="No such file"):
-            await ask_local(path, {}, timeout_s=5)
+            await ask_local(path, {}, timeout_s=HANG_S)

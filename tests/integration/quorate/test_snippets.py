@@ -15,15 +15,15 @@ from pathlib import Path
 
 import pytest
 import trio
-from test_same_names import CLASSES, methods
 
 import quorate
 from tests.support.client.fake_cluster import FakeCluster, fake_cluster
+from tests.support.client.public_classes import CLASSES, methods
+from tests.support.env import HANG_S
 from tests.support.env import test_env as make_env
 from tests.support.trees import ROOT
 
 ADDRESS = "127.0.0.1:9876"
-WITHIN_S = 60
 
 
 def programs(page: str) -> list[str]:
@@ -78,7 +78,7 @@ async def run(cluster: FakeCluster, folder: Path, *arguments: str) -> AsyncItera
     for name, text in PAGE.items():
         (folder / name).write_text(text.replace(ADDRESS, cluster.namesrv))
     command = [sys.executable, "-u", *arguments]
-    with trio.fail_after(WITHIN_S):
+    with trio.fail_after(HANG_S):
         process = await trio.lowlevel.open_process(
             command, cwd=folder, stdout=subprocess.PIPE, stderr=subprocess.STDOUT
         )

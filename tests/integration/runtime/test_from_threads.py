@@ -13,6 +13,7 @@ import trio
 from quorate.runtime import portal
 from quorate.runtime.from_threads import ThreadPortal, ThreadShelf
 from quorate.runtime.thread_events import ThreadEvent
+from tests.support.env import HANG_S
 
 
 def test_an_event_can_be_cleared() -> None:
@@ -25,6 +26,7 @@ def test_an_event_can_be_cleared() -> None:
 
 def test_a_batch_and_another_thread_get_different_things(monkeypatch: pytest.MonkeyPatch) -> None:
     """The other thread asks while the batch looks at the last thing."""
+    monkeypatch.setattr(portal, "FRESH_S", HANG_S)
     nothing: Any = None
     shelf: ThreadShelf[int] = ThreadShelf(ThreadPortal(nothing, "test"), nothing, nothing)
     shelf.arrive([1, 2])

@@ -7,17 +7,16 @@ import sys
 import threading
 
 import pytest
-import test_aio
-import test_blocking
 import trio
-from test_buffered import in_queue, sizes
 
 import quorate
 from quorate import aio, blocking, buffered, intake
 from quorate.remoting.codes import RequestCode, ResponseCode
 from tests.support.client.fake_cluster import FakeCluster, fake_cluster
+from tests.support.client.messages import in_queue, sizes
+from tests.support.client.programs import run_in_asyncio, run_in_thread
+from tests.support.env import HANG_S, wait_until
 from tests.support.env import test_env as make_env
-from tests.support.env import wait_until
 
 
 def refuse_bad_ones(cluster: FakeCluster) -> None:
@@ -47,7 +46,7 @@ async def test_tasks_of_asyncio() -> None:
                 assert await pending[7] == receipts[7]
                 assert (await mq.send("t", b"5", order_key=0)).queue == receipts[0].queue
 
-        await test_aio.run(program)
+        await run_in_asyncio(program)
         assert len(cluster.groups["broker-a"].stored("t")) == 1001
         assert len(sizes(cluster)) < 100
         places: dict[int, list[int]] = {}
@@ -78,7 +77,7 @@ async def test_a_full_buffer_makes_tasks_of_asyncio_wait(monkeypatch: pytest.Mon
                 trio.from_thread.run_sync(node.answer_late)
                 await asyncio.gather(*others)
 
-        await test_aio.run(program)
+        await run_in_asyncio(program)
         assert cluster.groups["broker-a"].stored("t") == [b"x"] * 40, "leaving flushes"
 
 
@@ -91,7 +90,7 @@ async def test_threads() -> None:
 
                 def send(first: int) -> None:
                     pending = [mq.send_soon("t", f"{first} {n}", order_key=first) for n in range(300)]
-                    assert pending[-1].result().queue_offset >= pending[0].result(timeout=5).queue_offset
+                    assert pending[-1].result().queue_offset >= pending[0].result(timeout=HANG_S).queue_offset
 
                 threads = [threading.Thread(target=send, args=(first,)) for first in range(8)]
                 for thread in threads:
@@ -107,7 +106,7 @@ async def test_threads() -> None:
             with pytest.raises(RuntimeError, match="closed"):
                 mq.send_soon("t", b"late")
 
-        await test_blocking.run(program)
+        await run_in_thread(program)
         found: dict[bytes, list[int]] = {}
         for queue_id in range(4):
             for body in in_queue(cluster.groups["broker-a"], "t", queue_id):
@@ -136,7 +135,7 @@ async def test_threads_that_wait_are_told_when_the_client_closes(monkeypatch: py
             with pytest.raises(KeyError), blocking.connect(cluster.namesrv) as mq:
                 thread = threading.Thread(target=send, args=(mq,))
                 thread.start()
-                trio.from_thread.run(wait_until, lambda: node.unanswered)
+                trio.from_thread.run(wait_until, lambda: node.unanswered and pending)
                 with pytest.raises(TimeoutError, match="still on its way"):
                     pending[0].result(timeout=0.01)
                 raise KeyError
@@ -146,7 +145,7 @@ async def test_threads_that_wait_are_told_when_the_client_closes(monkeypatch: py
                 with pytest.raises(quorate.SendFailed, match="closed"):
                     each.result()
 
-        await test_blocking.run(program)
+        await run_in_thread(program)
 
 
 async def test_the_end_of_a_script_sends_the_rest_and_a_fork_is_told() -> None:
@@ -178,7 +177,7 @@ quorate.intake.MESSAGES = 1
 mq = quorate.blocking.connect({cluster.namesrv!r})
 on_its_way = mq.send_soon("t", "x")
 if (child := os.fork()) == 0:
-    signal.alarm(5)
+    signal.alarm({HANG_S:.0f})
     for use in (on_its_way.result, lambda: mq.send_soon("t", "no room")):
         try:
             use()

@@ -14,8 +14,9 @@ from quorate.runtime.clock import PlainTime
 from quorate.runtime.net import TcpNet
 from quorate.runtime.readable import CAN_WATCH
 from quorate.runtime.switchboard import notify_closing, open_switchboard, read_while
+from tests.support.env import HANG_S
 
-LONG_S = 20
+LONG_S = 10 * HANG_S
 """The switchboard stays so long here, so that a test fails if anything has to wait for the end of it."""
 both_ways = pytest.mark.parametrize("is_open", [True, False], ids=["switchboard", "own tasks"])
 
@@ -32,12 +33,10 @@ def run(test, is_open=True, on_round=lambda: None):
     async def main():
         if is_open:
             assert open_switchboard(on_round) is CAN_WATCH, "this trio no longer tells what it waits for"
-        began = trio.current_time()
-        with trio.fail_after(LONG_S):
+        with trio.fail_after(HANG_S):
             async with trio.open_nursery() as nursery:
                 await test(nursery)
                 nursery.cancel_scope.cancel()
-        assert trio.current_time() - began < LONG_S
 
     trio.run(main, clock=PlainTime())
 
@@ -75,7 +74,7 @@ def test_two_readers_answer_each_other_without_passes_while_it_stays(pair, monke
 @pytest.mark.parametrize("awaited", ["timer", "thread", "socket", "event", "its turn"])
 def test_no_other_task_is_held_up(pair, awaited, is_busy):
     (ours, theirs), (beside, beside_theirs) = pair(), pair()
-    beside.settimeout(LONG_S)
+    beside.settimeout(HANG_S)
     events = []
 
     def read():
@@ -156,7 +155,7 @@ def test_a_stream_that_has_ended_leaves_its_descriptor_to_the_next(is_open, ende
     heard = []
 
     async def talk(net, listener, word):
-        theirs, ours = await net.dial(*listener.address), await listener.accept()
+        theirs, ours = await net.dial(*listener.address, timeout=HANG_S), await listener.accept()
         taken = trio.Event()
 
         def take(data):

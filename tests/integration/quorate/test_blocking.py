@@ -6,26 +6,17 @@ import signal
 import subprocess
 import sys
 import threading
-from collections.abc import Callable
-from typing import TypeVar
 
 import pytest
 import trio
-from test_consumer import fill, offsets
 
 import quorate
 from quorate import blocking
 from tests.support.client.fake_cluster import fake_cluster
+from tests.support.client.messages import fill, offsets
+from tests.support.client.programs import run_in_thread
+from tests.support.env import HANG_S, wait_until
 from tests.support.env import test_env as make_env
-from tests.support.env import wait_until
-
-T = TypeVar("T")
-
-
-async def run(program: Callable[[], T]) -> T:
-    """What the program returns."""
-    with trio.fail_after(20):
-        return await trio.to_thread.run_sync(program, abandon_on_cancel=True)
 
 
 def take(inbox: blocking.Inbox, count: int) -> list[bytes]:
@@ -50,7 +41,7 @@ async def test_sends_and_consumes() -> None:
                 with pytest.raises(RuntimeError, match="the inbox was left"):
                     inbox.receive()
 
-        await run(program)
+        await run_in_thread(program)
         assert sum(offsets(cluster).values()) == 20
         assert not any(node.members["g"] for node in cluster.groups["broker-a"].nodes.values()), "left everywhere"
 
@@ -78,13 +69,13 @@ async def test_many_threads_share_a_client() -> None:
                 threads += [threading.Thread(target=consume) for _ in range(4)]
                 for thread in threads:
                     thread.start()
-                assert all_there.wait(15)
+                assert all_there.wait(HANG_S)
             for thread in threads:
-                thread.join(5)  # their loops end with the block
+                thread.join(HANG_S)  # their loops end with the block
                 assert not thread.is_alive()
             return got
 
-        assert sorted(map(int, await run(program))) == list(range(200))
+        assert sorted(map(int, await run_in_thread(program))) == list(range(200))
 
 
 async def test_only_steps_that_were_left_are_acknowledged() -> None:
@@ -98,7 +89,7 @@ async def test_only_steps_that_were_left_are_acknowledged() -> None:
                         raise LookupError("mine")
 
         with pytest.raises(LookupError, match="mine"):
-            await run(program)
+            await run_in_thread(program)
         assert offsets(cluster) == {0: 4}
         assert len(cluster.groups["broker-a"].sent_back) == 1, "what the program never saw was not tried"
 
@@ -122,7 +113,7 @@ async def test_handlers_run_in_threads_and_finish_before_the_block_is_left() -> 
                 threading.Timer(0.1, go_on.set).start()
             thread.join()
 
-        await run(program)
+        await run_in_thread(program)
         assert sum(offsets(cluster).values()) >= 4
         assert cluster.groups["broker-a"].sent_back == []
 
@@ -142,9 +133,9 @@ async def test_a_handler_that_sends_its_message_back_is_not_overruled() -> None:
 
             with blocking.connect(cluster.namesrv) as mq, mq.subscribe("t", group="g", start="first") as inbox:
                 threading.Thread(target=inbox.run_handler, args=(handle,)).start()
-                assert done.wait(10)
+                assert done.wait(HANG_S)
 
-        await run(program)
+        await run_in_thread(program)
         assert len(cluster.groups["broker-a"].sent_back) == 20
 
 
@@ -206,7 +197,7 @@ with quorate.blocking.connect({cluster.namesrv!r}) as mq, mq.subscribe("t", grou
             printed += await process.stdout.receive_some()
         await wait_until(lambda: cluster.groups["broker-a"].nodes[0].parked, what="the consumer to wait")
         process.send_signal(signal.SIGINT)
-        with trio.fail_after(5):
+        with trio.fail_after(HANG_S):
             assert await process.wait() == -signal.SIGINT
         assert offsets(cluster) == {0: 3}
 
@@ -218,8 +209,8 @@ async def test_the_wrong_client_for_the_loop_names_the_right_one() -> None:
 
 async def test_a_wrong_address_is_refused() -> None:
     def program() -> None:
-        with blocking.connect("10.0.0.1"):
+        with blocking.connect("127.0.0.1"):
             raise AssertionError("not reached")
 
     with pytest.raises(quorate.InvalidArgument):
-        await run(program)
+        await run_in_thread(program)

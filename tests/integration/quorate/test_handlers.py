@@ -1,0 +1,173 @@
+"""Handlers ordered by key and handlers of batches, under asyncio and in threads."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from typing import Any
+
+import pytest
+
+import quorate
+from quorate import aio, blocking
+from tests.support.client.fake_cluster import fake_cluster
+from tests.support.client.keyed_work import KEYS, Work, fill_keys
+from tests.support.client.messages import fill, offsets
+from tests.support.client.programs import run_in_asyncio, run_in_thread
+from tests.support.env import HANG_S
+from tests.support.env import test_env as make_env
+
+
+async def test_equal_keys_keep_their_order_under_asyncio() -> None:
+    work = Work(len(KEYS))
+
+    async def program(namesrv: str) -> None:
+        async with aio.connect(namesrv) as mq, mq.subscribe("t", group="g", start="first") as inbox:
+
+            async def handle(message: aio.ReceivedMessage) -> None:
+                work.begin(message.body)
+                await asyncio.sleep(0.001)
+                while work.most_at_work < 2:  # noqa: ASYNC110 - the first handler waits for a second one
+                    await asyncio.sleep(0.001)
+                if work.end(message.body):
+                    inbox.stop()
+
+            await inbox.run_handler(handle, order_by="key")
+
+    async with fake_cluster(make_env()) as cluster:
+        fill_keys(cluster, KEYS)
+        await run_in_asyncio(lambda: program(cluster.namesrv))
+        work.check()
+        assert offsets(cluster) == {0: len(KEYS)}
+
+
+async def test_equal_keys_keep_their_order_in_threads() -> None:
+    work = Work(len(KEYS))
+
+    async with fake_cluster(make_env()) as cluster:
+        fill_keys(cluster, KEYS)
+
+        def program() -> None:
+            lock, pause = threading.Lock(), threading.Event()
+            with blocking.connect(cluster.namesrv) as mq, mq.subscribe("t", group="g", start="first") as inbox:
+
+                def handle(message: blocking.ReceivedMessage) -> None:
+                    with lock:
+                        work.begin(message.body)
+                    pause.wait(0.001)
+                    while work.most_at_work < 2:  # The first handler waits for a second one.
+                        pause.wait(0.001)
+                    with lock:
+                        if work.end(message.body):
+                            inbox.stop()
+
+                inbox.run_handler(handle, order_by="key")
+
+        await run_in_thread(program)
+        work.check()
+        assert offsets(cluster) == {0: len(KEYS)}
+
+
+async def test_batches_in_threads_and_under_asyncio() -> None:
+    async with fake_cluster(make_env()) as cluster:
+        fill(cluster, 40, queues=2)
+
+        def in_threads() -> None:
+            stored: list[bytes] = []
+            with blocking.connect(cluster.namesrv) as mq, mq.subscribe("t", group="g", start="first") as inbox:
+
+                def store(messages: list[blocking.ReceivedMessage]) -> None:
+                    stored.extend(message.body for message in messages)
+                    if len(stored) == 40:
+                        inbox.stop()
+
+                inbox.run_batches(store, max_messages=8, max_wait=HANG_S)
+                assert inbox.receive_batch() == []
+            with pytest.raises(RuntimeError, match="was left"):
+                inbox.receive_batch()
+            assert len(set(stored)) == 40
+
+        async def under_asyncio() -> None:
+            stored: list[bytes] = []
+            async with aio.connect(cluster.namesrv) as mq, mq.subscribe("t", group="h", start="first") as inbox:
+
+                async def store(messages: list[aio.ReceivedMessage]) -> None:
+                    stored.extend(message.body for message in messages)
+                    if len(stored) == 30:
+                        inbox.stop()
+
+                for message in await inbox.receive_batch(10):
+                    stored.append(message.body)
+                    message.ack()
+                while len(stored) < 10:
+                    for message in await inbox.receive_batch(10 - len(stored)):
+                        stored.append(message.body)
+                        message.ack()
+                await inbox.run_batches(store, max_messages=5, max_wait=HANG_S)
+            assert len(set(stored)) == 30
+
+        await run_in_thread(in_threads)
+        assert sum(offsets(cluster, "g").values()) == 40
+        await run_in_asyncio(under_asyncio)
+        assert sum(offsets(cluster, "h").values()) == 30
+        assert cluster.groups["broker-a"].sent_back == []
+
+
+async def test_a_stop_lets_handlers_finish_although_the_block_is_left_at_once() -> None:
+    """As in the lifespan of a web application."""
+    async with fake_cluster(make_env()) as cluster:
+        fill(cluster, 10, queues=1)
+
+        async def program() -> None:
+            begun = asyncio.Event()
+
+            async def handle(message: aio.ReceivedMessage) -> None:
+                begun.set()
+                await asyncio.sleep(0.05)
+
+            async with aio.connect(cluster.namesrv) as mq, mq.subscribe("t", group="g", start="first") as inbox:
+                task = asyncio.create_task(inbox.run_handler(handle, concurrency=1))
+                await begun.wait()
+                inbox.stop()
+            await task
+
+        await run_in_asyncio(program)
+        assert offsets(cluster) == {0: 1}
+
+
+async def test_a_plain_function_may_handle_messages_too() -> None:
+    async with fake_cluster(make_env()) as cluster:
+        fill_keys(cluster, "ab")
+        done: list[bytes] = []
+
+        async def program(way_in: Any) -> None:
+            async with way_in.connect(cluster.namesrv) as mq, mq.subscribe("t", group="g", start="first") as inbox:
+
+                def handle(message: quorate.ReceivedMessage) -> None:
+                    done.append(message.body)
+                    if len(done) % 2 == 0:
+                        inbox.stop()
+
+                await inbox.run_handler(handle)
+
+        await program(quorate)
+        assert offsets(cluster) == {0: 2}
+        fill_keys(cluster, "cd")
+        await run_in_asyncio(lambda: program(aio))
+        assert offsets(cluster) == {0: 4}
+        assert sorted(done) == [b"a0", b"b1", b"c0", b"d1"]
+
+
+@pytest.mark.parametrize("loop", ["asyncio", "none"])
+async def test_no_handler_at_all_is_a_mistake_without_trio(loop: str) -> None:
+    async def consume_with_asyncio() -> None:
+        async with aio.connect(cluster.namesrv) as mq, mq.subscribe("t", group="g") as inbox:
+            await inbox.run_handler(print, concurrency=0)
+
+    def consume_in_thread() -> None:
+        with blocking.connect(cluster.namesrv) as mq, mq.subscribe("t", group="g") as inbox:
+            inbox.run_batches(print, concurrency=0)
+
+    async with fake_cluster(make_env()) as cluster:
+        with pytest.raises(quorate.InvalidArgument, match="concurrency is a whole number from 1 on, not 0"):
+            await (run_in_thread(consume_in_thread) if loop == "none" else run_in_asyncio(consume_with_asyncio))

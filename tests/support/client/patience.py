@@ -1,0 +1,46 @@
+"""Raises the client's default timeouts to `HANG_S`, so that a test on real time does not depend on the load."""
+
+from __future__ import annotations
+
+import inspect
+import pkgutil
+from collections.abc import Iterator
+from functools import cache
+from importlib import import_module
+from typing import Any
+
+import pytest
+
+import quorate
+from tests.support.env import HANG_S
+
+LIMITS = (
+    "quorate.buffered.LEAVE_S",
+    "quorate.consumer.GIVE_BACK_S",
+    "quorate.consumer.LEAVE_S",
+    "quorate.topic_admin.REGISTERED_WITHIN_S",
+    "quorate.transactions.END_S",
+)
+
+
+def _functions() -> Iterator[Any]:
+    for found in pkgutil.iter_modules(quorate.__path__, "quorate."):
+        if not found.ispkg and found.name != "quorate.__main__":
+            for value in vars(import_module(found.name)).values():
+                if getattr(value, "__module__", None) == found.name:
+                    members = vars(value).values() if inspect.isclass(value) else [value]
+                    yield from (inspect.unwrap(member) for member in members if inspect.isfunction(member))
+
+
+@cache
+def _defaults_with_timeout() -> list[dict[str, Any]]:
+    every = (getattr(function, "__kwdefaults__", None) or {} for function in _functions())
+    return [defaults for defaults in every if defaults.get("timeout")]
+
+
+def raise_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Raise the timeouts of the clients in this process. A timeout that a test passes explicitly still applies."""
+    for defaults in _defaults_with_timeout():
+        monkeypatch.setitem(defaults, "timeout", HANG_S)
+    for name in LIMITS:
+        monkeypatch.setattr(name, HANG_S)

@@ -1,0 +1,20 @@
+"""Times on the command line."""
+
+from __future__ import annotations
+
+from datetime import datetime
+
+import click
+import pytest
+
+from quorate.cli.times import TIME
+from tests.support.env import test_env as make_env
+
+
+def test_times_as_people_type_them() -> None:
+    assert TIME.convert("2026-03-01T14:30Z", None, None) == 1_772_375_400_000
+    assert TIME.convert("2026-03-01 14:30", None, None) == datetime(2026, 3, 1, 14, 30).timestamp() * 1000
+    now_ms = make_env().clock.wall_ms()
+    assert TIME.convert("2h", None, None) == now_ms - 7_200_000
+    with pytest.raises(click.BadParameter, match="write 2026-03-01T14:30, or 2h"):
+        TIME.convert("yesterday", None, None)
