@@ -91,13 +91,17 @@ class VirtualMachine:
 
 
 async def run_in_simulated_thread(
-    function: Callable[..., T], *args: object, limiter: trio.CapacityLimiter | None = None
+    function: Callable[..., T],
+    *args: object,
+    limiter: trio.CapacityLimiter | None = None,
+    abandon_on_cancel: bool = False,
 ) -> T:
     """Replace `trio.to_thread.run_sync`: call `function` on the event loop after `THREAD_S`.
 
-    As with a real thread, a cancellation waits for the call to end. The function must not block.
+    As with a real thread, a cancellation waits for the call to end unless `abandon_on_cancel` is set. The function must
+    not block.
     """
     async with limiter or trio.to_thread.current_default_thread_limiter():
-        with trio.CancelScope(shield=True):
+        with trio.CancelScope(shield=not abandon_on_cancel):
             await trio.sleep(THREAD_S)
         return function(*args)
