@@ -11,6 +11,7 @@ from quorate.remoting.command import Command
 from quorate.remoting.fastjson import loads
 from quorate.remoting.message_codec import decode_stored_many
 from quorate.remoting.pool import Client
+from tests.support.env import HANG_S
 
 MESSAGES = "messages"
 DELAYS = "delays"
@@ -21,7 +22,7 @@ async def holdings(client: Client, leader: str) -> dict[str, Any]:
     each message as it is stored."""
 
     async def table(code: RequestCode, name: str) -> dict[str, Any]:
-        answer = await client.invoke(leader, Command(code=code, opaque=0), 5.0)
+        answer = await client.invoke(leader, Command(code=code, opaque=0), HANG_S)
         assert answer.code == ResponseCode.SUCCESS, answer.remark
         # Maps with numbers as keys have texts there once this has been a JSON file.
         return {str(key): _plain(value) for key, value in loads(answer.body)[name].items()}
@@ -51,7 +52,7 @@ def _plain(value: Any) -> Any:
 async def _stored(client: Client, leader: str, topic: str, queue_id: int) -> tuple[int, list[int]]:
     where = {"topic": topic, "queueId": str(queue_id)}
     ends = [
-        int((await client.invoke(leader, Command(code=code, opaque=0, ext=where), 5.0)).ext["offset"])
+        int((await client.invoke(leader, Command(code=code, opaque=0, ext=where), HANG_S)).ext["offset"])
         for code in (RequestCode.GET_MIN_OFFSET, RequestCode.GET_MAX_OFFSET)
     ]
     found: list[int] = []
@@ -67,7 +68,7 @@ async def _stored(client: Client, leader: str, topic: str, queue_id: int) -> tup
             "subscription": "*",
             "subVersion": "0",
         }
-        answer = await client.invoke(leader, Command(code=RequestCode.PULL_MESSAGE, opaque=0, ext=ext), 5.0)
+        answer = await client.invoke(leader, Command(code=RequestCode.PULL_MESSAGE, opaque=0, ext=ext), HANG_S)
         assert answer.code == ResponseCode.SUCCESS, f"{topic}/{queue_id} at {ext['queueOffset']}: {answer.remark}"
         at = 0
         for message in decode_stored_many(answer.body):

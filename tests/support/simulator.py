@@ -1,19 +1,23 @@
-"""A few simulated machines of the full engine without a cluster on them, for tests of their disks, links and clocks."""
+"""Simulated machines without a cluster on them, and short plans for both engines of the simulator."""
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from random import Random
+from typing import Any
 
 import attrs
 import trio
 
 from chaos.sim.core.plan import Plan, draw_plan
+from chaos.sim.core.run import run_plan
+from chaos.sim.full.plan import FullPlan, draw_wide
 from chaos.sim.machines.clock import Agenda, NodeClock, VirtualTime, run_virtually
 from chaos.sim.machines.disk import Disk
 from chaos.sim.machines.life import Machine
 from chaos.sim.machines.network import Network
 from chaos.sim.machines.process import Process
+from chaos.sim.result import SeedResult
 
 LATENCY = 0.01
 
@@ -70,3 +74,22 @@ def quiet_plan(seed: int = 1, **changes: object) -> Plan:
         "drift": 0.0,
     }
     return attrs.evolve(draw_plan(seed), **{**calm, **changes})
+
+
+def short_core_run(seed: int, *, keep_trace: bool = False) -> SeedResult:
+    """Run the first seconds of a seed on the core engine."""
+    return run_plan(attrs.evolve(draw_plan(seed), fault_seconds=8.0), keep_trace=keep_trace)
+
+
+def short_full_plan(seed: int, **changes: Any) -> FullPlan:
+    """Return a plan for the full engine with a few seconds of faults and a light load."""
+    settings = {
+        "kind": "groups",
+        "fault_seconds": 4.0,
+        "spares": 0,
+        "rate": 20.0,
+        "record_bytes_max": 64,
+        "fault_interval": 0.4,
+        "workloads": (),
+    }
+    return attrs.evolve(draw_wide(seed), **{**settings, **changes})

@@ -1,4 +1,4 @@
-"""Whole broker nodes of one group in this process, over loopback, for tests."""
+"""Whole broker nodes of one group in this process, on the network of `test_env()`."""
 
 from __future__ import annotations
 

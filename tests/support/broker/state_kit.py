@@ -18,6 +18,7 @@ from broker.processors.send import SendProcessor
 from broker.records import decode_record
 from broker.state import BrokerState
 from dledger.config import GroupConfig
+from quorate.remoting.codes import RequestCode
 from quorate.remoting.command import Command, encode_request
 from quorate.remoting.frames import Frame, FrameReader, decode_frame
 from quorate.runtime.files import RealFiles
@@ -28,10 +29,11 @@ START_MS = 1_700_000_000_000
 
 
 class ManualClock:
-    """Wall and monotonic time that only move when told; waiting is real, short, and by yielding."""
+    """Wall and monotonic time that move only when the test advances them."""
 
     def __init__(self) -> None:
         self.now_ms = START_MS
+        self._sleepers = trio.lowlevel.ParkingLot()
 
     def wall_ms(self) -> int:
         return self.now_ms
@@ -41,13 +43,14 @@ class ManualClock:
 
     def advance(self, ms: int) -> None:
         self.now_ms += ms
+        self._sleepers.unpark_all()
 
     async def sleep(self, seconds: float) -> None:
         await self.sleep_until(self.monotonic() + seconds)
 
     async def sleep_until(self, deadline: float) -> None:
         while self.monotonic() < deadline:
-            await trio.lowlevel.checkpoint()
+            await self._sleepers.park()
         await trio.lowlevel.checkpoint()
 
     def move_on_at(self, deadline: float) -> AbstractContextManager[trio.CancelScope]:
@@ -139,7 +142,15 @@ class Node:
         self.send.handle_send(frame_of(code, self.opaque, ext, body, **options), self.conn)
         return self.opaque
 
-    def put(self, topic: str, body: bytes = b"hello", properties: str = "", *, code: int = 310, **fields: Any) -> int:
+    def put(
+        self,
+        topic: str,
+        body: bytes = b"hello",
+        properties: str = "",
+        *,
+        code: int = RequestCode.SEND_MESSAGE_V2,
+        **fields: Any,
+    ) -> int:
         options = {name: fields.pop(name) for name in ("oneway", "version") if name in fields}
         return self.request(code, send_fields(topic, properties, **fields), body, **options)
 

@@ -15,7 +15,7 @@ from broker.timers.delay_service import DelayService
 from broker.upkeep import Upkeep
 from dledger.config import GroupConfig
 from dledger.group import RaftGroup
-from quorate.remoting.codes import ResponseCode
+from quorate.remoting.codes import RequestCode, ResponseCode
 from quorate.remoting.frames import FrameReader, decode_frame
 from quorate.runtime.logs import get_logger
 from tests.support.broker.memory import MemoryConnection
@@ -48,7 +48,7 @@ class Broker:
         """Send, wait for every answer, return their fields in order."""
         for number, body in enumerate(bodies):
             fields = send_fields("T", f"UNIQ_KEY\x01{body.decode()}\x02{properties}", queue_id=queue_id)
-            self.send.handle_send(frame_of(310, number, fields, body), self.conn)
+            self.send.handle_send(frame_of(RequestCode.SEND_MESSAGE_V2, number, fields, body), self.conn)
         data = bytearray()
 
         def answered() -> bool:

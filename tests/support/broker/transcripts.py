@@ -14,7 +14,21 @@ from tests.support.broker.processor_rig import ProcessorRig
 from tests.support.trees import TESTS
 
 TRANSCRIPTS = TESTS / "vectors" / "transcripts.json"
-NAMESRV_CODES = {100, 101, 102, 105, 106, 205, 206, 216, 219, 224, 304, 327, 901}
+NAMESRV_CODES = {
+    RequestCode.PUT_KV_CONFIG,
+    RequestCode.GET_KV_CONFIG,
+    RequestCode.DELETE_KV_CONFIG,
+    RequestCode.GET_ROUTEINFO_BY_TOPIC,
+    RequestCode.GET_BROKER_CLUSTER_INFO,
+    RequestCode.WIPE_WRITE_PERM_OF_BROKER,
+    RequestCode.GET_ALL_TOPIC_LIST_FROM_NAMESERVER,
+    RequestCode.DELETE_TOPIC_IN_NAMESRV,
+    RequestCode.GET_KVLIST_BY_NAMESPACE,
+    RequestCode.GET_TOPICS_BY_CLUSTER,
+    RequestCode.GET_SYSTEM_TOPIC_LIST_FROM_NS,
+    RequestCode.ADD_WRITE_PERM_OF_BROKER,
+    RequestCode.GET_BROKER_MEMBER_GROUP,
+}
 OUT_OF_SCOPE = {
     "timer message, 1 s": "timers of 5.x are a later issue",
     "timer message, too far": "timers of 5.x are a later issue",
@@ -166,7 +180,16 @@ async def replay_default_broker(replay: Replay) -> None:
                     f"{k}\x01{v}\x02" for k, v in message["properties"].items() if k not in ("CLUSTER", "MSG_REGION")
                 )
                 ext = dict(next(p for p in recorded if p["name"] == "send to queue 0")["request"]["extFields"])
-                request = Command(310, 0, 0, 479, "JAVA", None, {**ext, "i": properties}, message["body"].encode())
+                request = Command(
+                    RequestCode.SEND_MESSAGE_V2,
+                    0,
+                    0,
+                    479,
+                    "JAVA",
+                    None,
+                    {**ext, "i": properties},
+                    message["body"].encode(),
+                )
                 assert (await replay.ask(request)).code == ResponseCode.SUCCESS
             # A negative queue is drawn at random; take the one that was drawn then.
             pair["request"]["extFields"]["e"] = "1"

@@ -2,8 +2,7 @@
 
 DATA/leader with "n1 2" makes that node lead in that term. DATA/n1.exit has words to print and an exit code, and ends
 the node at once. If DATA/n1.filled exists, n1 reports that it has been filled. While DATA/n1.late exists, n1 is not
-ready: it works if the file says "work", else it waits. While DATA/n1.loading exists, n1 does not even have its signal
-handlers.
+ready. While DATA/n1.loading exists, n1 does not even have its signal handlers.
 """
 
 import json
@@ -35,11 +34,8 @@ def main() -> None:
     signal.signal(signal.SIGINT, lambda *_: sys.exit(0))
     (data / name / "raft").mkdir(parents=True, exist_ok=True)
     (data / name / "raft" / "format.json").touch()
-    late = data / f"{name}.late"
-    is_at_work = late.exists() and late.read_text() == "work"
-    while late.exists():
-        if not is_at_work:
-            time.sleep(0.05)
+    while (data / f"{name}.late").exists():
+        time.sleep(0.05)
     say(event="ready")
     is_filled = "--join" not in arguments
     told = ""

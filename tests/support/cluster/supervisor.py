@@ -14,6 +14,7 @@ from quorate.cluster.config import ClusterConfig, default_text, parse
 from quorate.cluster.layout import Layout
 from quorate.cluster.supervisor import Event, Supervisor
 from quorate.runtime.model import Env
+from tests.support.env import HANG_S
 from tests.support.trees import TESTS
 
 FAKE = (sys.executable, "-S", "-E", str(TESTS / "support" / "cluster" / "fake_node.py"))
@@ -47,7 +48,11 @@ async def running(env: Env, folder: Path, events: list[Event], *, restarts: bool
     )
     async with trio.open_nursery() as nursery:
         nursery.start_soon(supervisor.run)
-        with trio.fail_after(10):
+        with trio.fail_after(HANG_S):
             await supervisor.ready.wait()
         yield supervisor
         supervisor.request_stop()
+
+
+def lose_log(data: Path, name: str) -> None:
+    (data / name / "raft" / "format.json").unlink()

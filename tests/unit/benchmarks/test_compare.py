@@ -4,7 +4,15 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from benchmarks import compare
+
+
+@pytest.fixture(autouse=True)
+def without_git(monkeypatch):
+    """The description of the commit and the machine runs git, and the table does not depend on it."""
+    monkeypatch.setattr(compare, "circumstances", lambda load_before: {})
 
 
 def measured(values, generator=0.1):

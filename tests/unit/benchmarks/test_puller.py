@@ -12,6 +12,7 @@ import pytest
 
 from benchmarks import wire
 from benchmarks.puller import PulledQueue, Puller
+from quorate.remoting.codes import ResponseCode
 from quorate.remoting.frames import FrameReader
 
 
@@ -48,7 +49,7 @@ def test_it_goes_round_each_queue(pair: tuple[socket.socket, socket.socket]) -> 
     answer(broker, first, wire.SUCCESS, 11, [90, 90, 90])
     assert puller.collect() == 3
     assert [ext["queueOffset"] for _, ext in requests(broker)] == ["5"], "from the beginning again"
-    answer(broker, second, 1, 0, [])
+    answer(broker, second, ResponseCode.SYSTEM_ERROR, 0, [])
     assert puller.collect() == 0 and puller.errors == {"1 ": 1}
 
 

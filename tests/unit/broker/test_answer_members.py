@@ -49,9 +49,7 @@ async def test_of_a_name_server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
     ]
     assert len(recorded) >= 15
     frames: list[Frame] = []
-    monkeypatch.setattr(
-        "tests.unit.namesrv.test_server.decode_frame", lambda frame: frames.append(frame) or decode_frame(frame)
-    )
+    monkeypatch.setattr("tests.support.namesrv.decode_frame", lambda frame: frames.append(frame) or decode_frame(frame))
     faults = []
     async with name_server(tmp_path) as running:
         broker, client = await running.connect(), await running.connect()

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import errno
 import json
-from collections.abc import ItemsView, Iterator
+from collections.abc import Callable, ItemsView, Iterator
 from pathlib import Path
 from typing import Any
 from unittest import mock
 
 import pytest
 import trio
+from attrs import evolve
 
 from broker.errors import StartupError
 from broker.processors.admin import merge_attributes
@@ -360,7 +361,7 @@ async def test_statistics_of_many_groups_look_at_the_offsets_once(rig: Processor
     ],
 )
 async def test_long_answers_leave_others_their_turn(
-    rig: ProcessorRig, code: int, ext: dict[str, str], table: str
+    rig: ProcessorRig, monkeypatch: pytest.MonkeyPatch, code: int, ext: dict[str, str], table: str
 ) -> None:
     count = 3 * STEPS_AT_ONCE
     rig.create_topic("Wide", queues=count)
@@ -369,6 +370,12 @@ async def test_long_answers_leave_others_their_turn(
         rig.state.offsets.move(f"G{number}", "T", 0, 0)
         rig.state.groups.committed[f"G{number}"] = SubscriptionGroupConfig(group_name=f"G{number}")
     turns = 0
+
+    async def run_at_once(function: Callable[..., Any], *args: Any) -> Any:
+        """Take no time, since virtual time stands still while the test spins below."""
+        return function(*args)
+
+    monkeypatch.setattr(rig.broker, "env", evolve(rig.env, run_in_thread=run_at_once))
     async with trio.open_nursery() as nursery:
         rig.broker.jobs.attach(nursery)
         assert rig.tell(code, ext) == []
@@ -559,7 +566,12 @@ async def test_a_setting_is_changed_kept_and_shown(rig: ProcessorRig, tmp_path: 
 async def test_an_order_topic_takes_nothing_while_the_broker_is_read_only(rig: ProcessorRig) -> None:
     """Also where it was sent to before, so that its checks are made already."""
     rig.create_topic("Ordered", order="true")
-    for permission, code in ((6, 0), (6, 0), (4, ResponseCode.NO_PERMISSION), (6, 0)):
+    for permission, code in (
+        (6, ResponseCode.SUCCESS),
+        (6, ResponseCode.SUCCESS),
+        (4, ResponseCode.NO_PERMISSION),
+        (6, ResponseCode.SUCCESS),
+    ):
         assert (
             rig.ask(RequestCode.UPDATE_BROKER_CONFIG, {}, b"brokerPermission=%d" % permission).code
             == ResponseCode.SUCCESS
@@ -685,7 +697,7 @@ async def call_client(rig: ProcessorRig, code: int, ext: dict[str, Any], reply: 
     jobs: Any = _StartAtOnce()
     rig.broker.jobs = jobs
     client = RigConnection(("127.0.0.1", 50002))
-    client.answers_to_broker = {code: reply, 221: reply}
+    client.answers_to_broker = {code: reply, RequestCode.GET_CONSUMER_STATUS_FROM_CLIENT: reply}
     rig.tell(RequestCode.HEART_BEAT, {}, heartbeat("cA"), conn=client)
     rig.group.commit()
     answers = rig.tell(code, ext)
@@ -700,7 +712,7 @@ async def call_client(rig: ProcessorRig, code: int, ext: dict[str, Any], reply: 
 
 async def test_running_info_passes_through_untouched(rig: ProcessorRig) -> None:
     ext = {"consumerGroup": "CG", "clientId": "cA", "jstackEnable": "false"}
-    reply = Command(code=0, opaque=0, body=b'{"properties":{"any":"thing"} }')
+    reply = Command(code=ResponseCode.SUCCESS, opaque=0, body=b'{"properties":{"any":"thing"} }')
     answer = await call_client(rig, RequestCode.GET_CONSUMER_RUNNING_INFO, ext, reply)
     assert (answer.code, bytes(answer.body)) == (ResponseCode.SUCCESS, b'{"properties":{"any":"thing"} }')
 
@@ -717,7 +729,7 @@ async def test_a_client_that_does_not_answer(rig: ProcessorRig, error: Exception
 async def test_a_message_is_handed_to_a_client_directly(rig: ProcessorRig) -> None:
     message_id = rig.send("T", b"take this").ext["msgId"]
     ext = {"consumerGroup": "CG", "clientId": "cA", "msgId": message_id}
-    reply = Command(code=0, opaque=0, body=b'{"consumeResult":"CR_SUCCESS"}')
+    reply = Command(code=ResponseCode.SUCCESS, opaque=0, body=b'{"consumeResult":"CR_SUCCESS"}')
     answer = await call_client(rig, RequestCode.CONSUME_MESSAGE_DIRECTLY, ext, reply)
     assert bytes(answer.body) == b'{"consumeResult":"CR_SUCCESS"}'
     assert rig.ask(RequestCode.CONSUME_MESSAGE_DIRECTLY, {**ext, "clientId": "cB"}).code == ResponseCode.SYSTEM_ERROR
@@ -729,7 +741,7 @@ async def test_a_message_that_is_not_in_memory_is_handed_to_a_client_too(
 ) -> None:
     message_id = rig.send("T", b"take this").ext["msgId"]
     ext = {"consumerGroup": "CG", "clientId": "cA", "msgId": message_id}
-    reply = Command(code=0, opaque=0, body=b'{"consumeResult":"CR_SUCCESS"}')
+    reply = Command(code=ResponseCode.SUCCESS, opaque=0, body=b'{"consumeResult":"CR_SUCCESS"}')
     in_memory = rig.group.read
 
     async def from_disk(physical_offset: int, nbytes: int) -> bytes | None:
@@ -747,7 +759,7 @@ async def test_status_of_a_group_is_collected(rig: ProcessorRig) -> None:
     body = b'{"messageQueueTable":{{"brokerName":"broker-a","queueId":0,"topic":"T"}:3}}'
     ext = {"topic": "T", "group": "CG"}
     code = RequestCode.INVOKE_BROKER_TO_GET_CONSUMER_STATUS
-    answer = await call_client(rig, code, ext, Command(code=0, opaque=0, body=body))
+    answer = await call_client(rig, code, ext, Command(code=ResponseCode.SUCCESS, opaque=0, body=body))
     assert b'"cA":{{"brokerName":"broker-a","queueId":0,"topic":"T"}:3}' in bytes(answer.body)
 
 
@@ -762,7 +774,7 @@ async def test_members_are_asked_for_their_status_together(rig: ProcessorRig, mo
         if asked == 2:
             all_asked.set()
         await all_asked.wait()
-        return Command(code=0, opaque=0, body=b'{"messageQueueTable":{}}')
+        return Command(code=ResponseCode.SUCCESS, opaque=0, body=b'{"messageQueueTable":{}}')
 
     monkeypatch.setattr(RigConnection, "request", request)
     for number in range(2):

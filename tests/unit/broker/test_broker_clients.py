@@ -232,12 +232,12 @@ async def test_the_end_of_a_connection_is_noticed(rig: ProcessorRig) -> None:
 @pytest.mark.parametrize(
     ("subscription", "code"),
     [
-        ({"topic": "T", "subString": "a", "expressionType": "TAG"}, 0),
-        ({"topic": "T", "subString": "a > 1", "expressionType": "SQL92"}, 0),
-        ({"topic": "T", "subString": "a >", "expressionType": "SQL92"}, 23),
-        ({"topic": "T", "subString": "", "expressionType": "SQL92"}, 23),
-        ({"topic": "T", "subString": "a", "expressionType": "XPATH"}, 23),
-        (None, 0),
+        ({"topic": "T", "subString": "a", "expressionType": "TAG"}, ResponseCode.SUCCESS),
+        ({"topic": "T", "subString": "a > 1", "expressionType": "SQL92"}, ResponseCode.SUCCESS),
+        ({"topic": "T", "subString": "a >", "expressionType": "SQL92"}, ResponseCode.SUBSCRIPTION_PARSE_FAILED),
+        ({"topic": "T", "subString": "", "expressionType": "SQL92"}, ResponseCode.SUBSCRIPTION_PARSE_FAILED),
+        ({"topic": "T", "subString": "a", "expressionType": "XPATH"}, ResponseCode.SUBSCRIPTION_PARSE_FAILED),
+        (None, ResponseCode.SUCCESS),
     ],
 )
 async def test_client_configurations(rig: ProcessorRig, subscription: dict[str, str] | None, code: int) -> None:

@@ -1,4 +1,4 @@
-"""Whole broker nodes over loopback: one alone, three together, a name server beside them, and bad beginnings."""
+"""Broker nodes on the in-memory network: alone, in a group of three, with a name server, and failing to start."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from namesrv.config import NamesrvConfig
 from namesrv.server import NameServer
 from quorate.remoting.bodies import ClusterInfo, decode_body
 from quorate.remoting.codes import PULL_SUBSCRIPTION, PULL_SUSPEND, RequestCode, ResponseCode
-from quorate.remoting.command import Command
+from quorate.remoting.command import Command, encode_response
 from quorate.remoting.connection import Connection
 from quorate.remoting.errors import RemotingError
 from quorate.remoting.message_codec import decode_stored_many
@@ -28,6 +28,8 @@ from quorate.remoting.pool import open_client
 from quorate.runtime.model import Env
 from tests.support.broker.node_rig import LOG, cluster_of, send_ext
 from tests.support.env import test_env, wait_until
+
+CHANGED = RequestCode.NOTIFY_CONSUMER_IDS_CHANGED
 
 
 def pull_ext(offset: int, **changes: Any) -> dict[str, Any]:
@@ -43,7 +45,9 @@ async def test_one_node_stores_serves_and_remembers(tmp_path: Path) -> None:
     async with cluster_of(1, tmp_path) as (cluster, client):
         address = cluster.address("n0")
         for number in range(3):
-            answer = await client.call(address, 310, send_ext(key=f"{number:032d}"), b"body %d" % number)
+            answer = await client.call(
+                address, RequestCode.SEND_MESSAGE_V2, send_ext(key=f"{number:032d}"), b"body %d" % number
+            )
             assert answer.ext["queueOffset"] == str(number)
         pulled = await client.call(address, RequestCode.PULL_MESSAGE, pull_ext(0))
         assert [bytes(m.body) for m in decode_stored_many(bytes(pulled.body))] == [b"body 0", b"body 1", b"body 2"]
@@ -63,14 +67,14 @@ async def test_one_node_stores_serves_and_remembers(tmp_path: Path) -> None:
 async def test_a_killed_node_reads_its_log_again(tmp_path: Path) -> None:
     async with cluster_of(1, tmp_path) as (cluster, client):
         address = cluster.address("n0")
-        sent = await client.call(address, 310, send_ext(key="x" * 32), b"kept")
+        sent = await client.call(address, RequestCode.SEND_MESSAGE_V2, send_ext(key="x" * 32), b"kept")
         await cluster.kill("n0")
         await cluster.start("n0")
         await cluster.leader()
         offset = int(sent.ext["msgId"][16:], 16)
         answer = await client.call(address, RequestCode.VIEW_MESSAGE_BY_ID, {"offset": offset})
         assert b"kept" in bytes(answer.body)
-        again = await client.call(address, 310, send_ext(key="x" * 32), b"kept")
+        again = await client.call(address, RequestCode.SEND_MESSAGE_V2, send_ext(key="x" * 32), b"kept")
         assert again.ext["queueOffset"] == "0", "the second send of the same message is the first one"
 
 
@@ -80,16 +84,18 @@ async def test_a_group_that_begins_again_from_its_disk_loses_nothing_and_keeps_i
         address = cluster.address("n0")
         node = cluster.nodes["n0"]
         for number in range(3):
-            await client.call(address, 310, send_ext(key=f"{number:032d}"), b"body %d" % number)
+            await client.call(address, RequestCode.SEND_MESSAGE_V2, send_ext(key=f"{number:032d}"), b"body %d" % number)
         await node.state.checkpoint()
-        await client.call(address, 310, send_ext(key=f"{3:032d}"), b"body 3")
+        await client.call(address, RequestCode.SEND_MESSAGE_V2, send_ext(key=f"{3:032d}"), b"body 3")
         runs = node.state.runs
         driver: Any = node.group._driver
         driver.reopen("for a test")
         await wait_until(lambda: node.state.runs == runs + 1 and node.group.is_ready_leader, what="a new run")
-        answer = await client.call(address, 310, send_ext(key=f"{1:032d}"), b"body 1")
+        answer = await client.call(address, RequestCode.SEND_MESSAGE_V2, send_ext(key=f"{1:032d}"), b"body 1")
         assert answer.ext["queueOffset"] == "1", "a retry of before"
-        assert (await client.call(address, 310, send_ext(), b"body 4")).ext["queueOffset"] == "4"
+        assert (await client.call(address, RequestCode.SEND_MESSAGE_V2, send_ext(), b"body 4")).ext[
+            "queueOffset"
+        ] == "4"
         pulled = await client.call(address, RequestCode.PULL_MESSAGE, pull_ext(0))
         assert [bytes(m.body) for m in decode_stored_many(bytes(pulled.body))] == [b"body %d" % n for n in range(5)]
         assert (await client.call(address, RequestCode.GET_MAX_OFFSET, {"topic": "T", "queueId": 0})).ext[
@@ -102,7 +108,7 @@ async def test_a_group_that_begins_again_from_its_disk_loses_nothing_and_keeps_i
 async def test_a_long_poll_ends_with_the_message(tmp_path: Path) -> None:
     async with cluster_of(1, tmp_path) as (cluster, client):
         address = cluster.address("n0")
-        await client.call(address, 310, send_ext(), b"first")
+        await client.call(address, RequestCode.SEND_MESSAGE_V2, send_ext(), b"first")
         answers: list[Command] = []
 
         async def wait_for_it() -> None:
@@ -113,7 +119,7 @@ async def test_a_long_poll_ends_with_the_message(tmp_path: Path) -> None:
             nursery.start_soon(wait_for_it)
             await wait_until(lambda: len(cluster.nodes["n0"].broker.long_poll) == 1, what="the parked pull")
             assert not answers
-            await client.call(address, 310, send_ext(), b"second")
+            await client.call(address, RequestCode.SEND_MESSAGE_V2, send_ext(), b"second")
         assert b"second" in bytes(answers[0].body)
 
 
@@ -121,7 +127,9 @@ async def test_three_nodes_and_any_of_them_will_do(tmp_path: Path) -> None:
     async with cluster_of(3, tmp_path) as (cluster, client):
         leader = await cluster.leader()
         for number, node_id in enumerate(sorted(cluster.nodes)):
-            answer = await client.call(cluster.address(node_id), 310, send_ext(), b"by %s" % node_id.encode())
+            answer = await client.call(
+                cluster.address(node_id), RequestCode.SEND_MESSAGE_V2, send_ext(), b"by %s" % node_id.encode()
+            )
             assert answer.ext["queueOffset"] == str(number)
             _, port = cluster.configs[leader].advertised
             assert int(answer.ext["msgId"][8:16], 16) == port, "stored by the leader"
@@ -140,7 +148,7 @@ async def test_the_deletion_of_a_topic_ends_the_waits_on_all_nodes(tmp_path: Pat
     async with cluster_of(3, tmp_path) as (cluster, client):
         leader = await cluster.leader()
         nodes = cluster.nodes
-        await client.call(cluster.address(leader), 310, send_ext(), b"m")
+        await client.call(cluster.address(leader), RequestCode.SEND_MESSAGE_V2, send_ext(), b"m")
         await wait_until(
             lambda: all(node.state.queues.max_offset("T", 0) == 1 for node in nodes.values()), what="replication"
         )
@@ -163,10 +171,12 @@ async def test_the_leader_dies_and_a_follower_answers_for_the_next(tmp_path: Pat
     async with cluster_of(3, tmp_path) as (cluster, client):
         leader = await cluster.leader()
         survivor = next(node_id for node_id in sorted(cluster.nodes) if node_id != leader)
-        await client.call(cluster.address(survivor), 310, send_ext(key=f"{0:032d}"), b"before")
+        await client.call(cluster.address(survivor), RequestCode.SEND_MESSAGE_V2, send_ext(key=f"{0:032d}"), b"before")
         await cluster.kill(leader)
         started = trio.current_time()
-        answer = await client.call(cluster.address(survivor), 310, send_ext(key=f"{1:032d}"), b"after", timeout=5)
+        answer = await client.call(
+            cluster.address(survivor), RequestCode.SEND_MESSAGE_V2, send_ext(key=f"{1:032d}"), b"after", timeout=5
+        )
         print(f"next acknowledged send after {trio.current_time() - started:.3f} s")
         assert answer.ext["queueOffset"] == "1"
         await cluster.start(leader)
@@ -180,7 +190,9 @@ async def test_a_stop_hands_leadership_over_first(tmp_path: Path) -> None:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(node.stop, 60.0)
             await cluster.leader()
-            answer = await client.call(cluster.address(leader), 310, send_ext(), b"to the one that leaves")
+            answer = await client.call(
+                cluster.address(leader), RequestCode.SEND_MESSAGE_V2, send_ext(), b"to the one that leaves"
+            )
             assert answer.ext["queueOffset"] == "0"
             nursery.cancel_scope.cancel()
 
@@ -229,14 +241,20 @@ async def test_exactly_one_node_is_registered_as_leader(tmp_path: Path) -> None:
             assert await registered(expected_of(leader))
             for number in range(5):
                 # Who was answered finds the route at once.
-                await client.call(cluster.address(leader), 310, send_ext(topic=f"Sent{number}"), b"x")
+                await client.call(
+                    cluster.address(leader), RequestCode.SEND_MESSAGE_V2, send_ext(topic=f"Sent{number}"), b"x"
+                )
                 assert (
-                    await client.invoke(namesrv, client.request(105, {"topic": f"Sent{number}"}), 3)
+                    await client.invoke(
+                        namesrv, client.request(RequestCode.GET_ROUTEINFO_BY_TOPIC, {"topic": f"Sent{number}"}), 3
+                    )
                 ).code == ResponseCode.SUCCESS
                 ext = {"topic": f"Made{number}", "readQueueNums": 2, "writeQueueNums": 2, "perm": 6}
                 await client.call(cluster.address(leader), RequestCode.UPDATE_AND_CREATE_TOPIC, ext)
                 assert (
-                    await client.invoke(namesrv, client.request(105, {"topic": f"Made{number}"}), 3)
+                    await client.invoke(
+                        namesrv, client.request(RequestCode.GET_ROUTEINFO_BY_TOPIC, {"topic": f"Made{number}"}), 3
+                    )
                 ).code == ResponseCode.SUCCESS
             # Who is removed from the group is found no more, though it runs.
             gone = next(node_id for node_id in cluster.nodes if node_id != leader)
@@ -267,8 +285,6 @@ async def test_members_hear_of_changes_and_answer_calls(tmp_path: Path) -> None:
         pushed: list[int] = []
 
         def on_request(_conn: Connection, command: Command) -> bytes | None:
-            from quorate.remoting.command import encode_response
-
             pushed.append(command.code)
             return encode_response(command, ResponseCode.SUCCESS, body=b'{"properties":{"who":"c1"}}')
 
@@ -284,16 +300,19 @@ async def test_members_hear_of_changes_and_answer_calls(tmp_path: Path) -> None:
             answer = await first.call(address, RequestCode.HEART_BEAT, {}, heartbeat % b"c1")
             assert answer.version == 479
             await wait_until(lambda: cluster.nodes["n0"].state.topics.get("%RETRY%CG"), what="the retry topic")
-            await wait_until(lambda: pushed == [40], what="the first notification")
+            await wait_until(lambda: pushed == [CHANGED], what="the first notification")
             await second.call(address, RequestCode.HEART_BEAT, {}, heartbeat % b"c2")
-            await wait_until(lambda: pushed == [40, 40], what="notification of the second member")
+            await wait_until(lambda: pushed == [CHANGED, CHANGED], what="notification of the second member")
             listed = await first.call(address, RequestCode.GET_CONSUMER_LIST_BY_GROUP, {"consumerGroup": "CG"})
             assert b'["c1","c2"]' in bytes(listed.body)
             call = {"consumerGroup": "CG", "clientId": "c1", "jstackEnable": False}
             info = await second.call(address, RequestCode.GET_CONSUMER_RUNNING_INFO, call)
             assert bytes(info.body) == b'{"properties":{"who":"c1"}}'
             second.close(address)
-            await wait_until(lambda: pushed == [40, 40, 307, 40], what="notification of the second one's end")
+            await wait_until(
+                lambda: pushed == [CHANGED, CHANGED, RequestCode.GET_CONSUMER_RUNNING_INFO, CHANGED],
+                what="notification of the second one's end",
+            )
 
 
 # ------------------------------------------------------------------------------------------------------ bad beginnings
@@ -337,7 +356,9 @@ async def test_each_bad_beginning_has_its_sentence(tmp_path: Path) -> None:
         )
         assert await start_once(env, foreign)
         # None of this disturbed the node that runs.
-        assert (await client.call(cluster.address("n0"), 310, send_ext(), b"still there")).code == ResponseCode.SUCCESS
+        assert (
+            await client.call(cluster.address("n0"), RequestCode.SEND_MESSAGE_V2, send_ext(), b"still there")
+        ).code == ResponseCode.SUCCESS
 
 
 async def test_unknown_codes_and_truncated_headers(tmp_path: Path) -> None:
@@ -368,7 +389,7 @@ async def test_a_broken_invariant_stops_the_node_with_one_line(tmp_path: Path) -
             node.state.on_dispatch.append(broken)
             await nursery.start(node.run)
             with pytest.raises(RemotingError):
-                await client.call(cluster.address("n0"), 310, send_ext(), b"x")
+                await client.call(cluster.address("n0"), RequestCode.SEND_MESSAGE_V2, send_ext(), b"x")
     error = _leaf(caught.value)
     assert isinstance(error, NodeStopped)
     assert str(error) == "invariant broken, the node stops: units do not add up"

@@ -31,7 +31,7 @@ async def test_recorded_pairs_of_a_default_broker(tmp_path: Path) -> None:
 
 
 async def test_recorded_pairs_over_the_wire(tmp_path: Path) -> None:
-    """The same against a whole node: sockets, frames, a raft group of one."""
+    """The same against a whole node: connections, frames, a raft group of one."""
     async with cluster_of(1, tmp_path) as (cluster, client):
         await cluster.leader()
 

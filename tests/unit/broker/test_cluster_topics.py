@@ -10,14 +10,12 @@ import cbor2
 import pytest
 import trio
 import trio.testing
-from trio.testing import MockClock
 
 from broker.cluster_topics import JUST_DELETED_S, LOOK_S, TOLD_FOR_S
 from quorate.remoting.bodies import BrokerData, TopicConfig, TopicConfigList, TopicRouteData, encode_body
 from quorate.remoting.codes import RequestCode, ResponseCode
 from quorate.remoting.command import Command
 from quorate.remoting.errors import ConnectFailed
-from quorate.runtime.clock import RealClock
 from tests.support.broker.processor_rig import ProcessorRig
 from tests.support.broker.state_kit import copy_entries
 
@@ -53,12 +51,6 @@ class TwoGroups:
 
 
 @pytest.fixture
-def hosts_dates(monkeypatch: pytest.MonkeyPatch) -> None:
-    """They go with the clock of the test."""
-    monkeypatch.setattr(RealClock, "wall_ms", lambda clock: 1_700_000_000_000 + int(clock.monotonic() * 1000))
-
-
-@pytest.fixture
 async def groups(tmp_path: Path) -> AsyncIterator[TwoGroups]:
     made = TwoGroups(tmp_path)
     async with trio.open_nursery() as nursery:
@@ -67,7 +59,7 @@ async def groups(tmp_path: Path) -> AsyncIterator[TwoGroups]:
         nursery.cancel_scope.cancel()
 
 
-async def test_a_first_send_creates_its_topic_in_every_group(groups: TwoGroups, autojump_clock: MockClock) -> None:
+async def test_a_first_send_creates_its_topic_in_every_group(groups: TwoGroups) -> None:
     assert groups.first.send("T", b"m").code == ResponseCode.SUCCESS
     await trio.testing.wait_all_tasks_blocked()
     assert groups.has("T") == groups.first.state.topics.get("T") is not None
@@ -75,7 +67,7 @@ async def test_a_first_send_creates_its_topic_in_every_group(groups: TwoGroups, 
     assert groups.asked == 1
 
 
-async def test_an_administrator_decides_where_a_topic_is(groups: TwoGroups, autojump_clock: MockClock) -> None:
+async def test_an_administrator_decides_where_a_topic_is(groups: TwoGroups) -> None:
     groups.first.create_topic("T")
     await trio.sleep(2 * LOOK_S)
     assert groups.asked == 0
@@ -86,7 +78,7 @@ async def test_an_administrator_decides_where_a_topic_is(groups: TwoGroups, auto
     assert config is not None and config.read_queue_nums == 7
 
 
-async def test_a_group_that_is_away_is_told_when_it_is_back(groups: TwoGroups, autojump_clock: MockClock) -> None:
+async def test_a_group_that_is_away_is_told_when_it_is_back(groups: TwoGroups) -> None:
     groups.is_up = False
     groups.first.send("T", b"m")
     await trio.sleep(10 * LOOK_S)
@@ -95,7 +87,7 @@ async def test_a_group_that_is_away_is_told_when_it_is_back(groups: TwoGroups, a
     assert groups.has("T") is not None
 
 
-async def test_a_group_without_leader_is_told_again(groups: TwoGroups, autojump_clock: MockClock) -> None:
+async def test_a_group_without_leader_is_told_again(groups: TwoGroups) -> None:
     groups.answer = Command(code=ResponseCode.SERVICE_NOT_AVAILABLE, opaque=0)
     groups.first.send("T", b"m")
     await trio.sleep(5)
@@ -105,7 +97,7 @@ async def test_a_group_without_leader_is_told_again(groups: TwoGroups, autojump_
     assert groups.has("T") is not None
 
 
-async def test_the_last_release_is_asked_once(groups: TwoGroups, autojump_clock: MockClock) -> None:
+async def test_the_last_release_is_asked_once(groups: TwoGroups) -> None:
     groups.answer = Command(code=ResponseCode.REQUEST_CODE_NOT_SUPPORTED, opaque=0)
     groups.first.send("T", b"m")
     await trio.sleep(10 * LOOK_S)
@@ -113,7 +105,7 @@ async def test_the_last_release_is_asked_once(groups: TwoGroups, autojump_clock:
 
 
 @pytest.mark.parametrize("end", ["deleted", "other leader", "too long"])
-async def test_old_news_is_not_told(groups: TwoGroups, autojump_clock: MockClock, end: str) -> None:
+async def test_old_news_is_not_told(groups: TwoGroups, end: str) -> None:
     groups.is_up = False
     groups.first.send("T", b"m")
     await trio.sleep(1)
@@ -130,7 +122,7 @@ async def test_old_news_is_not_told(groups: TwoGroups, autojump_clock: MockClock
 
 @pytest.mark.parametrize("is_saved", [False, True])
 async def test_the_next_leader_tells_what_the_last_one_could_not(
-    groups: TwoGroups, tmp_path: Path, autojump_clock: MockClock, is_saved: bool
+    groups: TwoGroups, tmp_path: Path, is_saved: bool
 ) -> None:
     """Also if it has the topic from a checkpoint, and if nobody knew the outcome of the first send."""
     groups.is_up = False
@@ -158,7 +150,7 @@ async def test_the_next_leader_tells_what_the_last_one_could_not(
         nursery.cancel_scope.cancel()
 
 
-async def test_a_topic_that_was_just_deleted_stays_deleted(groups: TwoGroups, autojump_clock: MockClock) -> None:
+async def test_a_topic_that_was_just_deleted_stays_deleted(groups: TwoGroups) -> None:
     """Somebody deletes it everywhere, group by group."""
     rig = groups.second
     rig.create_topic("T")
@@ -173,7 +165,7 @@ async def test_a_topic_that_was_just_deleted_stays_deleted(groups: TwoGroups, au
 
 @pytest.mark.parametrize("is_remade", [False, True])
 async def test_a_topic_that_one_group_has_deleted_does_not_come_back_with_another_leader(
-    hosts_dates: None, groups: TwoGroups, tmp_path: Path, autojump_clock: MockClock, is_remade: bool
+    groups: TwoGroups, tmp_path: Path, is_remade: bool
 ) -> None:
     """The next leader does not know whom the last one has told."""
     first, second = groups.first, groups.second

@@ -39,9 +39,7 @@ async def running(node: Node) -> AsyncIterator[None]:
 
 
 @pytest.mark.parametrize("later_ms", [-HOUR_MS, HOUR_MS, 0])
-async def test_clocks_that_were_an_hour_ahead_and_are_set_right(
-    tmp_path: Path, autojump_clock: Any, later_ms: int
-) -> None:
+async def test_clocks_that_were_an_hour_ahead_and_are_set_right(tmp_path: Path, later_ms: int) -> None:
     clock = HostClock()
     node = node_of(tmp_path, clock)
     clock.ahead_ms = HOUR_MS
@@ -54,7 +52,7 @@ async def test_clocks_that_were_an_hour_ahead_and_are_set_right(
 
 
 @pytest.mark.parametrize("jump_ms", [-HOUR_MS, HOUR_MS])
-async def test_a_clock_that_is_set_while_a_message_waits(tmp_path: Path, autojump_clock: Any, jump_ms: int) -> None:
+async def test_a_clock_that_is_set_while_a_message_waits(tmp_path: Path, jump_ms: int) -> None:
     clock = HostClock()
     node = node_of(tmp_path, clock)
     async with running(node):
@@ -86,7 +84,7 @@ async def test_a_node_that_is_interrupted_while_it_reads_its_clocks(tmp_path: Pa
 
 
 @pytest.mark.parametrize("ahead_ms", [-HOUR_MS, HOUR_MS])
-async def test_a_new_leader_with_a_wrong_clock_counts_on(tmp_path: Path, autojump_clock: Any, ahead_ms: int) -> None:
+async def test_a_new_leader_with_a_wrong_clock_counts_on(tmp_path: Path, ahead_ms: int) -> None:
     right, wrong = HostClock(), HostClock()
     wrong.ahead_ms = ahead_ms
     old, new = node_of(tmp_path / "a", right), node_of(tmp_path / "b", wrong, leading=False)
@@ -99,7 +97,7 @@ async def test_a_new_leader_with_a_wrong_clock_counts_on(tmp_path: Path, autojum
         assert 2.9 <= await seconds_until(new, 1) <= 3.15
 
 
-async def test_a_date_that_is_set_just_after_a_leader_was_elected(tmp_path: Path, autojump_clock: Any) -> None:
+async def test_a_date_that_is_set_just_after_a_leader_was_elected(tmp_path: Path) -> None:
     clock = HostClock()
     old, new = node_of(tmp_path / "a", HostClock()), node_of(tmp_path / "b", clock, leading=False)
     async with running(new):
@@ -113,7 +111,7 @@ async def test_a_date_that_is_set_just_after_a_leader_was_elected(tmp_path: Path
         assert 4.99 <= await seconds_until(new, 3) <= 5.15
 
 
-async def test_a_restart_counts_what_was_waited_before(tmp_path: Path, autojump_clock: Any) -> None:
+async def test_a_restart_counts_what_was_waited_before(tmp_path: Path) -> None:
     clock = HostClock()
     node = node_of(tmp_path, clock)
     async with running(node):
@@ -124,7 +122,7 @@ async def test_a_restart_counts_what_was_waited_before(tmp_path: Path, autojump_
         assert 1.99 <= await seconds_until(node, 1) <= 2.15
 
 
-async def test_a_restart_behind_the_log_waits_the_delay_once_more_at_most(tmp_path: Path, autojump_clock: Any) -> None:
+async def test_a_restart_behind_the_log_waits_the_delay_once_more_at_most(tmp_path: Path) -> None:
     """All clocks were ahead, and are right again: nobody knows when the message came."""
     clock = HostClock()
     clock.ahead_ms = HOUR_MS
@@ -142,7 +140,7 @@ def put_topic(node: Node, queues: int) -> None:
     node.settle()
 
 
-async def test_a_delayed_message_goes_to_a_queue_that_its_topic_still_has(tmp_path: Path, autojump_clock: Any) -> None:
+async def test_a_delayed_message_goes_to_a_queue_that_its_topic_still_has(tmp_path: Path) -> None:
     node = node_of(tmp_path, HostClock())
     node.state.propose_op(
         ("topic_put", TopicConfig(topic_name="T", read_queue_nums=4, write_queue_nums=4)), lambda ok, reason: None
@@ -184,7 +182,7 @@ def test_what_is_noted_is_bounded() -> None:
     assert len(times._levels[0].rows) <= 2_001
 
 
-async def test_a_level_whose_units_are_made_again_waits_for_them(tmp_path: Path, autojump_clock: Any) -> None:
+async def test_a_level_whose_units_are_made_again_waits_for_them(tmp_path: Path) -> None:
     node = node_of(tmp_path, HostClock())
     units = node.state.queues.units
 

@@ -142,7 +142,7 @@ async def test_filters_can_be_switched_off(rig: ProcessorRig) -> None:
         rig.ask(RequestCode.CHECK_CLIENT_CONFIG, {}, json.dumps(check).encode()),
     ]
     remark = "The broker does not support consumer to filter message by SQL92"
-    assert [(answer.code, answer.remark) for answer in answers] == [(1, remark)] * 3
+    assert [(answer.code, answer.remark) for answer in answers] == [(ResponseCode.SYSTEM_ERROR, remark)] * 3
     assert rig.ask(RequestCode.UPDATE_BROKER_CONFIG, {}, b"enablePropertyFilter=true").code == ResponseCode.SUCCESS
     assert bodies(rig.ask(PULL, sql(rig, "a = 1"))) == [b"x"]
 

@@ -131,7 +131,7 @@ async def test_held_requests_are_executed_here_when_this_node_leads(two: Two) ->
     assert [answer.ext for answer in two.follower.conn.received()] == [{"offset": "0"}]
 
 
-async def test_without_a_leader_the_wait_ends_with_14(two: Two, autojump_clock: trio.testing.MockClock) -> None:
+async def test_without_a_leader_the_wait_ends_with_14(two: Two) -> None:
     two.follower.group.leader_id = None
     two.follower.broker.master_address = "127.0.0.1:10911"
     producer = RigConnection()
@@ -192,7 +192,7 @@ async def test_a_full_disk_is_not_asked_again(two: Two) -> None:
 @pytest.mark.parametrize(
     ("code", "ext"),
     [
-        (310, send_ext("TAGS\x01a\x02")),
+        (RequestCode.SEND_MESSAGE_V2, send_ext("TAGS\x01a\x02")),
         (
             RequestCode.UPDATE_CONSUMER_OFFSET,
             {"consumerGroup": "TOOLS_CONSUMER", "topic": "T", "queueId": 0, "commitOffset": 1},
@@ -210,7 +210,7 @@ async def test_everything_else_is_not_forwarded_twice(two: Two, code: int, ext: 
     assert two.follower.group.sent == []
 
 
-async def test_an_answer_that_never_comes_is_unknown(two: Two, autojump_clock: trio.testing.MockClock) -> None:
+async def test_an_answer_that_never_comes_is_unknown(two: Two) -> None:
     two.follower.tell(RequestCode.SEND_MESSAGE_V2, send_ext(), b"x")
     async with trio.open_nursery() as nursery:
         nursery.start_soon(two.follower.forwarder.run)
@@ -327,9 +327,7 @@ async def test_requests_asked_again_stay_ahead_of_later_ones(two: Two) -> None:
     assert [answer.ext["transactionId"] for answer in two.follower.conn.received()] == ["first", "second"]
 
 
-async def test_a_send_that_a_former_leader_may_have_stored_is_never_called_not_stored(
-    two: Two, autojump_clock: trio.testing.MockClock
-) -> None:
+async def test_a_send_that_a_former_leader_may_have_stored_is_never_called_not_stored(two: Two) -> None:
     two.follower.tell(RequestCode.SEND_MESSAGE_V2, send_ext(), b"x")
     two.carry()
     two.leader.group.commit()

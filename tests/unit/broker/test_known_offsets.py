@@ -41,9 +41,7 @@ async def forwarding(rig: ProcessorRig) -> AsyncIterator[None]:
         nursery.cancel_scope.cancel()
 
 
-async def test_without_a_leader_the_offset_known_here_is_answered_within_4_s(
-    rig: ProcessorRig, autojump_clock: trio.testing.MockClock
-) -> None:
+async def test_without_a_leader_the_offset_known_here_is_answered_within_4_s(rig: ProcessorRig) -> None:
     rig.group.follow(None)
     others = RigConnection()
     async with forwarding(rig):
@@ -59,9 +57,7 @@ async def test_without_a_leader_the_offset_known_here_is_answered_within_4_s(
     assert (answer.code, answer.ext) == (ResponseCode.SUCCESS, {"offset": "2"})
 
 
-async def test_an_offset_unknown_here_is_not_called_missing(
-    rig: ProcessorRig, autojump_clock: trio.testing.MockClock
-) -> None:
+async def test_an_offset_unknown_here_is_not_called_missing(rig: ProcessorRig) -> None:
     """The leader that is gone may have stored one. Java takes silence for what it is, and asks again."""
     rig.group.follow(None)
     async with forwarding(rig):
@@ -70,7 +66,7 @@ async def test_an_offset_unknown_here_is_not_called_missing(
     assert rig.conn.received() == [] and rig.forwarder.held == 0
 
 
-async def test_tables_on_their_way_answer_nothing(rig: ProcessorRig, autojump_clock: trio.testing.MockClock) -> None:
+async def test_tables_on_their_way_answer_nothing(rig: ProcessorRig) -> None:
     rig.group.follow(None)
     rig.group.is_serving = False
     async with forwarding(rig):
@@ -79,7 +75,7 @@ async def test_tables_on_their_way_answer_nothing(rig: ProcessorRig, autojump_cl
     assert rig.conn.received() == []
 
 
-async def test_a_leader_that_never_answers(rig: ProcessorRig, autojump_clock: trio.testing.MockClock) -> None:
+async def test_a_leader_that_never_answers(rig: ProcessorRig) -> None:
     rig.group.follow("n1")
     async with forwarding(rig):
         assert rig.tell(QUERY, ASKED) == []
@@ -154,9 +150,7 @@ async def test_a_new_group_begins_before_the_first_message_that_is_yet_to_come(r
     assert rig.ask(QUERY, {**empty, "topic": "Unknown"}).code == ResponseCode.QUERY_NOT_FOUND
 
 
-async def test_a_question_that_cannot_be_read_is_refused(
-    rig: ProcessorRig, autojump_clock: trio.testing.MockClock
-) -> None:
+async def test_a_question_that_cannot_be_read_is_refused(rig: ProcessorRig) -> None:
     rig.group.follow(None)
     async with forwarding(rig):
         broken: dict[str, Any] = {"consumerGroup": "TOOLS_CONSUMER", "topic": "T"}

@@ -10,6 +10,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from broker.errors import StartupError
 from broker.node import BrokerNode
+from quorate.remoting.codes import RequestCode
 from tests.support.broker.node_rig import cluster_of, send_ext
 from tests.support.broker.processor_rig import broker_config
 from tests.support.env import test_env, wait_until
@@ -45,7 +46,7 @@ async def test_a_leader_tells_its_log_its_peers_and_its_latencies(tmp_path: Path
         now_leading = cluster.nodes[await cluster.leader()]
         now_leading.group.transfer_leadership(name)
         await wait_until(lambda: restarted.group.is_ready_leader, what="the way back to the scraped node")
-        await client.call(cluster.address(name), 310, send_ext(), b"body")
+        await client.call(cluster.address(name), RequestCode.SEND_MESSAGE_V2, send_ext(), b"body")
         found, led_term = await scrape(restarted), restarted.group.term
 
     labels, term = found["dledger_term"][0]
@@ -67,7 +68,7 @@ async def test_the_leader_tells_how_far_groups_are_behind(tmp_path: Path) -> Non
     async with cluster_of(1, tmp_path, metrics=("127.0.0.1", 0)) as (cluster, client):
         node = cluster.nodes[await cluster.leader()]
         for _ in range(3):
-            await client.call(cluster.address("n0"), 310, send_ext(), b"body")
+            await client.call(cluster.address("n0"), RequestCode.SEND_MESSAGE_V2, send_ext(), b"body")
         topic = send_ext()["b"]
         for group, queue_id in (("G", send_ext()["e"]), ("G", 9), ("H", send_ext()["e"])):
             node.broker.state.offsets.update(group, topic, queue_id, 1)

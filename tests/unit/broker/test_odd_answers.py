@@ -49,9 +49,15 @@ async def test_a_pop_with_an_empty_expression_gets_everything(client: PopClient)
 @pytest.mark.parametrize(
     ("code", "ext", "body", "expected", "fields"),
     [
-        (RequestCode.POP_MESSAGE, pop_ext(exp="a", expType="XPATH"), None, 23, {}),
-        (RequestCode.CHECK_CLIENT_CONFIG, {}, {"subscriptionData": {"topic": "T", "expressionType": "XPATH"}}, 23, {}),
-        (RequestCode.CHECK_CLIENT_CONFIG, {}, {"clientId": "c"}, 0, {}),
+        (RequestCode.POP_MESSAGE, pop_ext(exp="a", expType="XPATH"), None, ResponseCode.SUBSCRIPTION_PARSE_FAILED, {}),
+        (
+            RequestCode.CHECK_CLIENT_CONFIG,
+            {},
+            {"subscriptionData": {"topic": "T", "expressionType": "XPATH"}},
+            ResponseCode.SUBSCRIPTION_PARSE_FAILED,
+            {},
+        ),
+        (RequestCode.CHECK_CLIENT_CONFIG, {}, {"clientId": "c"}, ResponseCode.SUCCESS, {}),
         (RequestCode.BATCH_ACK_MESSAGE, {}, None, ResponseCode.NO_MESSAGE, {}),
         (
             RequestCode.SET_MESSAGE_REQUEST_MODE,

@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import Any
 
 import trio
-from trio.testing import MockClock
 
 from quorate.remoting.codes import ResponseCode
 from tests.support.broker.processor_rig import ProcessorRig, RigConnection
@@ -46,7 +45,7 @@ async def no_route(_topic: str) -> None:
     await trio.lowlevel.checkpoint()
 
 
-async def test_every_code(tmp_path: Path, autojump_clock: MockClock) -> None:
+async def test_every_code(tmp_path: Path) -> None:
     rng = random.Random(13)
     rig = ProcessorRig(tmp_path)
     rig.create_topic("T")

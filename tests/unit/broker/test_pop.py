@@ -327,7 +327,7 @@ async def test_a_pop_beside_the_deletion_of_its_group_leaves_nothing_behind(tmp_
     rig.group.turn()
     client.settle()
     codes = sorted(answer.code for answer in rig.conn.received())
-    assert codes == [0, ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST]
+    assert codes == [ResponseCode.SUCCESS, ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST]
     assert client.bodies() == ["a"]
 
 

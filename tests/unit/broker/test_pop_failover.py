@@ -1,4 +1,4 @@
-"""Popped messages when the leader is killed, on a whole raft group over loopback."""
+"""Popped messages when the leader is killed, on a whole raft group on the in-memory network."""
 
 from __future__ import annotations
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from quorate.remoting.bodies import SubscriptionGroupConfig, TopicConfig
-from quorate.remoting.codes import TOPIC_UNIT_SUBSCRIPTION
+from quorate.remoting.codes import TOPIC_UNIT_SUBSCRIPTION, RequestCode
 from tests.support.broker.state_kit import Node, copy_entries, make_node, send_fields, tables_of
 
 
@@ -85,7 +85,7 @@ def test_a_retry_topic_that_a_send_creates_is_like_any_other(node: Node, templat
     group = SubscriptionGroupConfig(group_name="G", retry_queue_nums=3)
     node.state.propose_op(("group_put", group), lambda _ok, _reason: None)
     node.settle()
-    node.request(310, {**send_fields("%RETRY%G", template=template), "k": "true"}, b"m")
+    node.request(RequestCode.SEND_MESSAGE_V2, {**send_fields("%RETRY%G", template=template), "k": "true"}, b"m")
     node.settle()
     topic = node.state.topics.get("%RETRY%G")
     assert topic is not None and topic.write_queue_nums == queues

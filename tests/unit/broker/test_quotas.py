@@ -6,13 +6,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import trio
-import trio.testing
 
 from broker.quotas import Rate, count_messages
 from quorate.remoting.codes import RequestCode, ResponseCode
 from quorate.remoting.message_codec import encode_batch_item
 from tests.support.broker.processor_rig import ProcessorRig, RigConnection
+from tests.support.env import wait_until
 
 
 def send_ext(topic: str, *, batch: bool = False) -> dict[str, Any]:
@@ -106,7 +105,5 @@ async def test_while_the_log_takes_no_more_sends_are_refused_unread(tmp_path: Pa
     assert rig.ask(RequestCode.GET_MAX_OFFSET, {"topic": "A", "queueId": 0}).ext["offset"] == "0"
     assert rig.state.answers.busy == 3
     rig.group.full = False
-    with trio.fail_after(5):
-        while codes(rig, "A", 1) != [OK]:
-            await trio.testing.wait_all_tasks_blocked(0.001)
+    await wait_until(lambda: codes(rig, "A", 1) == [OK], what="the end of the overload")
     assert codes(rig, "A", 3) == [OK] * 3

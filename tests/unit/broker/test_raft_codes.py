@@ -96,12 +96,12 @@ async def test_changes_of_members(rig: ProcessorRig, body: dict[str, str], chang
 @pytest.mark.parametrize(
     ("body", "code"),
     [
-        ({"action": "add_learner", "node": "n3", "address": "nowhere"}, 29),
-        ({"action": "add_learner", "node": "n3", "address": "host:70000"}, 29),
-        ({"action": "promote", "node": ""}, 29),
-        ({"action": "shrink", "node": "n3"}, 29),
-        ({"node": "n3"}, 1),
-        (b"{", 1),
+        ({"action": "add_learner", "node": "n3", "address": "nowhere"}, ResponseCode.INVALID_PARAMETER),
+        ({"action": "add_learner", "node": "n3", "address": "host:70000"}, ResponseCode.INVALID_PARAMETER),
+        ({"action": "promote", "node": ""}, ResponseCode.INVALID_PARAMETER),
+        ({"action": "shrink", "node": "n3"}, ResponseCode.INVALID_PARAMETER),
+        ({"node": "n3"}, ResponseCode.SYSTEM_ERROR),
+        (b"{", ResponseCode.SYSTEM_ERROR),
     ],
 )
 async def test_what_is_no_change_is_refused_with_a_sentence(rig: ProcessorRig, body: Any, code: int) -> None:
@@ -199,12 +199,12 @@ async def test_what_a_backup_has_yet_to_copy_is_held(rig: ProcessorRig) -> None:
 @pytest.mark.parametrize(
     ("body", "code"),
     [
-        ({"position": 0, "nbytes": 0}, 29),
-        ({"position": 0, "nbytes": 1 << 21}, 29),
-        ({"nbytes": 10}, 29),
-        ({"position": 0, "checkpoint_index": 1, "nbytes": 10}, 29),
-        ({"checkpoint_index": 1, "nbytes": 10}, 1),
-        ({"position": 1 << 40, "nbytes": 10}, 1),
+        ({"position": 0, "nbytes": 0}, ResponseCode.INVALID_PARAMETER),
+        ({"position": 0, "nbytes": 1 << 21}, ResponseCode.INVALID_PARAMETER),
+        ({"nbytes": 10}, ResponseCode.INVALID_PARAMETER),
+        ({"position": 0, "checkpoint_index": 1, "nbytes": 10}, ResponseCode.INVALID_PARAMETER),
+        ({"checkpoint_index": 1, "nbytes": 10}, ResponseCode.SYSTEM_ERROR),
+        ({"position": 1 << 40, "nbytes": 10}, ResponseCode.SYSTEM_ERROR),
     ],
 )
 async def test_chunks_that_are_none(rig: ProcessorRig, body: dict[str, int], code: int) -> None:
@@ -212,7 +212,7 @@ async def test_chunks_that_are_none(rig: ProcessorRig, body: dict[str, int], cod
     assert answer.code == code and answer.remark
 
 
-async def test_an_abandoned_backup_is_forgotten(rig: ProcessorRig, autojump_clock: Any) -> None:
+async def test_an_abandoned_backup_is_forgotten(rig: ProcessorRig) -> None:
     folder = rig.config.group.data_dir
     rig.env.files.make_dirs(folder)
     write_checkpoint(rig.env.files, folder, 2, b"tables")

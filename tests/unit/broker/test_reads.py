@@ -15,6 +15,7 @@ from quorate.remoting.codes import RequestCode, ResponseCode
 from quorate.remoting.fastjson import loads
 from quorate.remoting.message import MessageQueue
 from tests.support.broker.processor_rig import ProcessorRig, RigConnection
+from tests.support.env import wait_until
 
 QUEUE = {"topic": "T", "queueId": 0}
 READS: dict[RequestCode, dict[str, Any]] = {
@@ -101,9 +102,7 @@ async def test_a_deposed_leader_passes_the_question_on(rig: ProcessorRig, code: 
     [code for code in LEADER_READS if code != RequestCode.QUERY_CONSUMER_OFFSET],
     ids=lambda code: RequestCode(code).name,
 )
-async def test_without_another_leader_the_wait_counts_from_the_arrival(
-    rig: ProcessorRig, code: RequestCode, autojump_clock: Any
-) -> None:
+async def test_without_another_leader_the_wait_counts_from_the_arrival(rig: ProcessorRig, code: RequestCode) -> None:
     rig.group.holds_reads = True
     assert rig.tell(code, READS[code]) == []
     await trio.sleep(1.5)
@@ -199,11 +198,8 @@ async def test_a_cold_pull_that_meets_the_end_of_the_run_is_refused(rig: Process
         rig.group.is_serving = False
         rig.group.committed_position = 0
         nursery.start_soon(rig.pull.read_cold_forever)
-        answers: list[Any] = []
-        with trio.fail_after(5):
-            while not answers:
-                await trio.lowlevel.checkpoint()
-                answers = conn.received()
+        await wait_until(lambda: conn.written, what="the response")
+        answers = conn.received()
         nursery.cancel_scope.cancel()
     assert [answer.code for answer in answers] == [ResponseCode.SERVICE_NOT_AVAILABLE]
 
@@ -222,11 +218,8 @@ async def test_a_cold_pull_goes_on_behind_what_was_trimmed_meanwhile_and_not_fur
         rig.group.first_position = position
         rig.state.trim(position)
         nursery.start_soon(rig.pull.read_cold_forever)
-        answers: list[Any] = []
-        with trio.fail_after(5):
-            while not answers:
-                await trio.lowlevel.checkpoint()
-                answers = conn.received()
+        await wait_until(lambda: conn.written, what="the response")
+        answers = conn.received()
         nursery.cancel_scope.cancel()
     assert [(answer.code, answer.ext["nextBeginOffset"]) for answer in answers] == [
         (ResponseCode.PULL_RETRY_IMMEDIATELY, str(trimmed))

@@ -10,7 +10,6 @@ from typing import Any
 import pytest
 import trio
 import trio.testing
-from trio.testing import MockClock
 
 from broker import replies
 from quorate.remoting.codes import RequestCode, ResponseCode
@@ -78,7 +77,7 @@ async def group(tmp_path: Path) -> AsyncIterator[Group]:
 def requester(rig: ProcessorRig, client: str = CLIENT) -> RigConnection:
     """A producer that has sent its heartbeat to this node."""
     conn = RigConnection()
-    conn.answers_to_broker[PUSH] = Command(code=0, opaque=0)
+    conn.answers_to_broker[PUSH] = Command(code=ResponseCode.SUCCESS, opaque=0)
     body = f'{{"clientID":"{client}","producerDataSet":[{{"groupName":"PG"}}]}}'.encode()
     assert rig.ask(RequestCode.HEART_BEAT, {}, body, conn=conn).code == ResponseCode.SUCCESS
     return conn
@@ -107,9 +106,7 @@ async def test_replies_need_not_be_stored(group: Group) -> None:
     assert group.leader.state.queues.max_offset(TOPIC, 0) == 0
 
 
-async def test_an_unknown_requester_is_told_of_and_gets_the_reply_when_it_comes(
-    group: Group, autojump_clock: MockClock
-) -> None:
+async def test_an_unknown_requester_is_told_of_and_gets_the_reply_when_it_comes(group: Group) -> None:
     """Its connection ended with the last leader, and it comes to the new one while it still waits."""
     answer = await group.reply()
     assert answer.code == ResponseCode.SYSTEM_ERROR
@@ -120,7 +117,7 @@ async def test_an_unknown_requester_is_told_of_and_gets_the_reply_when_it_comes(
     assert [push.body for push in conn.pushed] == [b"pong"]
 
 
-async def test_a_reply_waits_on_if_its_requester_is_lost_once_more(group: Group, autojump_clock: MockClock) -> None:
+async def test_a_reply_waits_on_if_its_requester_is_lost_once_more(group: Group) -> None:
     await group.reply(reply_ext(ttl_ms=30_000))
     lost = requester(group.leader)
     lost.answers_to_broker[PUSH] = ConnectionLost("the requester was cut off")
@@ -132,9 +129,7 @@ async def test_a_reply_waits_on_if_its_requester_is_lost_once_more(group: Group,
     assert [push.body for push in conn.pushed] == [b"pong"]
 
 
-async def test_a_reply_is_dropped_when_its_requester_has_stopped_waiting(
-    group: Group, autojump_clock: MockClock
-) -> None:
+async def test_a_reply_is_dropped_when_its_requester_has_stopped_waiting(group: Group) -> None:
     await group.reply(reply_ext(ttl_ms=500))
     await trio.sleep(1)
     conn = requester(group.leader)
@@ -142,9 +137,7 @@ async def test_a_reply_is_dropped_when_its_requester_has_stopped_waiting(
     assert conn.pushed == []
 
 
-async def test_replies_for_absent_requesters_are_limited(
-    group: Group, autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_replies_for_absent_requesters_are_limited(group: Group, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(replies, "KEPT_BYTES_MAX", 10)
     await group.reply(body=b"123456")
     await group.reply(reply_ext("other"), body=b"123456")
@@ -158,7 +151,7 @@ async def test_a_request_tells_where_its_client_is(group: Group, rig_of: Callabl
     """After a change of leader the next heartbeat may be 30 s away."""
     rig = rig_of(group)
     conn = RigConnection()
-    conn.answers_to_broker[PUSH] = Command(code=0, opaque=0)
+    conn.answers_to_broker[PUSH] = Command(code=ResponseCode.SUCCESS, opaque=0)
     properties = f"CORRELATION_ID\x01c1\x02REPLY_TO_CLIENT\x01{CLIENT}\x02TTL\x013000\x02UNIQ_KEY\x01K1\x02"
     group.leader.create_topic("T")
     rig.tell(RequestCode.SEND_MESSAGE_V2, reply_ext(b="T", i=properties), b"ping", conn=conn)
@@ -173,7 +166,7 @@ async def test_a_request_tells_where_its_client_is(group: Group, rig_of: Callabl
     ("failure", "remark"),
     [
         (RequestTimeout("late"), f"push reply message to {CLIENT} fail."),
-        (Command(code=1, opaque=0), f"push reply message to {CLIENT} fail."),
+        (Command(code=ResponseCode.SYSTEM_ERROR, opaque=0), f"push reply message to {CLIENT} fail."),
         (ConnectionLost("gone"), f"push reply message fail, channel of <{CLIENT}> not found."),
     ],
 )
@@ -187,7 +180,7 @@ async def test_a_requester_that_does_not_take_it(
     assert answer.ext["queueOffset"] == "0"
 
 
-async def test_a_silent_node_does_not_keep_the_responder(group: Group, autojump_clock: MockClock) -> None:
+async def test_a_silent_node_does_not_keep_the_responder(group: Group) -> None:
     group.leader.tell(RequestCode.SEND_REPLY_MESSAGE_V2, reply_ext(), b"pong", conn=group.responder)
     await trio.testing.wait_all_tasks_blocked()
     group.leader.group.commit()

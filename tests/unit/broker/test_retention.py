@@ -396,7 +396,7 @@ async def test_due_messages_that_must_come_from_the_disk_are_delivered(tmp_path:
         with trio.fail_after(5):
             while node.state.queues.max_offset("T", 0) < 3:
                 node.clock.advance(100)
-                await trio.lowlevel.checkpoint()
+                await trio.sleep(0.001)
                 node.group.commit()
         nursery.cancel_scope.cancel()
 

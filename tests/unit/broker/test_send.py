@@ -103,7 +103,14 @@ def test_all_four_places_that_stage_a_message_give_the_same_bytes_and_rows(tmp_p
             node.send.topics.is_straight = False
             node.send.topics.known.clear()
         if way == "batch":
-            node.put("T", batch_body((body, properties)), code=320, batch=True, queue_id=1, sys_flag=1)
+            node.put(
+                "T",
+                batch_body((body, properties)),
+                code=RequestCode.SEND_BATCH_MESSAGE,
+                batch=True,
+                queue_id=1,
+                sys_flag=1,
+            )
         else:
             node.put("T", body, properties, queue_id=1, sys_flag=1)
         node.group.seal()
@@ -150,24 +157,79 @@ REFUSALS = [
     (
         "queue too large",
         {"topic": "T", "queue_id": 99},
-        29,
+        ResponseCode.INVALID_PARAMETER,
         "request queueId[99] is illegal, TopicConfig [topicName=T, ",
     ),
-    ("forbidden", {"topic": "SCHEDULE_TOPIC_XXXX"}, 16, "Sending message to topic[SCHEDULE_TOPIC_XXXX] is forbidden."),
-    ("half topic", {"topic": "RMQ_SYS_TRANS_HALF_TOPIC"}, 16, "Sending message to topic"),
-    ("illegal name", {"topic": "bad topic!"}, 29, "The specified topic contains illegal characters, allowing only"),
-    ("blank name", {"topic": " "}, 29, "The specified topic is blank."),
-    ("long name", {"topic": "T" * 128}, 29, "The specified topic is longer than topic max length."),
-    ("empty body", {"topic": "T", "body": b""}, 13, "the message is illegal"),
-    ("large body", {"topic": "T", "body": bytes(4 * 1024 * 1024 + 1)}, 13, "the message is illegal"),
-    ("properties", {"topic": "T", "properties": "a\x01" + "x" * 32_767 + "\x02"}, 13, "the message is illegal"),
-    ("prepared flag", {"topic": "T", "sys_flag": 4}, 13, "a transactional message needs the property TRAN_MSG=true"),
-    ("half batch", {"topic": "T", "batch": True, "properties": "TRAN_MSG\x01true\x02"}, 13, "transactional"),
-    ("timer", {"topic": "T", "properties": "TIMER_DELAY_SEC\x01x\x02"}, 13, "timer message illegal"),
-    ("no template", {"topic": "U", "template": "Nope"}, 17, "topic[U] not exist, apply first please!"),
-    ("batch to retry", {"topic": "%RETRY%g", "batch": True}, 13, "retry topic"),
-    ("delayed batch", {"topic": "T", "batch": True, "properties": "DELAY\x011\x02"}, 13, "delayed"),
-    ("broken batch", {"topic": "T", "batch": True, "body": b"\0\0\0\x50abc"}, 13, "the batch is illegal"),
+    (
+        "forbidden",
+        {"topic": "SCHEDULE_TOPIC_XXXX"},
+        ResponseCode.NO_PERMISSION,
+        "Sending message to topic[SCHEDULE_TOPIC_XXXX] is forbidden.",
+    ),
+    ("half topic", {"topic": "RMQ_SYS_TRANS_HALF_TOPIC"}, ResponseCode.NO_PERMISSION, "Sending message to topic"),
+    (
+        "illegal name",
+        {"topic": "bad topic!"},
+        ResponseCode.INVALID_PARAMETER,
+        "The specified topic contains illegal characters, allowing only",
+    ),
+    ("blank name", {"topic": " "}, ResponseCode.INVALID_PARAMETER, "The specified topic is blank."),
+    (
+        "long name",
+        {"topic": "T" * 128},
+        ResponseCode.INVALID_PARAMETER,
+        "The specified topic is longer than topic max length.",
+    ),
+    ("empty body", {"topic": "T", "body": b""}, ResponseCode.MESSAGE_ILLEGAL, "the message is illegal"),
+    (
+        "large body",
+        {"topic": "T", "body": bytes(4 * 1024 * 1024 + 1)},
+        ResponseCode.MESSAGE_ILLEGAL,
+        "the message is illegal",
+    ),
+    (
+        "properties",
+        {"topic": "T", "properties": "a\x01" + "x" * 32_767 + "\x02"},
+        ResponseCode.MESSAGE_ILLEGAL,
+        "the message is illegal",
+    ),
+    (
+        "prepared flag",
+        {"topic": "T", "sys_flag": 4},
+        ResponseCode.MESSAGE_ILLEGAL,
+        "a transactional message needs the property TRAN_MSG=true",
+    ),
+    (
+        "half batch",
+        {"topic": "T", "batch": True, "properties": "TRAN_MSG\x01true\x02"},
+        ResponseCode.MESSAGE_ILLEGAL,
+        "transactional",
+    ),
+    (
+        "timer",
+        {"topic": "T", "properties": "TIMER_DELAY_SEC\x01x\x02"},
+        ResponseCode.MESSAGE_ILLEGAL,
+        "timer message illegal",
+    ),
+    (
+        "no template",
+        {"topic": "U", "template": "Nope"},
+        ResponseCode.TOPIC_NOT_EXIST,
+        "topic[U] not exist, apply first please!",
+    ),
+    ("batch to retry", {"topic": "%RETRY%g", "batch": True}, ResponseCode.MESSAGE_ILLEGAL, "retry topic"),
+    (
+        "delayed batch",
+        {"topic": "T", "batch": True, "properties": "DELAY\x011\x02"},
+        ResponseCode.MESSAGE_ILLEGAL,
+        "delayed",
+    ),
+    (
+        "broken batch",
+        {"topic": "T", "batch": True, "body": b"\0\0\0\x50abc"},
+        ResponseCode.MESSAGE_ILLEGAL,
+        "the batch is illegal",
+    ),
 ]
 
 
@@ -196,7 +258,7 @@ def test_remark_of_a_wrong_queue_id_is_rocketmqs(node: Node) -> None:
 
 
 def test_a_missing_field_is_answered_with_1(node: Node) -> None:
-    opaque = node.request(310, {"a": "PG", "b": "T"}, b"x")
+    opaque = node.request(RequestCode.SEND_MESSAGE_V2, {"a": "PG", "b": "T"}, b"x")
     assert node.answers()[opaque].code == ResponseCode.SYSTEM_ERROR
 
 
@@ -301,7 +363,7 @@ def test_long_header_names_and_small_differences(node: Node) -> None:
         "properties": "",
         "batch": "false",
     }
-    opaque = node.request(10, ext, b"v1")
+    opaque = node.request(RequestCode.SEND_MESSAGE, ext, b"v1")
     node.settle()
     assert node.answers()[opaque].ext["queueId"] == "2"
 
@@ -382,7 +444,7 @@ def test_a_batch_that_does_not_fit_the_open_entry_begins_another(node: Node) -> 
     with_topic(node, "T")
     before = len(node.group.entries)
     node.put("T", b"x" * 150_000)
-    node.put("T", batch_body((b"y" * 75_000, ""), (b"z" * 75_000, "")), code=320, batch=True)
+    node.put("T", batch_body((b"y" * 75_000, ""), (b"z" * 75_000, "")), code=RequestCode.SEND_BATCH_MESSAGE, batch=True)
     node.group.seal()
     assert [entry.count for entry in node.group.entries[before:]] == [1, 2]
 
@@ -392,7 +454,7 @@ def test_a_batch_is_in_one_entry_and_goes_or_stays_as_a_whole(node: Node) -> Non
     node.put("T", b"single")
     before = len(node.group.entries)
     items = [(bytes([65 + n]) * 100, "") for n in range(50)]
-    opaque = node.put("T", batch_body(*items), code=320, batch=True)
+    opaque = node.put("T", batch_body(*items), code=RequestCode.SEND_BATCH_MESSAGE, batch=True)
     node.group.seal()
     assert [entry.count for entry in node.group.entries[before:]] == [51], "small batches share an entry with others"
     node.group.cut(1)
@@ -415,7 +477,7 @@ def test_a_batch_of_too_many_small_messages_is_refused_without_reading_all_of_it
         return made(wall_ms)
 
     monkeypatch.setattr(node.send.completer, "_unique_keys", SimpleNamespace(next=counting))
-    opaque = node.put("T", body, code=320, batch=True)
+    opaque = node.put("T", body, code=RequestCode.SEND_BATCH_MESSAGE, batch=True)
     assert node.answers()[opaque].code == ResponseCode.MESSAGE_ILLEGAL
     assert 10_000 < read < 30_000
     assert node.state.queues.pending_queue(b"T", 0).next_offset == 0
@@ -595,14 +657,16 @@ def test_a_key_of_a_deleted_topic_is_no_duplicate_in_the_new_one(node: Node) -> 
 def test_a_batch_is_a_duplicate_by_its_first_key_and_count(node: Node, pending: bool) -> None:
     with_topic(node, "T")
     items = [(b"m%d" % number, f"UNIQ_KEY\x01B{number}\x02") for number in range(3)]
-    first = node.put("T", batch_body(*items), code=320, batch=True)
+    first = node.put("T", batch_body(*items), code=RequestCode.SEND_BATCH_MESSAGE, batch=True)
     answers = {}
     if not pending:
         node.settle()
         answers = node.answers()
         connect_again(node)
-    again = node.put("T", batch_body(*items), code=320, batch=True)
-    longer = node.put("T", batch_body(*items, (b"m3", "UNIQ_KEY\x01B3\x02")), code=320, batch=True)
+    again = node.put("T", batch_body(*items), code=RequestCode.SEND_BATCH_MESSAGE, batch=True)
+    longer = node.put(
+        "T", batch_body(*items, (b"m3", "UNIQ_KEY\x01B3\x02")), code=RequestCode.SEND_BATCH_MESSAGE, batch=True
+    )
     node.settle()
     answers |= node.answers()
     assert answers[again].ext == answers[first].ext
@@ -691,7 +755,7 @@ def test_many_connections_one_flush_each(node: Node) -> None:
     node.send_now("T", b"warm")
     connections = [MemoryConnection(("10.0.0.9", 1000 + number)) for number in range(3)]
     for number in range(30):
-        frame = frame_of(310, number, send_fields("T", f"UNIQ_KEY\x01{number}\x02"), b"m")
+        frame = frame_of(RequestCode.SEND_MESSAGE_V2, number, send_fields("T", f"UNIQ_KEY\x01{number}\x02"), b"m")
         node.send.handle_send(frame, connections[number // 10])
     node.group.commit()
     for number, connection in enumerate(connections):
@@ -719,7 +783,7 @@ def test_ipv6_producers(node: Node, tmp_path: Path) -> None:
 
 def send_back(node: Node, offset: int, level: int = 0, **ext: str) -> Command:
     fields = {"offset": str(offset), "group": "CG", "delayLevel": str(level), "originTopic": "T", **ext}
-    request = Command(code=36, opaque=900, version=479, ext=fields)
+    request = Command(code=RequestCode.CONSUMER_SEND_MSG_BACK, opaque=900, version=479, ext=fields)
     answer = SendBackProcessor(node.state, node.send.appender).handle(request, node.conn)
     if answer is not None:
         return decode_frame(FrameReader().cut(answer)[0])
@@ -778,7 +842,7 @@ def test_send_back_refusals(node: Node, tmp_path: Path) -> None:
     assert (bad.code, bad.remark) == (ResponseCode.SYSTEM_ERROR, "look message by offset failed, 99999999")
     offset = sent(node)
     assert send_back(node, offset + 1).code == ResponseCode.SYSTEM_ERROR
-    request = Command(code=36, opaque=1, ext={"group": "g"})
+    request = Command(code=RequestCode.CONSUMER_SEND_MSG_BACK, opaque=1, ext={"group": "g"})
     missing = SendBackProcessor(node.state, node.send.appender).handle(request, node.conn)
     assert missing is not None
     assert decode_frame(FrameReader().cut(missing)[0]).code == ResponseCode.SYSTEM_ERROR
@@ -798,7 +862,12 @@ def test_send_back_refusals(node: Node, tmp_path: Path) -> None:
 
 def transcripts(part: str) -> list[dict[str, Any]]:
     loaded = json.loads(VECTORS.read_text())
-    return [entry for entry in loaded[part] if entry.get("request", {}).get("code") in (10, 310, 320)]
+    return [
+        entry
+        for entry in loaded[part]
+        if entry.get("request", {}).get("code")
+        in (RequestCode.SEND_MESSAGE, RequestCode.SEND_MESSAGE_V2, RequestCode.SEND_BATCH_MESSAGE)
+    ]
 
 
 UNLIKE = {

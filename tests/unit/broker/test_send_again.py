@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 from broker.dedup import DedupFiles, SavedGeneration
 from broker.forward import ForwardedConnection
 from broker.upkeep import Upkeep
-from quorate.remoting.codes import ResponseCode
+from quorate.remoting.codes import RequestCode, ResponseCode
 from quorate.remoting.command import Command
 from quorate.remoting.frames import FrameReader, decode_frame
 from quorate.remoting.message_codec import encode_batch_item
@@ -121,7 +121,7 @@ def test_batches(node: Node, pending: bool) -> None:
     body = b"".join(encode_batch_item(0, b"%d" % row, f"UNIQ_KEY\x01B{row}\x02".encode()) for row in range(3))
 
     def send() -> int:
-        return node.put("T", body, code=320, batch=True)
+        return node.put("T", body, code=RequestCode.SEND_BATCH_MESSAGE, batch=True)
 
     first = send()
     if not pending:
@@ -238,7 +238,8 @@ class Follower:
         node.opaque += 1
         fields = {**send_fields("T", KEY), "g": str(START_MS + born_ms)}
         node.send.handle_send(
-            frame_of(310, node.opaque, fields, b"m"), ForwardedConnection(self._forwarder, "n1", 1, peer)
+            frame_of(RequestCode.SEND_MESSAGE_V2, node.opaque, fields, b"m"),
+            ForwardedConnection(self._forwarder, "n1", 1, peer),
         )
         node.settle()
         (answer,) = FrameReader().cut(b"".join(self._answers))
@@ -266,7 +267,9 @@ def test_tries_that_were_held_up_together(node: Node, is_direct: bool) -> None:
     def send(born_ms: int) -> int:
         if not is_direct:
             return offset(follower.send(born_ms, ("10.0.0.5", 50_002)))
-        opaque = node.request(310, {**send_fields("T", KEY), "g": str(START_MS + born_ms)}, b"m")
+        opaque = node.request(
+            RequestCode.SEND_MESSAGE_V2, {**send_fields("T", KEY), "g": str(START_MS + born_ms)}, b"m"
+        )
         node.settle()
         return offset(node.answers()[opaque])
 
@@ -277,7 +280,7 @@ def test_tries_that_were_held_up_together(node: Node, is_direct: bool) -> None:
 # ------------------------------------------------------------------------------------------------------------ property
 
 
-@settings(max_examples=40, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
+@settings(max_examples=40, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(
     st.lists(
         st.tuples(

@@ -41,7 +41,7 @@ def test_a_burst_to_a_new_topic_waits_for_it(node: Node) -> None:
     for _ in range(8):
         node.group.commit()
     codes = [decode_frame(frame).code for conn in connections for frame in FrameReader().cut(conn.take())]
-    assert codes == [0] * 3_074
+    assert codes == [ResponseCode.SUCCESS] * 3_074
     assert late
     assert bodies(node, "New") == list(range(3_074)), "in the order in which they came"
     assert max(entry.count for entry in node.group.entries) <= RELEASED_SENDS
@@ -64,11 +64,11 @@ def test_batches_wait_too_and_fail_with_the_leader(node: Node) -> None:
     batch = b"".join(encode_batch_item(0, b"%d" % row, f"UNIQ_KEY\x01B{row}\x02".encode()) for row in range(3))
     for _ in range(RELEASED_SENDS):
         node.put("New", b"9")
-    node.put("New", batch, code=320, batch=True)
+    node.put("New", batch, code=RequestCode.SEND_BATCH_MESSAGE, batch=True)
     node.group.commit()
     node.group.cut()
     codes = [answer.code for answer in node.answers().values()]
-    assert codes == [14] * (RELEASED_SENDS + 1)
+    assert codes == [ResponseCode.SERVICE_NOT_AVAILABLE] * (RELEASED_SENDS + 1)
     assert node.send_now("New", batch, code=RequestCode.SEND_BATCH_MESSAGE, batch=True).code == ResponseCode.SUCCESS
     assert bodies(node, "New") == [0, 1, 2]
 

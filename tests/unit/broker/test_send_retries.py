@@ -42,7 +42,10 @@ def send_back(
     node: Node, offset: int, group: str = "CG", *, version: int = 479, back: SendBackProcessor | None = None
 ) -> Command:
     request = Command(
-        code=36, opaque=900, version=version, ext={"offset": str(offset), "group": group, "delayLevel": "1"}
+        code=RequestCode.CONSUMER_SEND_MSG_BACK,
+        opaque=900,
+        version=version,
+        ext={"offset": str(offset), "group": group, "delayLevel": "1"},
     )
     answer = (back or SendBackProcessor(node.state, node.send.appender)).handle(request, node.conn)
     if answer is not None:
@@ -160,7 +163,7 @@ def test_what_an_old_client_could_not_read_does_not_come_back_to_it(node: Node) 
     assert stored(node, "SCHEDULE_TOPIC_XXXX", 0, 2).reconsume_times == 2
 
 
-@pytest.mark.parametrize(("other", "code"), [(399, 13), (413, 0)])
+@pytest.mark.parametrize(("other", "code"), [(399, ResponseCode.MESSAGE_ILLEGAL), (413, ResponseCode.SUCCESS)])
 async def test_an_old_member_may_get_what_a_new_one_sends_back(tmp_path: Path, other: int, code: int) -> None:
     rig, group = ProcessorRig(tmp_path), "g" * 121
     rig.create_topic("T")

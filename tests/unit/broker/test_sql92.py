@@ -181,7 +181,7 @@ WORDS = st.sampled_from([
 
 
 @seed(13)
-@settings(max_examples=400, deadline=None)
+@settings(max_examples=400)
 @given(st.lists(WORDS, max_size=14).map(" ".join) | st.text(max_size=30), st.binary(max_size=30))
 def test_any_text_is_a_filter_or_wrong_at_a_place(expression: str, value: bytes) -> None:
     try:

@@ -19,7 +19,7 @@ from broker.offsets import ROWS_PER_ENTRY
 from broker.tables import InvariantBroken, PendingTable
 from broker.timers.delay_service import DelayService
 from quorate.remoting.bodies import SubscriptionGroupConfig, TopicConfig
-from quorate.remoting.codes import SCHEDULE_TOPIC
+from quorate.remoting.codes import SCHEDULE_TOPIC, RequestCode
 from quorate.remoting.message import MessageQueue
 from quorate.remoting.message_codec import decode_stored, encode_batch_item
 from tests.support.broker.state_kit import ManualClock, Node, copy_entries, log_offset, make_node, tables_of
@@ -98,7 +98,7 @@ class ReplicasMachine(RuleBasedStateMachine):
         for _ in range(count):
             self.number += 1
             body += encode_batch_item(0, b"%d" % self.number, f"UNIQ_KEY\x01N{self.number}\x02TAGS\x01c\x02".encode())
-        self.leader.put(topic, body, code=320, batch=True)
+        self.leader.put(topic, body, code=RequestCode.SEND_BATCH_MESSAGE, batch=True)
 
     @rule()
     def seal(self) -> None:
@@ -204,7 +204,7 @@ class ReplicasMachine(RuleBasedStateMachine):
 
 
 ReplicasMachine.TestCase.settings = settings(
-    max_examples=60, stateful_step_count=30, deadline=None, suppress_health_check=list(HealthCheck)
+    max_examples=60, stateful_step_count=30, suppress_health_check=list(HealthCheck)
 )
 TestReplicas = ReplicasMachine.TestCase
 

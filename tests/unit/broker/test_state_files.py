@@ -6,8 +6,8 @@ import errno
 import json
 import random
 import struct
-import threading
 from array import array
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -157,7 +157,7 @@ def filled(tmp_path: Path, count: int, *, file_units: int = 10, flush_bytes: int
     return table, queue
 
 
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=60)
 @given(count=st.integers(0, 47), start=st.integers(0, 50), length=st.integers(0, 50), flush=st.booleans())
 def test_units_come_back_from_memory_and_files(
     tmp_path_factory: pytest.TempPathFactory, count: int, start: int, length: int, flush: bool
@@ -285,18 +285,26 @@ async def test_trimming_raises_the_minimum_at_once_and_drops_files_when_told(tmp
 async def test_after_a_trim_a_thread_reads_the_files_first(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     table, _queue = filled(tmp_path, 4_700, file_units=1_000)
     table.flush()
-    read: dict[int, set[tuple[str, int]]] = {}
+    on_loop: set[tuple[str, int]] = set()
+    in_thread: set[tuple[str, int]] = set()
+    reads = on_loop
     there = RealFile.pread
 
     def pread(file: RealFile, nbytes: int, offset: int) -> bytes:
-        read.setdefault(threading.get_ident(), set()).add((file.path, offset))
+        reads.add((file.path, offset))
         return there(file, nbytes, offset)
+
+    async def run_in_thread(function: Callable[..., Any], *args: Any) -> Any:
+        nonlocal reads
+        await trio.lowlevel.checkpoint()
+        reads = in_thread
+        result = function(*args)
+        reads = on_loop
+        return result
 
     monkeypatch.setattr(RealFile, "pread", pread)
     table.trim(235_000)
-    await table.settle(trio.to_thread.run_sync)
-    on_loop = read.pop(threading.get_ident())
-    (in_thread,) = read.values()
+    await table.settle(run_in_thread)
     assert on_loop and on_loop <= in_thread
     assert table.min_offset("T", 1) == 2_350
 
@@ -716,7 +724,7 @@ async def test_the_service_flushes_logs_offsets_and_checkpoints(tmp_path: Path) 
             with trio.fail_after(5):
                 while not condition():
                     clock.advance(50)
-                    await trio.lowlevel.checkpoint()
+                    await trio.sleep(0.001)
                     node.group.commit()
         nursery.cancel_scope.cancel()
 

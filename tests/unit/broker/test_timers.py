@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import base64
-import math
 import random
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
+from functools import partial
 from itertools import pairwise
 from pathlib import Path
-from typing import Any
 
 import pytest
 import trio
@@ -34,20 +33,30 @@ FIVE_SECONDS = "TIMER_DELAY_MS\x015000\x02UNIQ_KEY\x01%s\x02"
 
 @asynccontextmanager
 async def running(*nodes: Node) -> AsyncIterator[None]:
-    """Their services look. What the leader proposes is committed, and copied to the others."""
+    """Run the nodes' timer services. The leader's proposals are committed 5 ms later, and copied to the others."""
+    proposed = trio.Event()
+
+    def noticed(check: Callable[[int], None], nbytes: int) -> None:
+        check(nbytes)
+        proposed.set()
 
     async def commit() -> None:
+        nonlocal proposed
         while True:
             await trio.sleep(0.005)
+            proposed = trio.Event()
             leader = next(node for node in nodes if node.group.is_ready_leader)
             leader.group.commit()
             for node in nodes:
                 if node is not leader:
                     copy_entries(leader.group, node.group)
                     node.group.commit()
+            await proposed.wait()
 
     async with trio.open_nursery() as nursery:
         for node in nodes:
+            # Every proposal passes this check.
+            node.group._check = partial(noticed, node.group._check)  # type: ignore[method-assign]
             await nursery.start(TimerService(node.state).run)
         nursery.start_soon(commit)
         yield
@@ -72,9 +81,7 @@ def bodies(node: Node, topic: str = "T") -> list[bytes]:
         ("TIMER_DELAY_SEC\x0120\x02DELAY\x01-1\x02", 20.0),
     ],
 )
-async def test_a_message_comes_when_it_is_due(
-    tmp_path: Path, autojump_clock: Any, properties: str, seconds: float
-) -> None:
+async def test_a_message_comes_when_it_is_due(tmp_path: Path, properties: str, seconds: float) -> None:
     node = node_of(tmp_path, HostClock())
     async with running(node):
         answer = node.send_now("T", b"later", properties)
@@ -98,7 +105,7 @@ def test_forty_days_ahead(tmp_path: Path) -> None:
     assert [unit[2] for unit in wheel.take(due_ms, 1)] == [due_ms]
 
 
-async def test_due_times_that_have_passed_do_not_wait(tmp_path: Path, autojump_clock: Any) -> None:
+async def test_due_times_that_have_passed_do_not_wait(tmp_path: Path) -> None:
     node = node_of(tmp_path, HostClock())
     answer = node.send_now("T", b"now", f"TIMER_DELIVER_MS\x01{START_MS - HOUR_MS}\x02")
     assert "recallHandle" not in answer.ext
@@ -114,7 +121,7 @@ async def test_due_times_that_have_passed_do_not_wait(tmp_path: Path, autojump_c
         "TIMER_DEL_UNIQKEY\x01K\x02TIMER_DELAY_SEC\x015\x02",
     ],
 )
-async def test_due_times_that_are_none_are_refused(tmp_path: Path, autojump_clock: Any, properties: str) -> None:
+async def test_due_times_that_are_none_are_refused(tmp_path: Path, properties: str) -> None:
     node = node_of(tmp_path, HostClock())
     assert node.send_now("T", b"x", properties).code == ResponseCode.MESSAGE_ILLEGAL
     assert not node.state.queues.max_offset(TIMER_TOPIC, 0)
@@ -127,7 +134,7 @@ def test_only_the_broker_writes_where_messages_wait(tmp_path: Path) -> None:
     assert not node.state.queues.max_offset(TIMER_TOPIC, 0)
 
 
-async def test_many_come_once_and_in_order(tmp_path: Path, autojump_clock: Any) -> None:
+async def test_many_come_once_and_in_order(tmp_path: Path) -> None:
     node = node_of(tmp_path, HostClock())
     rng = random.Random(5)
     begun = trio.current_time()
@@ -150,7 +157,7 @@ async def test_many_come_once_and_in_order(tmp_path: Path, autojump_clock: Any) 
 
 
 @pytest.mark.parametrize("jump_ms", [-HOUR_MS, HOUR_MS])
-async def test_a_clock_that_is_set_while_a_message_waits(tmp_path: Path, autojump_clock: Any, jump_ms: int) -> None:
+async def test_a_clock_that_is_set_while_a_message_waits(tmp_path: Path, jump_ms: int) -> None:
     clock = HostClock()
     node = node_of(tmp_path, clock)
     async with running(node):
@@ -166,7 +173,7 @@ async def test_a_clock_that_is_set_while_a_message_waits(tmp_path: Path, autojum
 
 
 @pytest.mark.parametrize("ahead_ms", [-HOUR_MS, HOUR_MS])
-async def test_a_new_leader_with_a_wrong_clock_counts_on(tmp_path: Path, autojump_clock: Any, ahead_ms: int) -> None:
+async def test_a_new_leader_with_a_wrong_clock_counts_on(tmp_path: Path, ahead_ms: int) -> None:
     right, wrong = HostClock(), HostClock()
     wrong.ahead_ms = ahead_ms
     old, new = node_of(tmp_path / "a", right), node_of(tmp_path / "b", wrong, leading=False)
@@ -182,7 +189,7 @@ async def test_a_new_leader_with_a_wrong_clock_counts_on(tmp_path: Path, autojum
         assert bodies(old) == bodies(new) == [b"later"]
 
 
-async def test_a_restart_with_a_clock_that_was_set_back_waits_no_longer(tmp_path: Path, autojump_clock: Any) -> None:
+async def test_a_restart_with_a_clock_that_was_set_back_waits_no_longer(tmp_path: Path) -> None:
     clock = HostClock()
     clock.ahead_ms = HOUR_MS
     node = node_of(tmp_path, clock)
@@ -208,7 +215,7 @@ async def rig_running(folder: Path) -> AsyncIterator[ProcessorRig]:
         nursery.cancel_scope.cancel()
 
 
-async def test_a_recalled_message_never_comes(tmp_path: Path, autojump_clock: Any) -> None:
+async def test_a_recalled_message_never_comes(tmp_path: Path) -> None:
     async with rig_running(tmp_path) as rig:
         handles = {}
         for name, delay_s in (("recalled", 30), ("kept", 31)):
@@ -237,9 +244,7 @@ async def test_a_recalled_message_never_comes(tmp_path: Path, autojump_clock: An
 
 
 @pytest.mark.parametrize("delay_s", [20, 200])
-async def test_a_recalled_message_can_be_sent_again_with_another_time(
-    tmp_path: Path, autojump_clock: Any, delay_s: int
-) -> None:
+async def test_a_recalled_message_can_be_sent_again_with_another_time(tmp_path: Path, delay_s: int) -> None:
     """Clients keep the UNIQ_KEY of a message object that they send twice."""
     async with rig_running(tmp_path) as rig:
         first = rig.ask(RequestCode.SEND_MESSAGE_V2, send_fields("T", REMINDER % 120), b"reminder")
@@ -260,7 +265,7 @@ async def test_who_sends_again_because_an_answer_was_lost_can_recall_the_message
     assert again.ext == first.ext and first.ext["recallHandle"]
 
 
-async def test_delay_levels_can_be_changed(tmp_path: Path, autojump_clock: Any) -> None:
+async def test_delay_levels_can_be_changed(tmp_path: Path) -> None:
     """What waits keeps its time."""
     node = node_of(tmp_path, HostClock(), delay_levels="1s 2s 1h")
     async with running(node):
@@ -330,7 +335,7 @@ async def test_odd_requests_get_an_answer_and_change_nothing(tmp_path: Path) -> 
 # ------------------------------------------------------------------------------------- leaders, restarts, retention
 
 
-async def test_none_is_lost_or_doubled_while_leaders_change(tmp_path: Path, autojump_clock: Any) -> None:
+async def test_none_is_lost_or_doubled_while_leaders_change(tmp_path: Path) -> None:
     """Each leader loses what it has not committed."""
     clocks = [HostClock(), HostClock()]
     clocks[1].ahead_ms = 7_000
@@ -361,16 +366,14 @@ async def test_none_is_lost_or_doubled_while_leaders_change(tmp_path: Path, auto
     assert bodies(nodes[1]) == found
 
 
-async def test_a_restart_delivers_what_is_left(tmp_path: Path, autojump_clock: Any) -> None:
+async def test_a_restart_delivers_what_is_left(tmp_path: Path) -> None:
     clock = HostClock()
     node = node_of(tmp_path, clock)
     async with running(node):
         for number in range(20):
             node.send_now("T", b"%d" % number, f"TIMER_DELAY_SEC\x01{number + 1}\x02")
         await trio.sleep(10.5)
-        autojump_clock.autojump_threshold = math.inf  # it would jump while a thread saves the checkpoint
         await node.state.checkpoint()
-        autojump_clock.autojump_threshold = 0
         await trio.sleep(3)
         assert 13 <= len(bodies(node)) < 20
     node.settle()
@@ -387,7 +390,7 @@ async def test_a_restart_delivers_what_is_left(tmp_path: Path, autojump_clock: A
     assert bodies(node) == [b"%d" % number for number in range(20)]
 
 
-async def test_the_log_need_not_wait_for_what_is_due_late(tmp_path: Path, autojump_clock: Any) -> None:
+async def test_the_log_need_not_wait_for_what_is_due_late(tmp_path: Path) -> None:
     node = node_of(tmp_path, HostClock())
     state = node.state
     async with running(node):
@@ -411,7 +414,7 @@ async def test_the_log_need_not_wait_for_what_is_due_late(tmp_path: Path, autoju
     assert state.trim_floor() > node.group.committed_position
 
 
-async def test_what_a_full_disk_took_holds_nothing_up(tmp_path: Path, autojump_clock: Any) -> None:
+async def test_what_a_full_disk_took_holds_nothing_up(tmp_path: Path) -> None:
     """Some messages are gone before the service has looked at them."""
     node = node_of(tmp_path, HostClock())
     state = node.state
@@ -427,7 +430,7 @@ async def test_what_a_full_disk_took_holds_nothing_up(tmp_path: Path, autojump_c
 
 
 async def test_a_full_disk_may_take_what_is_just_being_stored_again(
-    tmp_path: Path, autojump_clock: Any, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     node = node_of(tmp_path, HostClock())
     state, end = node.state, 0
@@ -452,7 +455,7 @@ async def test_a_full_disk_may_take_what_is_just_being_stored_again(
 
 
 async def test_the_next_message_comes_after_all_delivered_ones_were_trimmed(
-    tmp_path: Path, autojump_clock: Any, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Many have come since the beginning of the queue was logged, and the log no longer has the last of them."""
     monkeypatch.setattr("broker.timers.service._BEGIN_UNITS", 10)

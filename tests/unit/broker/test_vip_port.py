@@ -8,7 +8,7 @@ from typing import Any
 import trio
 
 from broker.node import BrokerNode
-from quorate.remoting.codes import RequestCode
+from quorate.remoting.codes import RequestCode, ResponseCode
 from quorate.remoting.errors import ConnectFailed
 from quorate.remoting.pool import open_client
 from quorate.runtime.logs import get_logger
@@ -47,14 +47,14 @@ async def test_the_vip_port_is_served_where_it_is_free_and_done_without_where_no
     env = test_env(tmp_path)
     other = await env.net.listen("127.0.0.1", 0)
     vip = other.address
-    await other.aclose()
     node = await node_with(env, tmp_path / "free", vip)
-    assert await codes(env, node, node.config.listen[1], vip[1]) == [0, 0]
+    await other.aclose()  # only now, or one of the node's own listeners could get the port
+    assert await codes(env, node, node.config.listen[1], vip[1]) == [ResponseCode.SUCCESS] * 2
     assert node.broker.settings.vip_port == vip[1]
     other = await env.net.listen(*vip)
     try:
         node = await node_with(env, tmp_path / "taken", vip)
-        assert await codes(env, node, node.config.listen[1]) == [0]
+        assert await codes(env, node, node.config.listen[1]) == [ResponseCode.SUCCESS]
         assert node.broker.settings.vip_port is None
     finally:
         await other.aclose()

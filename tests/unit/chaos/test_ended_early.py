@@ -14,7 +14,7 @@ from chaos import scenarios
 from chaos.live.commands import EXIT_KIT_FAILED, _run
 from chaos.live.play import play
 from quorate.runtime.free_ports import NoFreePorts
-from quorate.runtime.real import real_env
+from tests.support.env import test_env
 
 
 def test_a_reader_that_has_gone_is_no_error() -> None:
@@ -40,7 +40,7 @@ def test_a_machine_without_free_ports_is_told_in_a_line(capsys: pytest.CaptureFi
 
 
 async def test_an_interrupted_run_leaves_no_data_of_its_nodes(tmp_path: Path) -> None:
-    env, scenario = real_env(), scenarios.load("leader-kill")
+    env, scenario = test_env(tmp_path), scenarios.load("leader-kill")
 
     @asynccontextmanager
     async def open_cluster(_scenario: Any, data: str, _history: Any) -> AsyncIterator[Any]:

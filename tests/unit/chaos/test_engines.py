@@ -10,7 +10,7 @@ import pytest
 from click.testing import CliRunner
 
 from chaos.commands import chaos_group
-from tests.support.trees import product_modules, within
+from tests.support.trees import ROOT
 
 WRITTEN_BEFORE = Path(__file__).parent / "scenarios"
 """One file of each engine, as earlier versions wrote them."""
@@ -26,9 +26,9 @@ ENTRY_POINTS = {
 def test_files_of_one_name_do_the_same_for_both_engines() -> None:
     """Nobody has to ask which of two files is meant."""
     names: dict[str, list[set[str]]] = defaultdict(list)
-    for module in product_modules():
-        if within(module.name, "chaos.sim") and not module.path.endswith("__init__.py"):
-            names[module.name.rpartition(".")[2]].append(_defined_in(module.tree))
+    for path in (ROOT / "chaos" / "sim").rglob("*.py"):
+        if path.stem != "__init__":
+            names[path.stem].append(_defined_in(ast.parse(path.read_text(encoding="utf-8"))))
     shared = {name: found for name, found in names.items() if len(found) > 1}
     assert shared.keys() == ENTRY_POINTS.keys()
     for name, found in shared.items():

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import json
-import subprocess
-import sys
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
@@ -26,7 +24,7 @@ from chaos.selftest.planted import Planted
 from chaos.sim.full import groups, programs
 from chaos.sim.full.book import Book, Names, Sent, Unread
 from chaos.sim.full.cluster import ClusterSubject
-from chaos.sim.full.plan import LETTERS_MIN, FullPlan, draw_plan, draw_wide
+from chaos.sim.full.plan import LETTERS_MIN, FullPlan, draw_plan
 from chaos.sim.full.run import FULL, run_plan, run_scenario
 from chaos.sim.full.world import World
 from chaos.sim.machines import clock
@@ -36,21 +34,7 @@ from chaos.sim.scenario import Scenario, draw_schedule
 from chaos.sim.scenario_file import BadScenario, read_scenario, write_scenario
 from dledger import lifecycle
 from dledger.group import RaftGroup
-from tests.support.trees import ROOT
-
-
-def short(seed: int, **changes: Any) -> FullPlan:
-    """A few seconds of one seed, with little to do."""
-    settings = {
-        "kind": "groups",
-        "fault_seconds": 4.0,
-        "spares": 0,
-        "rate": 20.0,
-        "record_bytes_max": 64,
-        "fault_interval": 0.4,
-        "workloads": (),
-    }
-    return evolve(draw_wide(seed), **{**settings, **changes})
+from tests.support.simulator import short_full_plan
 
 
 def test_the_scheduler_repeats_itself() -> None:
@@ -59,26 +43,13 @@ def test_the_scheduler_repeats_itself() -> None:
 
 @pytest.mark.chaos
 def test_a_seed_is_a_run() -> None:
-    first, second, other = run_plan(short(3)), run_plan(short(3)), run_plan(short(4))
+    first, second, other = run_plan(short_full_plan(3)), run_plan(short_full_plan(3)), run_plan(short_full_plan(4))
     assert first == second
     assert first.trace_hash != other.trace_hash
     assert first.ok and first.counts["acknowledged"] and first.counts["elections"]
 
 
 @pytest.mark.chaos
-def test_a_seed_is_the_same_run_in_another_process() -> None:
-    """Whatever Python's hashes of strings are: no order of a set may get through to what happens."""
-    program = (
-        "from tests.unit.chaos.test_full import short\nfrom chaos.sim.full.run import run_plan\n"
-        "print(run_plan(short(3)).trace_hash)"
-    )
-    done = subprocess.run(
-        [sys.executable, "-c", program],
-        capture_output=True, text=True, check=True, cwd=ROOT, env={"PYTHONHASHSEED": "12345"},
-    )  # fmt: skip
-    assert done.stdout.strip() == run_plan(short(3)).trace_hash
-
-
 def test_a_member_that_applies_something_else_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     stage = groups.SmallMachine.stage
 
@@ -88,7 +59,7 @@ def test_a_member_that_applies_something_else_is_found(monkeypatch: pytest.Monke
         return rows
 
     monkeypatch.setattr(groups.SmallMachine, "stage", altered)
-    violation = run_plan(short(3)).violation
+    violation = run_plan(short_full_plan(3)).violation
     assert violation is not None and "another member" in violation
 
 
@@ -107,49 +78,56 @@ def hasty(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("hasty")
+@pytest.mark.chaos
 def test_an_answer_before_its_commit_is_found() -> None:
-    violation = run_plan(short(3)).violation
+    violation = run_plan(short_full_plan(3)).violation
     assert violation is not None and "is acknowledged at" in violation
 
 
+@pytest.mark.chaos
 def test_a_cluster_is_a_run() -> None:
-    result = run_plan(short(3, kind="cluster", fault_seconds=2.5, rate=10.0, kinds=("kill", "partition")))
+    result = run_plan(short_full_plan(3, kind="cluster", fault_seconds=2.5, rate=10.0, kinds=("kill", "partition")))
     assert result.ok, result.violation
     assert result.counts["acknowledged"] and result.counts["elections"]
 
 
+@pytest.mark.chaos
 def test_an_exception_behind_a_request_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     def broken(*_: object) -> None:
         raise KeyError("queue")
 
     monkeypatch.setattr(ConsumerProcessor, "update_offset", broken)
-    violation = run_plan(short(3, kind="cluster", fault_seconds=2.5, rate=10.0, kinds=("kill",))).violation
+    violation = run_plan(short_full_plan(3, kind="cluster", fault_seconds=2.5, rate=10.0, kinds=("kill",))).violation
     assert violation is not None and "failed to answer a request: KeyError: 'queue'" in violation
 
 
+@pytest.mark.chaos
 def test_a_program_that_makes_the_simulator_fail_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(RaftGroup, "read", lambda *_: b"no record")
-    violation = run_plan(short(3, kind="cluster", fault_seconds=2.5, rate=10.0, kinds=("kill",))).violation
+    violation = run_plan(short_full_plan(3, kind="cluster", fault_seconds=2.5, rate=10.0, kinds=("kill",))).violation
     assert violation is not None and "the simulator failed with RecordError: no message record at 0" in violation
 
 
+@pytest.mark.chaos
 def test_a_replicated_table_that_differs_is_found_whichever_it_is(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(FormerOffsets, "snapshot", lambda self: [["", "", [id(self)]]])
-    plan = short(3, kind="cluster", fault_seconds=2.5, rate=10.0)
+    plan = short_full_plan(3, kind="cluster", fault_seconds=2.5, rate=10.0)
     violation = run_scenario(Scenario(plan, ())).violation
     assert violation is not None and "differ: former_offsets" in violation
 
 
+@pytest.mark.chaos
 def test_a_vote_that_is_not_saved_yet_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(lifecycle, "Raft", MessagesNotHeld)
-    violation = run_plan(short(3)).violation
+    violation = run_plan(short_full_plan(3)).violation
     assert violation is not None and "votes for n" in violation and "on its disk" in violation
 
 
+@pytest.mark.chaos
 def test_a_slow_disk_without_a_next_segment_costs_no_busy_loop(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(clock, "SPIN_LOOKS_MAX", 50_000)
     kinds = ("slow disk", "stall")
-    plan = short(
+    plan = short_full_plan(
         5, fault_seconds=2.0, rate=60.0, record_bytes_max=5000, kinds=kinds, segment_bytes=65_536, flush="async"
     )
     result = run_plan(plan)
@@ -157,8 +135,9 @@ def test_a_slow_disk_without_a_next_segment_costs_no_busy_loop(monkeypatch: pyte
     assert result.counts["disk_faults"]
 
 
+@pytest.mark.chaos
 def test_a_turned_bit_is_mended_from_the_other_members() -> None:
-    result = run_plan(short(2, fault_seconds=3.0, kinds=("bit flip",), flush="sync"))
+    result = run_plan(short_full_plan(2, fault_seconds=3.0, kinds=("bit flip",), flush="sync"))
     assert result.ok, result.violation
     assert result.counts["flips"]
 
@@ -170,7 +149,9 @@ def busy(seed: int, **changes: Any) -> FullPlan:
     """Many changes of members, and a log that retention keeps short."""
     settings = {"fault_seconds": 9.0, "spares": 2, "kinds": ("members", "retention"), "fault_interval": 0.25}
     sizes = {"rate": 60.0, "record_bytes_max": 3000, "segment_bytes": 65_536, "retention_bytes": 4 * 65_536}
-    return short(seed, **{**settings, **sizes, "retention_seconds": 1.0, "latency": 0.0005, "jitter": 0.0, **changes})
+    return short_full_plan(
+        seed, **{**settings, **sizes, "retention_seconds": 1.0, "latency": 0.0005, "jitter": 0.0, **changes}
+    )
 
 
 def test_a_node_that_nobody_wants_any_more_does_not_come_back_however_it_went_down() -> None:
@@ -184,7 +165,7 @@ def test_a_node_that_nobody_wants_any_more_does_not_come_back_however_it_went_do
     subject: Any = Idle()
 
     async def main(time: VirtualTime) -> None:
-        world = World(short(1), time)
+        world = World(short_full_plan(1), time)
         machine = world.add_machine("n0")
         async with trio.open_nursery() as nursery:
             nursery.start_soon(world.agenda.run)
@@ -203,7 +184,7 @@ def test_a_node_that_nobody_wants_any_more_does_not_come_back_however_it_went_do
 
 
 def test_a_cluster_that_does_not_settle_for_want_of_a_leader_is_said_to_have_none() -> None:
-    subject = ClusterSubject(World(short(1, kind="cluster"), VirtualTime(lambda: None)))
+    subject = ClusterSubject(World(short_full_plan(1, kind="cluster"), VirtualTime(lambda: None)))
     subject.book.sent.append(Sent(0, outcome="refused"))
     assert subject.unsettled() == "no leader"
 
@@ -264,7 +245,7 @@ def test_a_planted_bug_is_found(planted: Planted) -> None:
 @pytest.mark.chaos
 @pytest.mark.usefixtures("hasty")
 def test_a_failing_run_is_shrunk_to_a_file_that_replays(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(commands, "_engine", lambda name: evolve(FULL, draw_plan=short))
+    monkeypatch.setattr(commands, "_engine", lambda name: evolve(FULL, draw_plan=short_full_plan))
     runner = CliRunner()
     path = tmp_path / "3.toml"
     shrunk = runner.invoke(chaos_group, ["shrink", "--full", "3", "--out", str(path)])
@@ -286,14 +267,15 @@ def test_a_scenario_of_the_full_engine_survives_its_file() -> None:
 
 
 def test_a_scenario_from_before_names_had_lengths_is_played() -> None:
-    text = write_scenario(Scenario(short(3), ()))
+    text = write_scenario(Scenario(short_full_plan(3), ()))
     older = [line for line in text.splitlines() if "_letters" not in line]
     plan = read_scenario("\n".join(older)).plan
     assert isinstance(plan, FullPlan) and plan.topic_letters == LETTERS_MIN
 
 
+@pytest.mark.chaos
 def test_a_run_can_be_stopped_and_looked_at() -> None:
-    scenario = Scenario(short(3), ())
+    scenario = Scenario(short_full_plan(3), ())
     result = FULL.play(scenario, until=3.0)
     assert result.ok and result.at_seconds == 3.0
     assert [line.split()[0] for line in result.standing] == ["n0", "n1", "n2"]
@@ -302,7 +284,7 @@ def test_a_run_can_be_stopped_and_looked_at() -> None:
 
 @pytest.mark.chaos
 def test_the_verbs_play_and_repeat_seeds(monkeypatch: pytest.MonkeyPatch) -> None:
-    engine = evolve(FULL, draw_plan=lambda seed: short(seed, fault_seconds=2.0))
+    engine = evolve(FULL, draw_plan=lambda seed: short_full_plan(seed, fault_seconds=2.0))
     monkeypatch.setattr(commands, "_engine", lambda name: engine)
     runner = CliRunner()
     played = runner.invoke(chaos_group, ["sim", "--full", "--start", "3", "--seeds", "1", "--json"])

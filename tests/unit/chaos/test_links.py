@@ -14,10 +14,8 @@ from chaos.live.links import Links, Shape
 from chaos.live.proxies import Proxies
 from chaos.live.scenario import Topology
 from quorate.cluster.config import Address
-from quorate.runtime.free_ports import take_ports
 from quorate.runtime.model import Stream
-from tests.support.env import test_env as make_env
-from tests.support.env import wait_until
+from tests.support.env import test_env, wait_until
 
 OUT, BACK = ("n0", "n1"), ("n1", "n0")
 
@@ -31,7 +29,7 @@ class Pair:
 
 @pytest.fixture
 async def pair(nursery):
-    env = make_env()
+    env = test_env()
     links = Proxies(env, env.rng("links"))
     target = await env.net.listen("127.0.0.1", 0)
     address = await links._open(OUT, Address(*target.address), nursery)
@@ -85,21 +83,20 @@ async def test_a_slow_way_takes_its_time(pair):
 
 
 async def test_what_is_sent_past_the_links_reaches_nobody(nursery):
-    env = make_env()
-    with take_ports() as base:
-        config = await Proxies(env, env.rng("links")).put_between(shape_config(Topology(), base), nursery)
-        n0, n1, _ = config.groups[0].nodes
-        node = await env.net.listen(*n1.peer_listen.pair)
-        past = await env.net.dial(*n1.peer.pair)
-        await past.send_parts([b"past"])
-        through = await env.net.dial(*n0.dial["n1"].pair)
-        await through.send_parts([b"through"])
-        arrived = await node.accept()
-        assert await arrived.receive_some() == b"through"
-        for stream in (past, through, arrived):
-            stream.abort()
-        await node.aclose()
-        nursery.cancel_scope.cancel()
+    env = test_env()
+    config = await Proxies(env, env.rng("links")).put_between(shape_config(Topology(), 10_000), nursery)
+    n0, n1, _ = config.groups[0].nodes
+    node = await env.net.listen(*n1.peer_listen.pair)
+    past = await env.net.dial(*n1.peer.pair)
+    await past.send_parts([b"past"])
+    through = await env.net.dial(*n0.dial["n1"].pair)
+    await through.send_parts([b"through"])
+    arrived = await node.accept()
+    assert await arrived.receive_some() == b"through"
+    for stream in (past, through, arrived):
+        stream.abort()
+    await node.aclose()
+    nursery.cancel_scope.cancel()
 
 
 @pytest.mark.parametrize(("targets", "ways"), [(["n0"], 6), (["n0", "n1", "n2"], 12)])

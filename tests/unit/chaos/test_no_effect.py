@@ -6,7 +6,6 @@ from collections.abc import Mapping, Sequence
 from typing import cast
 
 import pytest
-import trio.testing
 
 from chaos.history import Evidence, History
 from chaos.live.cluster import Cluster
@@ -50,9 +49,7 @@ def scenario() -> Scenario:
     return read_scenario(SCENARIO, "mine.toml")
 
 
-async def test_a_kill_that_kills_nobody_ends_unknown(
-    scenario: Scenario, autojump_clock: trio.testing.MockClock
-) -> None:
+async def test_a_kill_that_kills_nobody_ends_unknown(scenario: Scenario) -> None:
     cluster = Unhurt()
     history = History(cluster.env.clock.monotonic)
     seen: list[Evidence] = []

@@ -1,101 +1,15 @@
-"""Tests of users with a simulated cluster: the example of docs/chaos.md, and what goes wrong."""
+"""A user's program on a simulated cluster."""
 
 from __future__ import annotations
-
-import re
-import shlex
-import subprocess
-import sys
-from pathlib import Path
 
 import pytest
 import trio
 
 import quorate
 from chaos.sim.full.guest import NotAsPromised, SimulatedCluster
-from tests.support.trees import ROOT
-
-(EXAMPLE,) = re.findall(r"```python\n(# test_shop.py.*?)```", (ROOT / "docs/chaos.md").read_text("utf-8"), re.DOTALL)
-TOO_EARLY = "        self.accepted.add(number)\n"
-STORED = '        await self.mq.send("orders", str(number), timeout=1)\n'
-SEEDS_THAT_FIND_IT = 8
-MISUSED = """
-import pytest
-
-@pytest.mark.chaos(seeds=2)
-def test_plain(quorate_simulation):
-    pass
-"""
-
-WITHOUT_A_CLUSTER = """
-import trio
-from chaos.sim.full.guest import SimulatedCluster
-
-SimulatedCluster.play = lambda self, program: trio.run(program)
-"""
-EACH_KIND = """
-import pytest, trio
-
-
-class TestShop:
-    @pytest.mark.parametrize("what", ["apples", "pears"])
-    @pytest.mark.chaos(seeds=[7, 9])
-    async def test_method(self, quorate_simulation, tmp_path, what):
-        await trio.sleep(0)
-        assert tmp_path.exists() and quorate_simulation.seed in (7, 9)
-
-
-@pytest.mark.trio
-@pytest.mark.chaos(seeds=1)
-async def test_skipped(quorate_simulation):
-    pytest.skip("not today")
-
-
-@pytest.mark.chaos(seeds=1)
-async def test_failing(quorate_simulation):
-    assert quorate_simulation.seed
-"""
-
-
-def run_pytest(folder: Path, text: str, *arguments: str) -> str:
-    """In a project of its own. Returns what it prints."""
-    (folder / "test_shop.py").write_text(text)
-    command = [sys.executable, "-m", "pytest", "-p", "no:cacheprovider", "-W", "error", "--strict-markers", *arguments]
-    return subprocess.run(command, cwd=folder, stdout=subprocess.PIPE, text=True, check=False).stdout
 
 
 @pytest.mark.chaos
-@pytest.mark.timeout(300)
-def test_an_order_that_is_accepted_too_early_is_found_and_the_run_can_be_repeated(tmp_path: Path) -> None:
-    few = EXAMPLE.replace("seeds=50", f"seeds={SEEDS_THAT_FIND_IT}")
-    found = run_pytest(tmp_path, few, "-x")
-    (again,) = set(re.findall(r"The same run again: pytest (.*)", found))  # on CI pytest's summary has it too
-    story = re.compile(r"^E .*", re.MULTILINE)
-    repeated = run_pytest(tmp_path, few, *shlex.split(again))
-    assert "What was done to the cluster" in found and story.findall(repeated) == story.findall(found)
-
-    mended = few.replace(TOO_EARLY + STORED, STORED + TOO_EARLY)
-    assert mended != few
-    passed = run_pytest(tmp_path, mended)
-    assert f"{SEEDS_THAT_FIND_IT} passed" in passed, passed
-
-
-@pytest.mark.chaos
-def test_a_test_that_cannot_be_simulated_is_told_how_to_be(tmp_path: Path) -> None:
-    printed = run_pytest(tmp_path, MISUSED)
-    assert "test_plain: a test with a simulated cluster is an `async def` marked with" in printed
-
-
-@pytest.mark.chaos
-@pytest.mark.parametrize("is_trio_mode", ["true", "false"])
-def test_plugins_for_event_loops_do_not_get_in_the_way(tmp_path: Path, is_trio_mode: str) -> None:
-    (tmp_path / "conftest.py").write_text(WITHOUT_A_CLUSTER)
-    printed = run_pytest(tmp_path, EACH_KIND, "-o", f"trio_mode={is_trio_mode}")
-    assert "1 failed, 4 passed, 1 skipped" in printed, printed
-    assert "The same run again: pytest 'test_shop.py::test_failing[seed0]'" in printed
-    assert "conftest.py" not in printed, "only the test's own part of the traceback is shown"
-
-
 def test_a_program_runs_on_virtual_time_and_its_seed_decides_what_happens() -> None:
     stories: list[list[str]] = []
     seconds: list[float] = []
@@ -117,6 +31,7 @@ def test_a_program_runs_on_virtual_time_and_its_seed_decides_what_happens() -> N
     assert seconds[0] == seconds[1] >= 3
 
 
+@pytest.mark.chaos
 def test_the_errors_of_a_program_come_out_as_they_are() -> None:
     async def skips() -> None:
         pytest.skip("not today")
@@ -125,6 +40,7 @@ def test_the_errors_of_a_program_come_out_as_they_are() -> None:
         SimulatedCluster(1).play(skips)
 
 
+@pytest.mark.chaos
 def test_a_program_that_waits_for_ever_is_ended(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("chaos.sim.full.guest.PROGRAM_SECONDS_MAX", 2.0)
     with pytest.raises(NotAsPromised, match="did not end within 2 simulated seconds"):

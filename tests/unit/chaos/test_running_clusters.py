@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import signal
-import sys
 from pathlib import Path
 
 import pytest
@@ -15,37 +13,19 @@ from chaos.live import attached, doctor
 from chaos.live.undo import Undo, alone, undo_file
 from quorate.cluster.config import default_text, parse, with_groups
 from quorate.cluster.layout import ClusterError, Layout, UpState
-from quorate.runtime.processes import is_stopped, own_process_id
-from quorate.runtime.programs import start_program
-from quorate.runtime.real import real_env
-
-
-async def test_a_stopped_process_goes_on_after_the_kit_was_killed(tmp_path: Path) -> None:
-    env, layout = real_env(), Layout(str(tmp_path))
-    program = start_program([sys.executable, "-c", "import time; time.sleep(60)"])
-    try:
-        Undo.read(env.files, layout).will_stop({"n0": program.id})  # what the killed kit has written
-        program.id.send_signal(signal.SIGSTOP)
-        while not is_stopped(program.id.pid):
-            await env.clock.sleep(0.001)
-        assert await Undo.read(env.files, layout).heal(env, None) == [f"n0 goes on, pid {program.id.pid}"]
-        while is_stopped(program.id.pid):
-            await env.clock.sleep(0.001)
-    finally:
-        program.kill()
-    assert not env.files.exists(undo_file(layout))
-    assert await Undo.read(env.files, layout).heal(env, None) == []
+from quorate.runtime.processes import own_process_id
+from tests.support.env import test_env
 
 
 def test_a_foreign_file_is_not_followed(tmp_path: Path) -> None:
-    files, layout = real_env().files, Layout(str(tmp_path))
+    files, layout = test_env(tmp_path).files, Layout(str(tmp_path))
     Path(undo_file(layout)).write_text('{"stopped": [1]}')
     with pytest.raises(ClusterError, match="is no file of the chaos kit"):
         Undo.read(files, layout)
 
 
 def test_only_one_kit_works_on_a_cluster(tmp_path: Path) -> None:
-    files, layout = real_env().files, Layout(str(tmp_path))
+    files, layout = test_env(tmp_path).files, Layout(str(tmp_path))
     with alone(files, layout), pytest.raises(ClusterError, match="another kit"), alone(files, layout):
         pass
 
@@ -98,12 +78,6 @@ def test_a_dry_run_prints_the_steps_of_its_seed(tmp_path: Path, monkeypatch: pyt
 def test_links_of_a_cluster_that_somebody_else_has_started_stay_as_they_are() -> None:
     done = CliRunner().invoke(chaos_group, ["run", "lossy", "--links", "proxies", "--data", "data"])
     assert done.exit_code == 2 and "--links is for clusters that the kit starts itself" in done.output
-
-
-async def test_the_doctor_tries_what_faults_need() -> None:
-    found = await doctor.examine(real_env())
-    assert {each.name for each in found.abilities} == {"signals", "limits", "links", "disks", "apache"}
-    assert {each.name for each in found.abilities if each.is_there} >= {"signals", "limits", "links"}
 
 
 def test_a_missing_ability_rules_out_only_what_needs_it() -> None:

@@ -3,9 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
-import subprocess
-import sys
 from collections.abc import Callable
 
 import attrs
@@ -21,6 +18,7 @@ from chaos.sim.core.run import CORE, run_plan
 from chaos.sim.core.world import World
 from chaos.sim.result import SeedResult
 from dledger.core.raft import Raft
+from tests.support.simulator import short_core_run
 
 FEW = range(3)
 MANY = range(1000, 1100)
@@ -66,33 +64,20 @@ def test_the_plans_cover_both_flush_modes_and_both_group_sizes() -> None:
     assert {plan.nodes for plan in plans} == {3, 5}
 
 
-SECONDS_TO_FIND = {"HintTooHigh"}
+SECONDS_TO_FIND = {"HintTooHigh", "OldSequenceAnswered"}
 """Planted bugs that take more than a second, and so are looked for with the many seeds."""
 
 
-def short(seed: int, *, keep_trace: bool = False) -> SeedResult:
-    """The first seconds of a seed."""
-    return run_plan(attrs.evolve(draw_plan(seed), fault_seconds=8.0), keep_trace=keep_trace)
-
-
 def test_a_seed_gives_the_same_run_twice_and_another_seed_another() -> None:
-    first, again, other = short(3), short(3), short(4)
+    first, again, other = short_core_run(3), short_core_run(3), short_core_run(4)
     assert first == again
     assert first.trace_hash != other.trace_hash
 
 
 def test_a_trace_does_not_change_the_run() -> None:
-    plain, traced = short(9), short(9, keep_trace=True)
+    plain, traced = short_core_run(9), short_core_run(9, keep_trace=True)
     assert plain.trace == () and len(traced.trace) > 10
     assert plain.trace_hash == traced.trace_hash
-
-
-@pytest.mark.parametrize("hash_seed", ["1", "2"])
-def test_a_run_does_not_depend_on_the_hash_seed(hash_seed: str) -> None:
-    program = "from tests.unit.chaos.test_sim import short; print(short(5).trace_hash)"
-    environment = {**os.environ, "PYTHONHASHSEED": hash_seed}
-    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True, env=environment)
-    assert done.stdout.strip() == short(5).trace_hash
 
 
 @pytest.mark.parametrize(
@@ -128,13 +113,6 @@ def test_sim_reports_totals_as_json(runner: CliRunner) -> None:
     lines = [json.loads(line) for line in done.stdout.splitlines()]
     assert [line["seed"] for line in lines[:2]] == [7, 8]
     assert lines[2]["broken"] == [] and lines[2]["entries"] == lines[0]["entries"] + lines[1]["entries"]
-
-
-@pytest.mark.chaos
-def test_sim_in_two_processes_finds_the_same(runner: CliRunner) -> None:
-    alone = runner.invoke(commands.chaos_group, ["sim", "--seeds", "3", "--start", "7", "--json"])
-    together = runner.invoke(commands.chaos_group, ["sim", "--seeds", "3", "--start", "7", "--json", "--jobs", "2"])
-    assert alone.stdout == together.stdout
 
 
 def test_a_broken_promise_exits_1_and_prints_how_to_repeat_it(

@@ -1,18 +1,12 @@
-"""The switch between the machines of a live cluster: what it does to packets, and what TCP makes of that."""
+"""The switch between the machines of a live cluster drops, delays and duplicates packets."""
 
 from __future__ import annotations
 
-from pathlib import Path
-
 import pytest
-import trio
 
-from chaos.live.cluster import shape_config
-from chaos.live.links import CLIENTS, Shape
-from chaos.live.scenario import Topology
+from chaos.live.links import Shape
 from chaos.live.switch import BUFFERED_S, Switch
-from quorate.runtime import namespaces
-from tests.support.env import test_env as make_env
+from tests.support.env import test_env
 
 OUT, BACK = ("n0", "n1"), ("n1", "n0")
 PACKET = 1000
@@ -20,7 +14,7 @@ PACKET = 1000
 
 @pytest.fixture
 def switch() -> Switch:
-    env = make_env()
+    env = test_env()
     return Switch(env, env.rng("links"))
 
 
@@ -56,58 +50,3 @@ def test_packets_are_lost_doubled_and_overtaken_as_often_as_the_link_says(switch
     assert 300 < sum(not times for times in arrivals) < 500
     assert 100 < sum(len(times) == 2 for times in arrivals) < 200
     assert 100 < sum(times[:1] > [float(number)] for number, times in enumerate(arrivals)) < 220
-
-
-needs_namespaces = pytest.mark.skipif(
-    (why_not := namespaces.why_not()) is not None, reason=f"this machine has no network namespaces: {why_not}"
-)
-
-
-def own_namespace() -> str:
-    return str(Path("/proc/thread-self/ns/net").readlink())
-
-
-@needs_namespaces
-async def test_clients_that_outlast_the_switch_do_not_get_into_the_network_of_this_machine(switch: Switch) -> None:
-    before = own_namespace()
-    with switch.returning():
-        async with trio.open_nursery() as nursery:
-            config = await switch.put_between(shape_config(Topology(), 10_000), nursery)
-            nursery.cancel_scope.cancel()
-        assert own_namespace() != before
-        with pytest.raises(OSError, match="unreachable"):
-            await make_env().net.dial(*config.groups[0].nodes[0].listen.pair)
-    assert own_namespace() == before
-
-
-@needs_namespaces
-async def test_nobody_answers_over_a_cut_link_until_it_heals(switch: Switch) -> None:
-    with switch.returning():
-        async with trio.open_nursery() as nursery:
-            await talk_over_a_cut_link(switch, nursery)
-
-
-async def talk_over_a_cut_link(switch: Switch, nursery: trio.Nursery) -> None:
-    config = await switch.put_between(shape_config(Topology(), 10_000), nursery)
-    net, address = make_env().net, config.groups[0].nodes[0].listen
-    with switch.enter_machine("n0"):
-        listener = await net.listen(*address.pair)
-    near = await net.dial(*address.pair)
-    far = await listener.accept()
-
-    switch.shape(("n0", CLIENTS), Shape(is_cut=True))
-    with pytest.raises(trio.TooSlowError):
-        await net.dial(*address.pair, timeout=0.1)
-    await near.send_parts([b"heard"])
-    assert await far.receive_some() == b"heard"
-    await far.aclose()
-    with trio.move_on_after(0.1) as waiting:
-        await near.receive_some()
-    assert waiting.cancelled_caught
-
-    switch.heal(("n0", CLIENTS))
-    with trio.fail_after(10):
-        assert await near.receive_some() == b""
-    near.abort()
-    await listener.aclose()
-    nursery.cancel_scope.cancel()

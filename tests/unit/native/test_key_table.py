@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import random
-import subprocess
-import sys
 from array import array
 
 import pytest
@@ -57,28 +55,6 @@ def test_a_large_table_knows_every_key() -> None:
     table = native.hot.KeyTable()
     table.enter(rows)
     assert sorted(table.rows()) == [(key, key + 1) for key in range(0, 300_000, 2)]
-
-
-GENERATION = """
-import os
-from array import array
-from benchmarks.processes import anonymous_megabytes
-from broker.known_keys import KeyTable
-from quorate.runtime.memory import keep_freed_memory
-keep_freed_memory()
-rows, table = array("Q", range(1_000_000)), KeyTable()
-before = anonymous_megabytes(os.getpid())
-table.enter(rows)
-del table
-print(anonymous_megabytes(os.getpid()) - before)
-"""
-
-
-@pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells how much memory a process has for itself")
-def test_a_dropped_generation_gives_its_memory_back() -> None:
-    """Its slots had 16 MB, and a broker's heap keeps what is freed."""
-    ran = subprocess.run([sys.executable, "-c", GENERATION], capture_output=True, text=True, check=True)
-    assert float(ran.stdout) < 8
 
 
 def test_what_is_no_key_is_refused() -> None:

@@ -49,9 +49,17 @@ ODD_FIELDS = {
 def write_header(rng: random.Random, opaque: int, ext: dict[str, str]) -> Frame:
     """As some client may write it."""
     if rng.random() < 0.2:
-        data = encode_command(Command(11, opaque, 0, 479, "RUST", None, ext, b"", SERIALIZE_ROCKETMQ))
+        data = encode_command(
+            Command(RequestCode.PULL_MESSAGE, opaque, 0, 479, "RUST", None, ext, b"", SERIALIZE_ROCKETMQ)
+        )
         return FrameReader().cut(data)[0]
-    members: dict[str, Any] = {"code": 11, "extFields": ext, "flag": 0, "language": "JAVA", "opaque": opaque}
+    members: dict[str, Any] = {
+        "code": RequestCode.PULL_MESSAGE,
+        "extFields": ext,
+        "flag": 0,
+        "language": "JAVA",
+        "opaque": opaque,
+    }
     way = rng.randrange(40)
     if way == 0:
         members["flag"] = 2

@@ -94,10 +94,16 @@ def random_send(rng: random.Random, number: int) -> bytes:
     """One frame. Most are as stock clients write them, the others have something odd."""
     pieces, body = random_message(rng, number)
     ext = {**send_fields(rng.choice(["T", "T", "Multi"]), queue_id=rng.randrange(3)), "n": "broker-a"}
-    way, code = "usual", 310
+    way, code = "usual", RequestCode.SEND_MESSAGE_V2
     if rng.random() < BATCHES:
         pieces, body = rng.choice([[], ["WAIT\x01true"]]), random_batch_body(rng, number)
-        code, ext["m"] = rng.choice([(320, "true"), (320, "false"), (310, "true")])
+        code, ext["m"] = rng.choice(
+            [
+                (RequestCode.SEND_BATCH_MESSAGE, "true"),
+                (RequestCode.SEND_BATCH_MESSAGE, "false"),
+                (RequestCode.SEND_MESSAGE_V2, "true"),
+            ]
+        )
     match rng.randrange(12):
         case 0:
             name = rng.choice(list(ODD_FIELDS))
@@ -112,7 +118,7 @@ def random_send(rng: random.Random, number: int) -> bytes:
     return encode(number, ext, way, body, code)
 
 
-def encode(number: int, ext: dict[str, str], way: str, body: bytes, code: int = 310) -> bytes:
+def encode(number: int, ext: dict[str, str], way: str, body: bytes, code: int = RequestCode.SEND_MESSAGE_V2) -> bytes:
     """The frame of one send, as some client may write it."""
     if way == "binary":
         return encode_command(Command(code, number, 0, 479, "RUST", None, ext, body, 1))
@@ -124,7 +130,7 @@ def encode(number: int, ext: dict[str, str], way: str, body: bytes, code: int = 
     if way == "numbers":
         members["extFields"] = {name: int(text) if text.isdecimal() else text for name, text in ext.items()}
     if way == "version 1":
-        members["code"] = 10
+        members["code"] = RequestCode.SEND_MESSAGE
     text = json.dumps(members, separators=None if way == "blanks" else (",", ":"), ensure_ascii=way != "letters")
     if way == "twice":
         text = text.replace('"extFields":{', '"extFields":{"e":"2","j":"1",')
@@ -230,7 +236,7 @@ def test_what_is_too_long_is_left_to_python(tmp_path: Path) -> None:
         *(("TAGS\x01a", bytes([number]) * 100) for number in range(6)),
     ]
     frames = [
-        frame_of(310, number, send_fields("T", f"UNIQ_KEY\x01K{number}\x02{piece}\x02"), body)
+        frame_of(RequestCode.SEND_MESSAGE_V2, number, send_fields("T", f"UNIQ_KEY\x01K{number}\x02{piece}\x02"), body)
         for number, (piece, body) in enumerate(sends)
     ]
     assert 20 < compare(tmp_path, [frames], ["stored"]) < len(sends)
@@ -241,7 +247,7 @@ def batch_frame(number: int, items: int, body: bytes = b"body", tag: str = "a") 
         encode_batch_item(0, body, f"UNIQ_KEY\x01K{number}n{item}\x02TAGS\x01{tag}\x02".encode())
         for item in range(items)
     )
-    return frame_of(320, number, send_fields("T", "WAIT\x01true\x02", batch=True), data)
+    return frame_of(RequestCode.SEND_BATCH_MESSAGE, number, send_fields("T", "WAIT\x01true\x02", batch=True), data)
 
 
 def test_batches_of_all_sizes_are_stored_alike(tmp_path: Path) -> None:
@@ -290,7 +296,7 @@ def test_a_single_send_is_read_once(tmp_path: Path, monkeypatch: pytest.MonkeyPa
 
     monkeypatch.setattr("broker.processors.send_runs.hot", Watched)
     node = new_node(tmp_path)
-    usual = frame_of(310, 7, send_fields("T", "UNIQ_KEY\x01K\x02"), b"body")
+    usual = frame_of(RequestCode.SEND_MESSAGE_V2, 7, send_fields("T", "UNIQ_KEY\x01K\x02"), b"body")
     assert handle(node, [batch_frame(7, 3) if is_batch else usual], True) == 1
     assert len(calls) == 1
     node.settle()
@@ -320,7 +326,12 @@ def test_a_send_that_is_not_for_everybody_waits_for_python(tmp_path: Path) -> No
     node = new_node(tmp_path / "3")
     node.conn.peer = ("::1", 50001)
     assert node.send.take_run is not None
-    assert node.send.take_run([frame_of(310, 7, send_fields("T", "UNIQ_KEY\x01K\x02"), b"b")], 0, node.conn) == 0
+    assert (
+        node.send.take_run(
+            [frame_of(RequestCode.SEND_MESSAGE_V2, 7, send_fields("T", "UNIQ_KEY\x01K\x02"), b"b")], 0, node.conn
+        )
+        == 0
+    )
 
 
 async def test_a_quota_and_other_requests_hold_within_one_read(tmp_path: Path) -> None:

@@ -110,14 +110,14 @@ def in_python(count: int, data: bytes) -> Any:
         return stage(count, data)
 
 
-@settings(max_examples=100, deadline=None)
+@settings(max_examples=100)
 @given(RECORDS)
 def test_both_make_the_same_tables(records: list[Any]) -> None:
     data = encode(records)
     assert stage(len(records), data) == in_python(len(records), data)
 
 
-@settings(max_examples=150, deadline=None)
+@settings(max_examples=150)
 @given(RECORDS, st.randoms(use_true_random=False))
 def test_damaged_records_are_refused_alike(records: list[Any], rng: Any) -> None:
     data = bytearray(encode(records))

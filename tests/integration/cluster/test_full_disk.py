@@ -19,7 +19,7 @@ from quorate.runtime.files import RealFiles
 from quorate.runtime.model import File
 from quorate.runtime.real import real_env
 from tests.support.cluster.supervisor import free_config, running
-from tests.support.env import wait_until
+from tests.support.env import HANG_S, wait_until
 
 
 class FullDisk(RealFiles):
@@ -43,7 +43,7 @@ async def kill(supervisor: Supervisor, name: str) -> int:
         now = supervisor.state().node(name)
         return now is not None and now.state == "up" and now.process != before.process
 
-    await wait_until(is_back, limit=20, what=f"{name} runs again")
+    await wait_until(is_back, what=f"{name} runs again")
     after = supervisor.state().node(name)
     assert after is not None and after.pid is not None
     return after.pid
@@ -110,7 +110,7 @@ async def test_lines_that_find_no_room_are_lost_and_nothing_else(tmp_path: Path)
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
     events = FullOutput()
-    with trio.fail_after(30):
+    with trio.fail_after(HANG_S):
         async with running(real_env(), tmp_path, events) as supervisor:
             await kill(supervisor, "n1")
     assert [event.kind for event in events][-1] == "stopped"

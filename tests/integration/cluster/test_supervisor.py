@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 import os
 import re
@@ -13,15 +14,15 @@ import pytest
 import trio
 from attrs import evolve
 
-from quorate.cluster.config import ClusterConfig, NodeSection
-from quorate.cluster.layout import Layout, UpRefused, lock_data, prepare, read_identity, read_up_state, write_identity
+from quorate.cluster.config import ClusterConfig
+from quorate.cluster.layout import Layout, UpRefused, read_identity, read_up_state
 from quorate.cluster.raft_groups import GroupView, NodeView
 from quorate.cluster.supervisor import Event, NotReadyInTime, StartFailed, Supervisor
 from quorate.runtime.local_socket import ask_local
 from quorate.runtime.model import Env
 from quorate.runtime.real import real_env
-from tests.support.cluster.supervisor import FAKE, free_config, running
-from tests.support.env import wait_until
+from tests.support.cluster.supervisor import FAKE, free_config, lose_log, running
+from tests.support.env import HANG_S, wait_until
 
 
 @pytest.fixture
@@ -82,13 +83,14 @@ async def test_killed_leader_is_told_and_comes_back_after_a_second(env: Env, tmp
         killed = supervisor.state().node("n1")
         assert killed is not None
         assert killed.process is not None
+        (tmp_path / "leader").write_text("")
+        killed_at = env.clock.monotonic()
         killed.process.send_signal(signal.SIGKILL)
         await wait_until(lambda: "killed" in [event.kind for event in events], what="n1's end is noticed")
         (tmp_path / "leader").write_text("n2 2")
-        killed_at = env.clock.monotonic()
         await wait_until(lambda: supervisor.leader_of("broker-a") == "n2", what="n2 leads")
         await wait_until(lambda: [e.kind for e in events].count("ready") == 5, what="n1 is back")
-        assert env.clock.monotonic() - killed_at > 0.8
+        assert env.clock.monotonic() - killed_at >= 1.0
         after = pids(supervisor)
         assert after["n1"] != before["n1"]
         assert {name: after[name] for name in ("ns0", "n0", "n2")} == {
@@ -114,17 +116,17 @@ async def test_without_restarts_dead_stays_dead_until_asked(env: Env, tmp_path: 
         await wait_until(lambda: pids(supervisor)["n0"] is None, what="n0 is down")
         await trio.sleep(1.2)
         assert pids(supervisor)["n0"] is None
-        reply = await ask_local(supervisor.state().control, {"do": "restart", "node": "n0"}, timeout_s=10)
+        reply = await ask_local(supervisor.state().control, {"do": "restart", "node": "n0"}, timeout_s=HANG_S)
         assert reply == {"node": "n0", "pid": pids(supervisor)["n0"], "pid_before": None}
         before = pids(supervisor)["n2"]
-        reply = await ask_local(supervisor.state().control, {"do": "restart", "node": "n2"}, timeout_s=10)
+        reply = await ask_local(supervisor.state().control, {"do": "restart", "node": "n2"}, timeout_s=HANG_S)
         assert reply["pid_before"] == before
         assert reply["pid"] == pids(supervisor)["n2"] != before
-        assert "error" in await ask_local(supervisor.state().control, {"do": "restart", "node": "n9"}, timeout_s=10)
+        assert "error" in await ask_local(supervisor.state().control, {"do": "restart", "node": "n9"}, timeout_s=HANG_S)
         (tmp_path / "n2.exit").write_text("its disk is gone 1")
-        reply = await ask_local(supervisor.state().control, {"do": "restart", "node": "n2"}, timeout_s=10)
+        reply = await ask_local(supervisor.state().control, {"do": "restart", "node": "n2"}, timeout_s=HANG_S)
         assert "n2 ended before it was ready" in reply["error"] and "its disk is gone" in reply["error"]
-        assert "error" in await ask_local(supervisor.state().control, {"do": "dance"}, timeout_s=10)
+        assert "error" in await ask_local(supervisor.state().control, {"do": "dance"}, timeout_s=HANG_S)
 
 
 async def test_a_node_that_ends_at_start_is_shown_with_its_last_words(env: Env, tmp_path: Path) -> None:
@@ -141,7 +143,6 @@ async def test_a_node_that_ends_at_start_is_shown_with_its_last_words(env: Env, 
     assert not identity.groups["broker-a"].is_formatted  # so the next start may format it again
 
 
-@pytest.mark.cluster
 @pytest.mark.parametrize(
     ("states", "is_left_alone"), [(("repairing", "serving"), True), (("serving", "serving"), False)]
 )
@@ -149,7 +150,6 @@ async def test_nodes_that_mend_their_logs_are_left_to_it(
     env: Env, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, states: tuple[str, ...], is_left_alone: bool
 ) -> None:
     """Without a leader after the usual time the start fails, unless nodes are at work that takes longer."""
-    monkeypatch.setattr("quorate.cluster.supervisor.READY_WITHIN_S", 1.0)
 
     async def views(self: Supervisor, groups: list[str]) -> list[GroupView]:
         assert groups == ["broker-a"]
@@ -177,7 +177,9 @@ async def test_nodes_that_mend_their_logs_are_left_to_it(
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(run)
-        await wait_until(lambda: ended.is_set() or supervisor.ready.is_set(), limit=10, what="the end of the start")
+        await wait_until(lambda: supervisor.missing() == "a leader of broker-a", what="all nodes")
+        monkeypatch.setattr("quorate.cluster.supervisor.READY_WITHIN_S", 1.0)
+        await wait_until(lambda: ended.is_set() or supervisor.ready.is_set(), what="the end of the start")
         assert supervisor.ready.is_set() is is_left_alone
         if is_left_alone:
             assert supervisor.notice == "broker-a has no leader yet (n0 is repairing: entry 5)"
@@ -187,46 +189,53 @@ async def test_nodes_that_mend_their_logs_are_left_to_it(
         await ended.wait()
 
 
-@pytest.mark.cluster
 async def test_a_start_may_take_long_while_a_node_is_at_work(
     env: Env, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Starts may take long on a busy machine or with a long log. But a node that only waits is given up."""
-    monkeypatch.setattr("quorate.cluster.supervisor.READY_WITHIN_S", 0.6)
     monkeypatch.setattr("quorate.cluster.supervisor.PROGRESS_LOOK_S", 0.05)
-    monkeypatch.setattr("quorate.cluster.supervisor.WORK_CPU_S", 0.02)
+    # A starting node has used another second of CPU time at every poll, however little this machine gives it.
+    seconds = itertools.count()
+    monkeypatch.setattr("quorate.cluster.supervisor.cpu_seconds", lambda pid: next(seconds))
     late = tmp_path / "n2.late"
-    late.write_text("work")
+    late.touch()
     (tmp_path / "leader").write_text("n1 1")
     supervisor = Supervisor(
         env, await free_config(env), Layout(str(tmp_path)), on_event=lambda event: None, command=FAKE
     )
     async with trio.open_nursery() as nursery:
         nursery.start_soon(supervisor.run)
-        await wait_until(lambda: up_nodes(supervisor) == {"n0", "n1", "ns0"}, limit=20, what="all but n2")
+        await wait_until(lambda: up_nodes(supervisor) == {"n0", "n1", "ns0"}, what="all but n2")
+        monkeypatch.setattr("quorate.cluster.supervisor.READY_WITHIN_S", 0.6)
         await trio.sleep(1.2)
         assert not supervisor.ready.is_set()
+        monkeypatch.undo()
         late.unlink()
         await wait_until(supervisor.ready.is_set, what="the end of the start")
         assert [node.restarts for node in supervisor.state().nodes] == [0] * 4
         supervisor.request_stop()
-    late.write_text("wait")
+    late.touch()
     again = Supervisor(env, await free_config(env), Layout(str(tmp_path)), on_event=lambda event: None, command=FAKE)
-    with pytest.RaisesGroup(pytest.RaisesExc(NotReadyInTime, match=r"n2 not ready, and no progress seen for 1 s")):
-        await again.run()
+    with pytest.RaisesGroup(
+        pytest.RaisesExc(NotReadyInTime, match=r"n2 not ready, and no progress seen for 1 s"), flatten_subgroups=True
+    ):
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(again.run)
+            await wait_until(lambda: again.missing() == "n2 to be ready", what="all but n2")
+            monkeypatch.setattr("quorate.cluster.supervisor.READY_WITHIN_S", 0.6)
 
 
 async def test_a_start_says_what_it_waits_for(env: Env, tmp_path: Path) -> None:
-    (tmp_path / "n2.late").write_text("wait")
+    (tmp_path / "n2.late").touch()
     (tmp_path / "leader").write_text("")
     supervisor = Supervisor(
         env, await free_config(env), Layout(str(tmp_path)), on_event=lambda event: None, command=FAKE
     )
     async with trio.open_nursery() as nursery:
         nursery.start_soon(supervisor.run)
-        await wait_until(lambda: supervisor.missing() == "n2 to be ready", limit=20, what="all but n2")
+        await wait_until(lambda: supervisor.missing() == "n2 to be ready", what="all but n2")
         (tmp_path / "n2.late").unlink()
-        await wait_until(lambda: supervisor.missing() == "a leader of broker-a", limit=20, what="all nodes")
+        await wait_until(lambda: supervisor.missing() == "a leader of broker-a", what="all nodes")
         (tmp_path / "leader").write_text("n1 1")
         await supervisor.ready.wait()
         assert supervisor.missing() == ""
@@ -240,7 +249,7 @@ async def test_a_stop_while_a_node_is_loading_leaves_no_traceback(env: Env, tmp_
     supervisor = Supervisor(env, await free_config(env), layout, on_event=lambda event: None, command=FAKE)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(supervisor.run)
-        await wait_until(lambda: (tmp_path / "n2.starts").exists(), limit=20, what="n2 to be started")
+        await wait_until(lambda: (tmp_path / "n2.starts").exists(), what="n2 to be started")
         supervisor.request_stop()
     assert env.files.read_bytes(layout.stderr("n2")) == b""
 
@@ -271,7 +280,7 @@ async def test_a_node_may_be_restarted_while_it_starts_again(env: Env, tmp_path:
 
         async def restart() -> None:
             question = {"do": "restart", "node": "n1"}
-            replies.append(await ask_local(supervisor.state().control, question, timeout_s=20))
+            replies.append(await ask_local(supervisor.state().control, question, timeout_s=HANG_S))
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(restart)
@@ -345,10 +354,6 @@ async def test_foreign_folders_are_left_alone(env: Env, tmp_path: Path) -> None:
     assert "newer quorate" in await refusal(env, config, tmp_path)
 
 
-def lose_log(data: Path, name: str) -> None:
-    (data / name / "raft" / "format.json").unlink()
-
-
 async def test_one_lost_folder_of_three_joins_and_says_so(env: Env, tmp_path: Path) -> None:
     async with running(env, tmp_path, []):
         pass
@@ -382,19 +387,18 @@ async def test_nodes_that_lost_most_of_a_running_group_are_not_started_until_the
             pid = before[name]
             assert pid is not None
             os.kill(pid, signal.SIGKILL)
-        await wait_until(lambda: [event.kind for event in events].count("refused") == 2, limit=5, what="two refusals")
+        await wait_until(lambda: [event.kind for event in events].count("refused") == 2, what="two refusals")
         told = [event.text for event in events if event.kind == "refused"]
         assert all(f"{tmp_path}/n1 and {tmp_path}/n2 have no data" in text for text in told)
-        answer = await ask_local(supervisor.state().control, {"do": "restart", "node": "n1"}, timeout_s=10)
+        answer = await ask_local(supervisor.state().control, {"do": "restart", "node": "n1"}, timeout_s=HANG_S)
         assert "n1 is not started" in answer["error"]
         (tmp_path / "n2" / "raft" / "format.json").touch()
-        answer = await ask_local(supervisor.state().control, {"do": "restart", "node": "n1"}, timeout_s=10)
+        answer = await ask_local(supervisor.state().control, {"do": "restart", "node": "n1"}, timeout_s=HANG_S)
         assert answer["pid"] == pids(supervisor)["n1"] != before["n1"]
     assert "--join" in (tmp_path / "n1.starts").read_text().splitlines()[-1]
     assert not [event for event in events if event.kind == "exited"]
 
 
-@pytest.mark.cluster
 async def test_a_folder_that_is_being_filled_counts_as_lost_until_it_has_all(env: Env, tmp_path: Path) -> None:
     events: list[Event] = []
 
@@ -409,13 +413,13 @@ async def test_a_folder_that_is_being_filled_counts_as_lost_until_it_has_all(env
 
     async with running(env, tmp_path, events) as supervisor:
         lose(supervisor, "n2")
-        await wait_until(lambda: told("ready").count("n2") == 2, limit=5, what="n2 to be filled")
+        await wait_until(lambda: told("ready").count("n2") == 2, what="n2 to be filled")
         lose(supervisor, "n1")
-        await wait_until(lambda: told("refused") == ["n1"], limit=5, what="the refusal")
+        await wait_until(lambda: told("refused") == ["n1"], what="the refusal")
         assert not env.files.exists(f"{tmp_path}/n1/raft/format.json")
         (tmp_path / "n2.filled").touch()
-        await wait_until(lambda: told("filled") == ["n2"], limit=5, what="n2 to have all")
-        answer = await ask_local(supervisor.state().control, {"do": "restart", "node": "n1"}, timeout_s=10)
+        await wait_until(lambda: told("filled") == ["n2"], what="n2 to have all")
+        answer = await ask_local(supervisor.state().control, {"do": "restart", "node": "n1"}, timeout_s=HANG_S)
         assert "error" not in answer
     # What is still being filled when the cluster stops is filled further after the next start, and reports when it is
     # complete.
@@ -424,50 +428,9 @@ async def test_a_folder_that_is_being_filled_counts_as_lost_until_it_has_all(env
         assert ["--join" in starts[name] for name in ("n0", "n1", "n2")] == [False, True, False]
 
 
-async def test_a_joined_node_with_data_counts_and_a_removed_founder_is_not_missed(env: Env, tmp_path: Path) -> None:
-    layout = Layout(str(tmp_path))
-    config = await free_config(env)
-    first, second, third = config.groups[0].nodes
-    joined = evolve(third, name="n3", join=True, listen=third.listen.at(9), peer=third.peer.at(10))
-
-    def with_nodes(*nodes: NodeSection) -> ClusterConfig:
-        return evolve(config, groups=(evolve(config.groups[0], nodes=nodes),))
-
-    write_identity(env.files, layout, prepare(env, layout, config).formatted())
-    for name in ("n1", "n2", "n3"):
-        (tmp_path / name / "raft").mkdir(parents=True)
-        (tmp_path / name / "raft" / "format.json").touch()
-    gone = evolve(first, removed=True)
-    with_removed = with_nodes(gone, second, third, joined)
-    assert [node.name for node in with_removed.nodes()] == ["ns0", "n1", "n2", "n3"]
-    prepare(env, layout, with_removed)
-    lose_log(tmp_path, "n1")
-    prepare(env, layout, with_removed)
-    lose_log(tmp_path, "n3")
-    with pytest.raises(UpRefused, match="n1 has no data"):
-        prepare(env, layout, with_removed)
-
-
 async def test_members_of_a_formatted_group_stay(env: Env, tmp_path: Path) -> None:
     async with running(env, tmp_path, []):
         pass
     config = await free_config(env)
     alone = evolve(config, groups=(evolve(config.groups[0], nodes=config.groups[0].nodes[:1]),))
     assert "has the nodes n0, n1, n2 here" in await refusal(env, alone, tmp_path)
-
-
-async def test_identity_stays_over_restarts_and_port_changes(env: Env, tmp_path: Path) -> None:
-    layout = Layout(str(tmp_path))
-    first = prepare(env, layout, await free_config(env))
-    again = prepare(env, layout, await free_config(env))
-    assert first.uuid == again.uuid
-    assert again.config != first.config
-    assert read_identity(env.files, layout) == again
-
-
-async def test_lock_ends_with_its_holder(env: Env, tmp_path: Path) -> None:
-    layout = Layout(str(tmp_path))
-    with lock_data(env, layout), pytest.raises(UpRefused):
-        lock_data(env, layout)
-    with lock_data(env, layout):
-        pass

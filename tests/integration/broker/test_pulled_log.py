@@ -18,7 +18,7 @@ from quorate.remoting.errors import ConnectionLost, ResponseError
 from quorate.remoting.message_codec import decode_stored_many
 from quorate.remoting.pool import Client
 from tests.support.broker.node_rig import Cluster, cluster_of
-from tests.support.env import wait_until
+from tests.support.env import HANG_S, wait_until
 
 QUEUES = 3
 
@@ -28,7 +28,7 @@ async def send(cluster: Cluster, client: Client, queue: int, body: bytes, tag: s
         "a": "PG", "b": "T", "c": "TBW102", "d": 4, "e": queue, "f": 0, "g": 1, "h": 0, "i": f"TAGS\x01{tag}\x02",
         "j": 0, "k": False, "m": False,
     }  # fmt: skip
-    await client.call(cluster.address("n0"), 310, ext, body)
+    await client.call(cluster.address("n0"), RequestCode.SEND_MESSAGE_V2, ext, body, timeout=HANG_S)
 
 
 async def ask_for(cluster: Cluster, client: Client, queue: int, offset: int, tags: str = "*") -> Command:
@@ -37,7 +37,7 @@ async def ask_for(cluster: Cluster, client: Client, queue: int, offset: int, tag
         "sysFlag": PULL_SUBSCRIPTION, "commitOffset": 0, "suspendTimeoutMillis": 0, "subscription": tags,
         "subVersion": 0, "expressionType": "TAG",
     }  # fmt: skip
-    return await client.call(cluster.address("n0"), RequestCode.PULL_MESSAGE, ext, timeout=10)
+    return await client.call(cluster.address("n0"), RequestCode.PULL_MESSAGE, ext, timeout=HANG_S)
 
 
 def truncate_log(folder: Path) -> None:
@@ -56,6 +56,7 @@ async def test_both_ways_give_the_same_answers(tmp_path: Path, monkeypatch: pyte
         answers[which] = (answer.code, answer.remark, answer.ext), bytes(answer.body)
 
     async with cluster_of(1, tmp_path) as (cluster, client):
+        await cluster.leader()
         for _ in range(300):
             queue, tag = rng.choice([0, 0, 1, 2]), rng.choice("ab")
             body = rng.randbytes(rng.choice([10, 1_000, 6_000]))
@@ -80,6 +81,7 @@ async def test_both_ways_give_the_same_answers(tmp_path: Path, monkeypatch: pyte
 
 async def test_a_log_that_was_truncated_is_noticed(tmp_path: Path) -> None:
     async with cluster_of(1, tmp_path) as (cluster, client):
+        await cluster.leader()
         for number in range(8):
             await send(cluster, client, number % 2, bytes(5_000), "a")
         assert (await ask_for(cluster, client, 0, 0)).code == ResponseCode.SUCCESS
