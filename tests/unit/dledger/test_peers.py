@@ -150,6 +150,7 @@ async def test_a_dead_peer_is_lost_again_after_the_last_that_it_had_sent(
         await connected(found)
         n0, n1 = found
         busy.add(n0.listener.address)
+        n1.peers._dialled["n0"].stream._network.short_writes = 0  # The whole Append must leave before its sender dies.
         n1.peers.send("n0", Append(1, 0, 0, 0, 0, 1))
         n1.scope.cancel()
         await wait_until(lambda: n0.seen.losses == [("n1", True)], what="the loss")

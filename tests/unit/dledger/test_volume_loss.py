@@ -6,17 +6,19 @@ from pathlib import Path
 
 import pytest
 
+from quorate.runtime import witness
 from quorate.runtime.files import RealFile
-from quorate.runtime.witness import MEMORY_FOLDER
 from tests.support.dledger.damage import lose_unsynced
 from tests.support.dledger.toy import Node, ToyCluster
 from tests.support.dledger.toy import toy_cluster as cluster
 
-pytestmark = pytest.mark.skipif(not Path(MEMORY_FOLDER).is_dir(), reason="the system has no shared memory folder")
+pytestmark = pytest.mark.skipif(
+    not Path(witness.MEMORY_FOLDER).is_dir(), reason="the system has no shared memory folder"
+)
 
 
 def forget_record(folder: Path) -> None:
-    (record,) = Path(MEMORY_FOLDER).glob(f"quorate-written-*-{folder.stat().st_ino}")
+    (record,) = Path(witness.MEMORY_FOLDER).glob(f"quorate-written-*-{folder.stat().st_ino}")
     record.unlink()
 
 

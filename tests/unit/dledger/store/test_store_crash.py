@@ -139,6 +139,7 @@ async def test_scenario_11_a_cut_that_a_kill_ends_leaves_no_damage(from_index: i
     await at_every_operation(before, cut, check, [True])
 
 
+@pytest.mark.chaos
 async def test_scenario_10_repair() -> None:
     """A flipped bit and a lost segment are either still reported or repaired."""
     before = await built(ENTRIES)
