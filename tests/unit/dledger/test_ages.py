@@ -8,7 +8,6 @@ from typing import Any, cast
 import pytest
 
 from dledger.ages import DOUBT_SECONDS, LogAges
-from quorate.runtime.clock import RealClock
 from quorate.runtime.logs import get_logger
 from tests.support.dledger.retention import HOUR_MS, cluster, decided, fill
 
@@ -93,7 +92,7 @@ async def test_a_clock_set_a_year_ahead_trims_nothing(tmp_path: Path, monkeypatc
         await fill(toy, 5, toy.env.clock.wall_ms())
         leader = await toy.leader()
         await decided(toy, leader)
-        wall_ms = RealClock.wall_ms
-        monkeypatch.setattr(RealClock, "wall_ms", lambda clock: wall_ms(clock) + YEAR_MS)
+        wall_ms = toy.env.clock.wall_ms
+        monkeypatch.setattr(type(toy.env.clock), "wall_ms", lambda clock: wall_ms() + YEAR_MS)
         await decided(toy, leader)
         assert not leader.machine.trims
