@@ -7,7 +7,7 @@ from tests.support.broker.node_rig import Cluster
 
 
 def out(cluster: Cluster) -> int:
-    """Messages that the broker waits for."""
+    """Return the number of unacknowledged messages."""
     return int(cluster.nodes["n0"].broker.state.tables.pop.out)
 
 

@@ -42,6 +42,7 @@ async def test_offsets_that_cannot_be_stored_are_told_at_the_end(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(membership, "PERSIST_S", 0.01)
+    monkeypatch.setattr("quorate.consumer.LEAVE_S", 1.0)  # The client retries for this long before it gives up.
     env = make_env()
     async with fake_cluster(env) as cluster, quorate.connect(cluster.namesrv, env=env) as mq:
         fill(cluster, 8)

@@ -33,7 +33,10 @@ async def answer(stream: Stream, request: bytes, until: bytes) -> bytes:
     received = b""
     with trio.fail_after(5):
         while not received.endswith(until):
-            data = await stream.receive_some()
+            try:
+                data = await stream.receive_some()
+            except trio.BrokenResourceError:
+                return received  # A server that closes before it has read everything resets the connection.
             received += data
             if not data:
                 return received
