@@ -18,7 +18,7 @@ from tests.support.env import HANG_S
 @pytest.fixture(autouse=True)
 def clock(monkeypatch):
     """Replace the generator's clock with one that the server advances, so a run lasts a fixed number of responses."""
-    clock = SimpleNamespace(now=0.0, sleep=time.sleep, process_time=time.process_time)
+    clock = SimpleNamespace(**vars(time), now=0.0)
     clock.perf_counter = lambda: clock.now
     monkeypatch.setattr(generator, "time", clock)
     return clock

@@ -57,8 +57,8 @@ class ManualClock:
         return trio.move_on_after(max(0.0, deadline - self.monotonic()) / 1000)
 
     def move_on_after(self, seconds: float) -> AbstractContextManager[trio.CancelScope]:
-        """A thousandth of the time asked for: virtual time stands while a test waits."""
-        return trio.move_on_after(seconds / 1000)
+        """Time out after a thousandth of `seconds`, and at least 0.1 ms, since this clock stands still in a wait."""
+        return trio.move_on_after(max(seconds, 0.1) / 1000)
 
     def fail_after(self, seconds: float) -> AbstractContextManager[trio.CancelScope]:
         return trio.fail_after(seconds)

@@ -27,6 +27,14 @@ class Pair:
         self.links, self.near, self.far = links, near, far
 
 
+async def expect(stream: Stream, wanted: bytes) -> None:
+    """Assert that `wanted` arrives next, in any number of reads."""
+    received = b""
+    while len(received) < len(wanted) and (data := await stream.receive_some()):
+        received += data
+    assert received == wanted
+
+
 @pytest.fixture
 async def pair(nursery):
     env = test_env()
@@ -44,9 +52,9 @@ async def pair(nursery):
 
 async def test_bytes_pass_both_ways(pair):
     await pair.near.send_parts([b"there"])
-    assert await pair.far.receive_some() == b"there"
+    await expect(pair.far, b"there")
     await pair.far.send_parts([b"back"])
-    assert await pair.near.receive_some() == b"back"
+    await expect(pair.near, b"back")
 
 
 async def test_a_cut_way_holds_bytes_back_and_the_other_way_works(pair):
@@ -54,9 +62,9 @@ async def test_a_cut_way_holds_bytes_back_and_the_other_way_works(pair):
     await pair.near.send_parts([b"late"])
     await wait_until(lambda: pair.links.counts(OUT).held, what="bytes that are held back")
     await pair.far.send_parts([b"back"])
-    assert await pair.near.receive_some() == b"back"
+    await expect(pair.near, b"back")
     pair.links.heal(OUT)
-    assert await pair.far.receive_some() == b"late"
+    await expect(pair.far, b"late")
 
 
 async def test_nobody_hears_of_an_end_over_a_cut_link(pair):
@@ -78,7 +86,7 @@ async def test_a_slow_way_takes_its_time(pair):
     pair.links.shape(OUT, Shape(delay_s=0.15))
     begin = trio.current_time()
     await pair.near.send_parts([b"slow"])
-    assert await pair.far.receive_some() == b"slow"
+    await expect(pair.far, b"slow")
     assert trio.current_time() - begin >= 0.15 and pair.links.counts(OUT).slowed
 
 
@@ -92,7 +100,7 @@ async def test_what_is_sent_past_the_links_reaches_nobody(nursery):
     through = await env.net.dial(*n0.dial["n1"].pair)
     await through.send_parts([b"through"])
     arrived = await node.accept()
-    assert await arrived.receive_some() == b"through"
+    await expect(arrived, b"through")
     for stream in (past, through, arrived):
         stream.abort()
     await node.aclose()
