@@ -1,7 +1,7 @@
 """The programs of docs/python.md and docs/python-reference.md that need a whole cluster.
 
-`tests/unit/quorate/test_snippets.py` has the others. These share one cluster and its topics, so they must not run at
-the same time (`--dist loadfile`).
+`tests/integration/quorate/test_snippets.py` has the others. These share one cluster and its topics, so they must
+not run at the same time (`--dist loadfile`).
 """
 
 from __future__ import annotations

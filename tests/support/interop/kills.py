@@ -48,7 +48,7 @@ def delivered(target: Target, topic: str) -> Counter[str]:
         for queue_id in range(QUEUES):
             offset, end = wire.queue_bounds(broker, topic, queue_id)
             while offset < end:
-                answer = broker.request(11, wire.pull_fields(topic, "judge", queue_id, offset, 32))
+                answer = broker.request(wire.PULL_MESSAGE, wire.pull_fields(topic, "judge", queue_id, offset, 32))
                 found = wire.stored_bodies(answer.body)
                 assert found, f"{topic} {queue_id} ends at {offset} and not at {end}"
                 bodies.update(body.decode() for body in found)
