@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import select
+import socket
+import struct
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from itertools import pairwise
@@ -129,3 +131,16 @@ async def test_a_connection_that_ends_in_the_same_pass_is_read_no_more() -> None
         send_from_all(handler, streams)
         await wait_until(lambda: len(handler.closed) == 4, what="the end of the others")
         assert handler.reads == 1
+
+
+async def test_a_reset_in_the_middle_of_a_frame_closes_only_that_connection() -> None:
+    handler = Busy()
+    async with clients_of(handler, 2) as [broken, other]:
+        broken.send_nowait([REQUEST, REQUEST[:6]])
+        await wait_until(lambda: handler.requests == 1, what="the complete request")
+        broken._socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        broken.abort()
+        await wait_until(lambda: handler.closed, what="the end of the connection")
+        other.send_nowait([REQUEST])
+        await wait_until(lambda: handler.requests == 2, what="the other client's request")
+        assert len(handler.closed) == 1
