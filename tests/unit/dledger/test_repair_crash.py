@@ -150,6 +150,7 @@ def mended_again(peer: Peer, *, is_sure: bool, last_index: int = LAST, gives_up:
     return check
 
 
+@pytest.mark.chaos
 @pytest.mark.parametrize("number", [9, 20])
 async def test_scenario_10_damage_in_the_middle(number: int) -> None:
     before = await stopped(await built(ENTRIES), clean=False)
@@ -162,6 +163,7 @@ async def test_scenario_10_damage_in_the_middle(number: int) -> None:
     await at_every_operation(before, action, mended_again(peer, is_sure=True))
 
 
+@pytest.mark.chaos
 @pytest.mark.parametrize("clean", [True, False])
 async def test_a_damaged_end_whose_last_entry_is_known(clean: bool) -> None:
     """It is taken from the peer, byte for byte. A killed node may have acknowledged more, which is noted first."""
@@ -175,6 +177,7 @@ async def test_a_damaged_end_whose_last_entry_is_known(clean: bool) -> None:
     await at_every_operation(before, action, mended_again(peer, is_sure=clean))
 
 
+@pytest.mark.chaos
 async def test_a_damaged_end_whose_last_entry_is_not_known() -> None:
     before = await stopped(await built(ENTRIES), clean=True)
     damage(before, ENTRIES[-1])
@@ -247,6 +250,7 @@ async def test_4_6_of_a_range_that_no_quorum_can_have_the_front_is_written_and_t
     await at_every_operation(before, action, check)
 
 
+@pytest.mark.chaos
 async def test_entries_that_nobody_supplies_are_given_up() -> None:
     before = await stopped(await built(ENTRIES), clean=True)
     damage(before, ENTRIES[7])
@@ -259,6 +263,7 @@ async def test_entries_that_nobody_supplies_are_given_up() -> None:
     await at_every_operation(before, action, mended_again(peer, is_sure=False, last_index=7, gives_up=True))
 
 
+@pytest.mark.chaos
 async def test_scenario_25_segments_that_end_before_the_mark() -> None:
     """They were trimmed by the only peer, which has less than this node had. The installed log has no damaged end."""
     framer = Framer()
