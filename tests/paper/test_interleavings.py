@@ -159,7 +159,12 @@ class Play:
         """What it had not synced is gone too. With asynchronous flush the node knows that it may have forgotten
         something."""
         member = self.member(choice)
+        raft = member.raft
         if not self.group.config.sync:
+            if raft.in_force.voters == (member.name,) and raft.commit_index > raft.log.durable_index:
+                # A sole voter commits from its page cache, so no protocol keeps these entries through a power loss.
+                self.kill(choice)
+                return
             self.lost_power.add(member.name)
         self.restart(member, member.raft.log.durable_index, recovering=member.name in self.lost_power)
 
