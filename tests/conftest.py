@@ -14,6 +14,10 @@ from hypothesis import HealthCheck, settings
 settings.register_profile("repeatable", derandomize=True, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("repeatable")
 
+# Collection and the checks in tests/policy create millions of objects that stay alive. With the default threshold of
+# 700, garbage collection scans them again and again.
+gc.set_threshold(50_000)
+
 if os.environ.pop("PYTHONDONTWRITEBYTECODE", ""):
     # Without compiled modules, each test process spends 15 s on the assertions of the tests, and each node 1 s on
     # its start.

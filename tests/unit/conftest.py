@@ -5,19 +5,23 @@ from __future__ import annotations
 import os
 import socket
 import subprocess
+import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterator
+from pathlib import Path
 from typing import NoReturn
 
 import pytest
 import trio
 from trio.testing import MockClock
 
+from quorate.runtime import witness
 from quorate.runtime.simulated import simulated_env
 from tests.support import env
 from tests.support.virtual import VirtualMachine, run_in_simulated_thread
 
+HAS_MEMORY = Path(witness.MOUNTS_FILE).exists() and witness._is_memory(witness.MEMORY_FOLDER)
 FORBIDDEN = {
     "binds a socket": (socket.socket, "bind"),
     "connects a socket": (socket.socket, "connect"),
@@ -59,3 +63,15 @@ def virtual_machine(request: pytest.FixtureRequest) -> Iterator[VirtualMachine]:
 def autojump_clock(virtual_machine: VirtualMachine) -> MockClock:
     """The clock that the test runs on, for tests that call `jump`."""
     return virtual_machine.clock
+
+
+@pytest.fixture(autouse=True)
+def private_write_markers() -> Iterator[None]:
+    """Every node scans the markers in shared memory when it starts, and other test runs leave hundreds there."""
+    if not HAS_MEMORY:
+        yield
+        return
+    with tempfile.TemporaryDirectory(dir=witness.MEMORY_FOLDER) as folder, pytest.MonkeyPatch.context() as patch:
+        patch.setattr(witness, "MEMORY_FOLDER", folder)
+        patch.setattr(witness, "_is_memory", lambda path: path == folder)
+        yield

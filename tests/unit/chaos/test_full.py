@@ -217,15 +217,11 @@ def test_retention_that_takes_what_is_still_to_be_delivered_is_found(monkeypatch
 # Planted bugs
 
 
-TOLD_LATE = ("not level", "still refused")
-"""These bugs show only when the time to settle is up, after a minute of simulated time."""
-
-
-@pytest.mark.chaos
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "planted",
     [
-        pytest.param(each, id=each.plant.__name__, marks=[pytest.mark.slow] if each.broken in TOLD_LATE else [])
+        pytest.param(each, id=each.plant.__name__)
         for each in (
             *brokers.PLANTED,
             *ledger.PLANTED,

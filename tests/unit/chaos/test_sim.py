@@ -49,7 +49,7 @@ def test_every_promise_holds_on_a_few_seeds_and_something_happened() -> None:
     assert all(count > 0 for count in totals.values()), totals
 
 
-@pytest.mark.chaos
+@pytest.mark.slow
 @pytest.mark.timeout(1500)
 @pytest.mark.parametrize("first", MANY[::25])
 def test_every_promise_holds_on_many_seeds(first: int) -> None:

@@ -21,7 +21,6 @@ from quorate.remoting.codes import SERIALIZE_JSON, SERIALIZE_ROCKETMQ, RequestCo
 from quorate.remoting.command import Command, encode_command
 from quorate.remoting.frames import Frame, FrameReader, decode_frame
 from quorate.remoting.hot_headers import decode_pull
-from quorate.runtime.clock import RealClock
 from tests.support.broker.processor_rig import ProcessorRig, RigConnection, heartbeat
 from tests.support.trees import TESTS
 
@@ -222,7 +221,6 @@ async def test_both_ways_do_the_same(
         handle(self, frame, conn)
 
     monkeypatch.setattr(PullProcessor, "handle", counted)
-    monkeypatch.setattr(RealClock, "wall_ms", lambda _clock: 1_700_000_000_000)
     together, alone = rigs = [rig_with_view(tmp_path / name) for name in "ab"]
     conns = [client, RigConnection()]
     for number in range(60):
