@@ -3,6 +3,8 @@
 
 exec </dev/null
 export CI=true PYTHONUNBUFFERED=1 NO_COLOR=1
+# Without cached bytecode, every process that a step starts would compile its imports again.
+unset PYTHONDONTWRITEBYTECODE
 
 logs=.cache/ci
 mkdir -p "$logs"
