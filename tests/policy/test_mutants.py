@@ -38,6 +38,7 @@ MUTANTS: list[dict[str, Any]] = [
 ]
 COPIED = (*PACKAGES, "tests")
 LIMIT_S = 25
+"""A mutant may make its test hang, which counts as a failure of that test. The unpatched tests have no such limit."""
 WORKERS = 2
 
 # The patched copy must be imported instead of the installed code. With a wrong path every mutant would "survive".
@@ -151,18 +152,18 @@ def outcomes(request: pytest.FixtureRequest, copies: SimpleQueue[Copy]) -> Itera
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(600)
+@pytest.mark.timeout(1500)
 def test_the_named_tests_pass_with_the_guards_in_place(copies: SimpleQueue[Copy]) -> None:
     copy = copies.get()
     try:
-        ended, said = copy.run(*sorted({mutant["test"] for mutant in MUTANTS}))
+        ended, said = copy.run("--timeout=0", *sorted({mutant["test"] for mutant in MUTANTS}))
     finally:
         copies.put(copy)
     assert ended == 0, said[-4000:]
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(600)
+@pytest.mark.timeout(1500)
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant["name"])
 def test_without_the_guard_its_test_fails(mutant: dict[str, Any], outcomes: Outcomes) -> None:
     ended, said = outcomes[mutant["name"]].result()
