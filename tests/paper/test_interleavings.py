@@ -159,14 +159,22 @@ class Play:
         """What it had not synced is gone too. With asynchronous flush the node knows that it may have forgotten
         something."""
         member = self.member(choice)
-        raft = member.raft
         if not self.group.config.sync:
-            if raft.in_force.voters == (member.name,) and raft.commit_index > raft.log.durable_index:
-                # A sole voter commits from its page cache, so no protocol keeps these entries through a power loss.
+            if self.has_last_copy_unsynced(member):
+                # Asynchronous flush does not promise to keep an entry that every voter loses from its page cache.
                 self.kill(choice)
                 return
             self.lost_power.add(member.name)
         self.restart(member, member.raft.log.durable_index, recovering=member.name in self.lost_power)
+
+    def has_last_copy_unsynced(self, member: Member) -> bool:
+        """Whether a committed entry is in this member's page cache and on no other voter."""
+        others = [self.group[name] for name in member.raft.in_force.voters if name != member.name]
+        return any(
+            member.log.head_crc_at(index) == crc and all(other.log.head_crc_at(index) != crc for other in others)
+            for index, crc in self.committed.items()
+            if index > member.raft.log.durable_index
+        )
 
     def restart(self, member: Member, kept: int, *, recovering: bool) -> None:
         if kept < member.log.last_index:
