@@ -86,14 +86,18 @@ def _like(
     method: Callable[Concatenate[Any, P], Any],
 ) -> Callable[[Callable[..., R]], Callable[Concatenate[Any, P], R]]: ...
 def _like(method: Any) -> Any:
-    """Variant of the `like` decorator for async methods. Editors that use jedi show the trio `method` itself."""
+    """Return a decorator that gives an asyncio method the signature of `method`, its counterpart in the trio client.
+
+    This is `like` with different type hints. Editors that use jedi for completion show the trio method itself.
+    """
     return like(method)
 
 
 class Settled(_Settled):
-    """The optional awaitable that `ack` and `nak` return.
+    """The result of `ack` and `nak`. Awaiting it is optional.
 
-    After `nak`, it completes once the broker has accepted the message for redelivery or has proved unreachable.
+    After `nak`, awaiting it waits until the broker has accepted the message for redelivery, or is found to be
+    unreachable.
     """
 
     __slots__ = ("_message",)
@@ -110,7 +114,7 @@ class Settled(_Settled):
 
 
 class ReceivedMessage(BridgedMessage):
-    """A message delivered by an inbox. See `quorate.ReceivedMessage`."""
+    """A message received from a subscription. See `quorate.ReceivedMessage`."""
 
     __slots__ = ()
     _portal: AsyncioPortal[Any]
@@ -131,7 +135,10 @@ class ReceivedMessage(BridgedMessage):
 
 
 class Assigned(EventProxy):
-    """The event `Inbox.assigned`, which is set after the first complete rebalance, even if no queue was assigned."""
+    """The type of `Inbox.assigned`: an event that is set when the consumer's first rebalance is complete.
+
+    The event is set even if the consumer was assigned no queue.
+    """
 
     _portal: AsyncioPortal[Any]
 
@@ -164,10 +171,10 @@ class Inbox(InboxProxy[ReceivedMessage], InboxMethods, Async):
         return _Iterator(self, this_task(), is_loop=is_loop())
 
     async def receive(self, timeout: float | None = None) -> ReceivedMessage | None:
-        """Return the next message, or None after `timeout` seconds or once the inbox is stopped.
+        """Return the next message. Return None after `timeout` seconds, or once `stop` has been called.
 
-        Call `ack` or `nak` on the message. If you have done neither when the `subscribe` block exits, it is
-        redelivered. A cancelled call takes no message.
+        Call `ack` or `nak` on the message. If you have done neither when the `subscribe` block exits, the message is
+        redelivered. Cancelling this call does not consume a message.
         """
         return self._received(await self._next(timeout))
 
@@ -201,10 +208,10 @@ class Inbox(InboxProxy[ReceivedMessage], InboxMethods, Async):
         concurrency: int = 16,
         order_by: OrderBy[ReceivedMessage] | None = None,
     ) -> None:
-        """Call `handler` for each message until `stop`, with up to `concurrency` calls at a time.
+        """Call `handler` for each message until `stop` is called, with up to `concurrency` calls at a time.
 
-        See `quorate.Inbox.run_handler` for details. If another task exits the `subscribe` block, this call returns, and
-        running handlers are cancelled unless `stop` was called first.
+        See `quorate.Inbox.run_handler` for details. This call also returns if another task exits the `subscribe` block.
+        Running handlers are then cancelled, unless `stop` was called first.
         """
         handlers = Handlers(self._inner._client, self, cancelled_alone(awaitable(handler)), order_by)
         await self._run(handlers, handlers.work, concurrency)
@@ -217,10 +224,10 @@ class Inbox(InboxProxy[ReceivedMessage], InboxMethods, Async):
         max_wait: float = 1.0,
         concurrency: int = 1,
     ) -> None:
-        """Call `handler` with batches of messages until `stop`.
+        """Call `handler` with batches of messages until `stop` is called. See `quorate.Inbox.run_batches` for details.
 
-        See `quorate.Inbox.run_batches` for details. If another task exits the `subscribe` block, this call returns, and
-        running handlers are cancelled unless `stop` was called first.
+        This call also returns if another task exits the `subscribe` block. Running handlers are then cancelled, unless
+        `stop` was called first.
         """
         handlers = Handlers(self._inner._client, self, cancelled_alone(awaitable(handler)))
         await self._run(handlers, partial(handlers.work_on_batches, max_messages, max_wait), concurrency)
@@ -242,7 +249,10 @@ class _Iterator(InboxIterator[ReceivedMessage]):
         return self
 
     async def __anext__(self) -> ReceivedMessage:
-        """Acknowledge or send back the previous message, then wait for the next."""
+        """Acknowledge the previous message, then wait for the next one.
+
+        If the user called `retry` or `reject` on the previous message, it is sent back to the broker instead.
+        """
         done = self._done_with()
         if done is not None and not done._is_decided:
             if done._level is None:
@@ -273,9 +283,10 @@ class RaftAdmin(RaftAdminProxy, Async):
     _portal: AsyncioPortal[Any]
 
     async def backup_chunk(self, address: str, **where: int) -> tuple[bytes, int]:
-        """Return one chunk of a backup, and its CRC-32 as reported by the node.
+        """Download one chunk of a backup from the node at `address`. Return (data, the CRC-32 that the node computed).
 
-        Pass `position` and `nbytes` for the log, or `checkpoint_index`, `offset` and `nbytes` for the checkpoint.
+        To read `nbytes` bytes of the Raft log, pass `position` and `nbytes`. To read part of a checkpoint (a snapshot
+        of the broker's metadata), pass `checkpoint_index`, `offset` and `nbytes`.
         """
         return await self._portal.call(self._inner.backup_chunk, address, **where)
 
@@ -369,7 +380,10 @@ class Client(ClientMethods, Async):
 def _for_asyncio(
     connect: Callable[P, AbstractAsyncContextManager[_Client]],
 ) -> Callable[P, AbstractAsyncContextManager[Client]]:
-    """Wrap the trio `connect` for asyncio, keeping its signature. The client runs in a background thread."""
+    """Turn the trio client's `connect` function into an asyncio one with the same signature.
+
+    The new function runs the trio client in a background thread.
+    """
 
     @connecting("asyncio")
     @wraps(connect)

@@ -71,22 +71,24 @@ M = TypeVar("M")
 
 
 class ReceivedMessage(BridgedMessage):
-    """A message delivered by an inbox. See `quorate.ReceivedMessage`."""
+    """A message received from a subscription. See `quorate.ReceivedMessage`."""
 
     __slots__ = ()
     _portal: ThreadPortal[Any]
 
     def ack(self) -> None:  # type: ignore[override]  # there is nothing to await
-        """Acknowledge the message. Raises ValueError if it was already acknowledged or sent back."""
+        """Acknowledge the message. Raises ValueError if it was already acknowledged or sent back for redelivery."""
         self._ack_soon()
 
     def nak(self, delay: float | timedelta | None = None) -> None:  # type: ignore[override]  # the same
-        """Have the message redelivered after `delay` seconds or slightly later. The maximum is 2 hours.
+        """Ask for the message to be redelivered after `delay` seconds or slightly later. The maximum delay is 2 hours.
 
-        Without `delay`, the broker waits 10 s at first and longer each time, until the message becomes a dead letter.
-        In an orderly inbox, the message's queue pauses for `delay` instead, or for 1 s by default.
+        Without `delay`, the broker waits 10 s before the first redelivery and longer before each later one, until the
+        message becomes a dead letter. If you subscribed with `orderly=True`, the message's whole queue pauses instead,
+        for `delay` seconds (1 by default).
 
-        The message is sent back in the background. Raises ValueError if it was already acknowledged or sent back.
+        The message is sent back to the broker in the background. Raises ValueError if the message was already
+        acknowledged or sent back.
         """
         self._nak_soon(delay)
 
@@ -99,7 +101,10 @@ class ReceivedMessage(BridgedMessage):
 
 
 class Assigned(EventProxy):
-    """The event `Inbox.assigned`, which is set after the first complete rebalance, even if no queue was assigned."""
+    """The type of `Inbox.assigned`: an event that is set when the consumer's first rebalance is complete.
+
+    The event is set even if the consumer was assigned no queue.
+    """
 
     _portal: ThreadPortal[Any]
 
@@ -133,9 +138,9 @@ class Inbox(InboxProxy[ReceivedMessage], InboxMethods, Blocking):
         return _Iterator(self, this_thread(), is_loop=is_loop())
 
     def receive(self, timeout: float | None = None) -> ReceivedMessage | None:
-        """Return the next message, or None after `timeout` seconds or once the inbox is stopped.
+        """Return the next message. Return None after `timeout` seconds, or once `stop` has been called.
 
-        Call `ack` or `nak` on the message. If you have done neither when the `subscribe` block exits, it is
+        Call `ack` or `nak` on the message. If you have done neither when the `subscribe` block exits, the message is
         redelivered. Raises RuntimeError after the block has exited.
         """
         expect_loop(None)
@@ -172,7 +177,7 @@ class Inbox(InboxProxy[ReceivedMessage], InboxMethods, Blocking):
         concurrency: int = 16,
         order_by: OrderBy[ReceivedMessage] | None = None,
     ) -> None:
-        """Call `handler` for each message until `stop`, in `concurrency` threads. Ctrl-C stops the inbox.
+        """Call `handler` for each message, in `concurrency` threads, until `stop` is called or Ctrl-C is pressed.
 
         See `quorate.Inbox.run_handler` for details.
         """
@@ -187,7 +192,8 @@ class Inbox(InboxProxy[ReceivedMessage], InboxMethods, Blocking):
         max_wait: float = 1.0,
         concurrency: int = 1,
     ) -> None:
-        """Call `handler` with batches of messages until `stop`, in `concurrency` threads. Ctrl-C stops the inbox.
+        """Call `handler` with batches of messages, in `concurrency` threads, until `stop` is called or Ctrl-C is
+        pressed.
 
         See `quorate.Inbox.run_batches` for details.
         """
@@ -211,7 +217,10 @@ class _Iterator(InboxIterator[ReceivedMessage]):
         return self
 
     def __next__(self) -> ReceivedMessage:
-        """Acknowledge or send back the previous message, then wait for the next."""
+        """Acknowledge the previous message, then wait for the next one.
+
+        If the user called `retry` or `reject` on the previous message, it is sent back to the broker instead.
+        """
         done = self._done_with()
         if done is not None:
             self._inbox._finish(done)
@@ -223,7 +232,11 @@ class _Iterator(InboxIterator[ReceivedMessage]):
 
 
 class _BlockingSource:
-    """Adapts a blocking inbox to the async interface of `Handlers`. Its coroutines block and never suspend."""
+    """Wraps a blocking `Inbox` in async methods, so that `Handlers`, the async code that calls message handlers, can
+    use it.
+
+    The methods block the thread and never suspend, so they need no event loop.
+    """
 
     def __init__(self, inbox: Inbox) -> None:
         self._inbox = inbox
@@ -278,9 +291,10 @@ class RaftAdmin(RaftAdminProxy, Blocking):
     _portal: ThreadPortal[Any]
 
     def backup_chunk(self, address: str, **where: int) -> tuple[bytes, int]:
-        """Return one chunk of a backup, and its CRC-32 as reported by the node.
+        """Download one chunk of a backup from the node at `address`. Return (data, the CRC-32 that the node computed).
 
-        Pass `position` and `nbytes` for the log, or `checkpoint_index`, `offset` and `nbytes` for the checkpoint.
+        To read `nbytes` bytes of the Raft log, pass `position` and `nbytes`. To read part of a checkpoint (a snapshot
+        of the broker's metadata), pass `checkpoint_index`, `offset` and `nbytes`.
         """
         return self._portal.call(self._inner.backup_chunk, address, **where)
 
@@ -304,9 +318,9 @@ class TransactionProducer(TransactionProducerProxy):
 
 
 class PendingReceipt(BlockingReceipt):
-    """The future result of `Client.send_soon`.
+    """The future that `Client.send_soon` returns. Any thread may call `result`, any number of times.
 
-    Any thread may call `result`, repeatedly. If the send fails and `result` is never called, `Client.flush` raises.
+    If the send fails and `result` is never called, `Client.flush` raises the failure instead.
     """
 
     __slots__ = ()
@@ -342,7 +356,8 @@ class Client(ClientMethods, Blocking):
     def close(self) -> None:
         """Leave all consumer groups, commit the acknowledged offsets and disconnect. Idempotent.
 
-        Inside a message or signal handler, this may return before closing is complete. Interpreter exit waits for it.
+        When called from a message handler or a signal handler, this may return before the client is fully closed. The
+        interpreter does not exit until closing is complete.
         """
         self._portal.close()
 

@@ -92,7 +92,7 @@ class Client:
         )
         self._instance = instance
         self.inboxes: dict[str, Inbox] = {}
-        """The active inboxes, by consumer group."""
+        """The active subscriptions, by consumer group."""
         self.producer = Producer(instance)
         self.transactions = Transactions(instance, self.producer)
         self._requests = Requests(instance, self.producer)
@@ -217,10 +217,9 @@ class Client:
         )
 
     async def flush(self) -> None:
-        """Wait until every message that `send_soon` has buffered so far is stored or has failed.
+        """Wait until every message that `send_soon` has buffered so far is stored or has failed. Cancel-safe.
 
-        Raises FlushFailed for failed messages whose receipts you did not wait for. Each failure is reported once.
-        Cancel-safe.
+        Raises FlushFailed if a send has failed and you did not await its receipt. Each failure is reported only once.
         """
         await self.buffer.flush()
 
@@ -234,8 +233,8 @@ class Client:
     ) -> SendReceipt:
         """Store several messages atomically and in order in one queue of `topic`, using a single request.
 
-        Each element is a `Message` or just a body. The receipt describes the first message, and its `count` is the
-        number of messages stored from that offset on. Errors and cancellation are as for `send`.
+        Each element of `messages` is a `Message` or just a body. The receipt has the offset of the first message, and
+        its `count` is the number of messages stored. Errors and cancellation are as for `send`.
         """
         return await self.producer.send_batch(topic, messages, queue=queue, timeout=timeout)
 
@@ -279,9 +278,12 @@ class Client:
     async def recall(self, message: SendReceipt | str, *, timeout: float = 3.0) -> bool:
         """Cancel the delivery of a message that was sent with `delay` or `at`. Returns False if it is too late.
 
-        `message` is the send's receipt, or the receipt's `recall_handle`, a string that you can store. Raises
-        InvalidArgument for any other string, RequestRefused if the broker rejects the recall, and Unavailable if the
-        outcome is unknown at the timeout. A cancelled call may or may not have recalled the message.
+        `message` is the receipt that `send` returned, or that receipt's `recall_handle`, a string that you can store
+        for later.
+
+        Raises InvalidArgument if the string is not a recall handle, RequestRefused if the broker rejects the recall,
+        and Unavailable if the outcome is still unknown after `timeout` seconds. A cancelled call may or may not have
+        recalled the message.
         """
         return await recall(self._instance, message, timeout)
 
@@ -438,7 +440,8 @@ async def background_nursery() -> AsyncIterator[trio.Nursery]:
 async def _served_by(run: Callable[..., Awaitable[object]]) -> AsyncIterator[None]:
     """Run the function `run` in a background task until the `with` block has exited.
 
-    The task is shielded from outside cancellation, because a cancelled block still needs it to commit offsets.
+    The task is shielded from outside cancellation. Even a cancelled block commits its offsets as it exits, and that
+    requires the task to be running.
     """
     scope = trio.CancelScope()
 

@@ -40,9 +40,9 @@ REDELIVER_S = 5.0
 LEAVE_S = 6.0
 GIVE_BACK_S = 1.5
 LOOK_S = 0.001
-"""Minimum timeout of a receive, so that `timeout=0` still returns a ready message or triggers a fetch."""
+"""Minimum timeout of `receive`, so that even `timeout=0` has time to return a buffered message or start a fetch."""
 INTERRUPTED = 1
-"""The shortest delay level. Used to redeliver a message whose handling was interrupted by shutdown."""
+"""RocketMQ's shortest delay level. Used to redeliver a message whose handling was interrupted by shutdown."""
 INTERRUPTED_S = 1.0
 
 
@@ -69,7 +69,8 @@ class Inbox:
         producer: Producer | None = None,
         invisible_s: float | None = None,
     ) -> None:
-        """If `invisible_s` is set, the inbox uses POP mode, and each lease on a message lasts that many seconds."""
+        """Setting `invisible_s` selects POP mode. The broker then hides each delivered message from other consumers for
+        that many seconds."""
         self._client = client
         self._clock = client.clock
         self.group = group
@@ -101,20 +102,20 @@ class Inbox:
         self.assigned = self._membership.assigned
         """Event that is set after the first complete rebalance, whether or not this consumer was assigned a queue."""
         self._ready: deque[MessageSource] = deque()
-        """Pulled queues or popped batches that have a message to deliver, served round-robin."""
+        """Buffers with a message to deliver, served round-robin. There is one buffer per queue or POP response."""
         self._is_waking = False
         self._slice_ms = 0
-        """The wall-clock millisecond in which the current time slice began. See `_begin_slice`."""
+        """The wall-clock time in ms at which message delivery last yielded to other tasks. See `_begin_slice`."""
         self._message_type: Callable[[MessageExt, MessageSource, Inbox], ReceivedMessage] = ReceivedMessage
         self._open: dict[int, ReceivedMessage] = {}
-        """Messages that are delivered but not yet acknowledged or sent back, by `id`."""
+        """Delivered messages that are not yet acknowledged or sent back to the broker, keyed by `id(message)`."""
         self._nursery: trio.Nursery | None = None
         self._now = client.clock.monotonic
         self._stopped_at = math.inf
         self._order_lock: AbstractContextManager[object] = nullcontext()
         self._leaving = False
         self._abandoned: list[ReceivedMessage] = []
-        """Unacknowledged messages from `async for` loops or handlers that failed or were cancelled."""
+        """Messages left unacknowledged because the user's `async for` loop or handler failed or was cancelled."""
         self._returning: dict[Settled, None] = {}
         """In-flight background requests that send a message back to the broker."""
         self._failed = 0
@@ -134,10 +135,10 @@ class Inbox:
         return self._membership.queues
 
     async def receive(self, timeout: float | None = None) -> ReceivedMessage | None:
-        """Return the next message, or None after `timeout` seconds or once the inbox is stopped.
+        """Return the next message. Return None after `timeout` seconds, or once `stop` has been called.
 
-        Call `ack` or `nak` on the message. If you have done neither when the `subscribe` block exits, it is
-        redelivered. Raises RuntimeError after the block has exited. Cancel-safe: a cancelled call takes no message.
+        Call `ack` or `nak` on the message. If you have done neither when the `subscribe` block exits, the message is
+        redelivered. Raises RuntimeError after the block has exited. Cancelling this call does not consume a message.
         """
         if self._leaving:
             raise RuntimeError("the inbox is closed")
@@ -147,10 +148,10 @@ class Inbox:
         return message
 
     async def receive_batch(self, max_messages: int = 100, timeout: float | None = None) -> list[ReceivedMessage]:
-        """Wait for a message and return up to `max_messages` ready ones. Call `ack` or `nak` on each.
+        """Wait for at least one message, and return up to `max_messages` messages. Call `ack` or `nak` on each.
 
-        Returns an empty list after `timeout` seconds or once the inbox is stopped. In an orderly inbox, a batch has at
-        most one message per queue. Otherwise this behaves like `receive`.
+        Returns an empty list after `timeout` seconds, or once `stop` has been called. If you subscribed with
+        `orderly=True`, a batch has at most one message per queue. In other respects this behaves like `receive`.
         """
         if self._leaving:
             raise RuntimeError("the inbox is closed")
@@ -167,8 +168,9 @@ class Inbox:
     def stop(self) -> None:
         """Stop delivering messages, for a graceful shutdown. Idempotent.
 
-        Loops end after their current message, and `run_handler` returns when the running handlers finish. Then exit the
-        `subscribe` block as usual. Another member of the group takes over the undelivered messages.
+        Each `async for` loop over this subscription ends after its current message, and `run_handler` returns when the
+        running handlers finish. You can then exit the `subscribe` block as usual. Another member of the group takes
+        over the undelivered messages.
         """
         if not self.is_stopped:
             self._stopped_at = self._clock.monotonic()
@@ -186,7 +188,8 @@ class Inbox:
     async def send_back(self, message: ReceivedMessage, delay_level: int = 0) -> None:
         """Send a message back to the broker for later redelivery. See `ReceivedMessage.retry` for `delay_level`.
 
-        If the call is cancelled, the message stays unacknowledged and is redelivered to the queue's next owner.
+        If the call is cancelled, the message stays unacknowledged. It is then redelivered to the next consumer that is
+        assigned its queue.
         """
         self._close(message)
         await self._return(message, delay_level)
@@ -209,7 +212,10 @@ class Inbox:
         return settled
 
     async def _return(self, message: ReceivedMessage, delay_level: int, delay_s: float | None = None) -> None:
-        """Send a message back to the broker for redelivery. An orderly inbox pauses the queue and retries locally."""
+        """Send a message back to the broker for redelivery.
+
+        An orderly consumer instead pauses the message's queue and then redelivers the message itself.
+        """
         self._failed += 1
         raw, assignment, redelivery = message.raw, message._assignment, self._redelivery
         if self._client.hooks is not None:
@@ -237,9 +243,11 @@ class Inbox:
                 self._pause(assignment, wait_s if self.orderly else REDELIVER_S)
 
     async def _return_later(self, raw: MessageExt, assignment: MessageSource, due_at: float) -> None:
-        """Keep trying to send the message `raw` back to the broker, for redelivery at the monotonic time `due_at`.
+        """Keep trying to send the message `raw` back to the broker, so that it is redelivered at `due_at` (monotonic
+        time).
 
-        If that has not succeeded by then, redeliver the message locally from its source, `assignment`.
+        If the broker has not accepted the message by then, this consumer redelivers it itself, by putting it back into
+        `assignment`, the buffer that it came from.
         """
         while True:
             await self._clock.sleep(max(0.0, min(REDELIVER_S, due_at - self._now())))
@@ -317,7 +325,7 @@ class Inbox:
     async def _next(
         self, timeout: float | None = None, admit: Callable[[ReceivedMessage], bool] | None = None
     ) -> ReceivedMessage | None:
-        """Return the next message that `admit` accepts, or None on timeout or after a stop."""
+        """Wait for the next message for which `admit(message)` is true. Return None on timeout or after `stop`."""
         if timeout is not None:
             with self._clock.move_on_after(max(timeout, LOOK_S)):
                 return await self._next(None, admit)
@@ -352,13 +360,15 @@ class Inbox:
         return messages
 
     def _mark_delivered(self, message: ReceivedMessage) -> None:
-        """Mark a message as passed to user code by `receive` or a loop, and enter the `handling` hooks."""
+        """Record that `receive` or an `async for` loop has passed the message to user code, and start the user's
+        `handling` hooks."""
         message._is_taken = True
         if self._client.hooks is not None:
             self._client.hooks.handling(self.group, [message]).begin()
 
     def _begin_slice(self) -> None:
-        """Start a time slice of up to 1 ms, in which ready messages are delivered without yielding to other tasks."""
+        """Start a time slice of up to 1 ms, in which buffered messages are delivered without yielding to other
+        tasks."""
         self._membership.detect_pause()
         self._slice_ms = self._clock.wall_ms()
 
@@ -393,9 +403,11 @@ class Inbox:
                 self._offer(message._assignment)
 
     def _settle_abandoned(self) -> None:
-        """Settle the messages that a user's `async for` loop left unfinished, so that offset commits can advance.
+        """Deal with the messages that a user's `async for` loop left unacknowledged, so that the committed offset can
+        advance.
 
-        A message that failed or is marked for retry is sent back to the broker. Any other is delivered again locally.
+        A message is sent back to the broker if the loop raised an exception or the message is marked for retry.
+        Otherwise this consumer delivers the message again itself.
         """
         while self._abandoned:
             message = self._abandoned.pop()
@@ -473,10 +485,12 @@ class Inbox:
         return await self._membership.persist_now(timeout=timeout)
 
     async def finish_open_messages(self) -> None:
-        """Finish the last message of each `async for` loop, after the `subscribe` block has exited normally.
+        """Acknowledge or send back the last message of each `async for` loop, after the `subscribe` block has exited
+        normally.
 
-        A message is acknowledged if its loop ended normally, and sent back if the loop failed or the message was marked
-        with `retry` or `reject`. All other messages stay unacknowledged and are redelivered.
+        The message is acknowledged if its loop ended normally. It is sent back to the broker if the loop raised an
+        exception, or if the user called `retry` or `reject` on it. All other messages stay unacknowledged and are
+        redelivered.
         """
         await trio.lowlevel.checkpoint()
         for message in list(self._open.values()):
@@ -486,7 +500,7 @@ class Inbox:
                 await self.send_back(message)
 
     async def _finish_earlier_loops(self) -> None:
-        """Acknowledge the last message of this task's previous loop, when a new loop asks for its first message."""
+        """Acknowledge the last message of any earlier `async for` loop in this task. Called when a new loop starts."""
         task = trio.lowlevel.current_task()
         for message in [each for each in self._open.values() if each._task is task and each._how_left == "done"]:
             await self._finish(message)
@@ -494,9 +508,11 @@ class Inbox:
     async def leave(self, failure: BaseException | None) -> None:
         """Leave the consumer group. Takes at most 6 s, and completes even if cancelled.
 
-        `failure` is the exception that ended the `subscribe` block, if any. With a failure, the messages being handled
-        are sent back to the broker. A message is also sent back if a later one in its queue is acknowledged, so that
-        the committed offset can advance. Every unacknowledged message is redelivered, whether or not it was sent back.
+        Every unacknowledged message is redelivered. Some are first sent back to the broker explicitly:
+
+        - The messages that user code was handling, if the `subscribe` block raised an exception. `failure` is that
+          exception, or None.
+        - Any message that precedes an acknowledged one in its queue. This lets the committed offset advance past both.
         """
         self.stop()
         self._leaving = True
@@ -517,7 +533,10 @@ class Inbox:
                 message._handling.end()
 
     async def _send_back_interrupted(self, message: ReceivedMessage) -> None:
-        """Send back an interrupted message, unless the broker would drop it or move it to the dead-letter queue."""
+        """Send a message whose handling was interrupted by shutdown back to the broker for redelivery.
+
+        Does nothing if the broker would drop the message or move it to the dead-letter queue.
+        """
         if self._consume_retries and await self._redelivery.may_interrupt(message.raw, message.queue):
             self._close(message)
             await self._return(message, INTERRUPTED, INTERRUPTED_S)
@@ -525,11 +544,14 @@ class Inbox:
     # --------------------------------------------------------------------------------------------- called by the client
 
     def wants(self, topic: str) -> bool:
-        """Return whether the inbox subscribes to `topic`."""
+        """Return whether this consumer subscribes to `topic`."""
         return self._membership.wants(topic)
 
     def connection_lost(self, address: str) -> None:
-        """Handle the loss of the connection to the broker at `address`, which drops this consumer from its group."""
+        """Handle a lost connection to the broker at `address`.
+
+        When a consumer disconnects, the broker removes it from its consumer group.
+        """
         self._membership.connection_lost(address)
 
     def rebalance_soon(self) -> None:
@@ -537,7 +559,7 @@ class Inbox:
         self._membership.rebalance_soon()
 
     def reset_offsets(self, offsets: Mapping[MessageQueue, int]) -> None:
-        """Continue at the offsets that an operator has set."""
+        """Continue consuming from `offsets`, because an operator has reset the group's offsets."""
         self._membership.reset_offsets(offsets)
 
     @property
@@ -559,7 +581,7 @@ class Inbox:
 
 
 class _Iterator:
-    """The iterator of one task's loop over an inbox."""
+    """The async iterator behind `async for message in inbox`. Each loop has its own."""
 
     def __init__(self, inbox: Inbox, *, is_loop: bool) -> None:
         self._inbox = inbox
@@ -572,7 +594,10 @@ class _Iterator:
         return self
 
     async def __anext__(self) -> ReceivedMessage:
-        """Acknowledge or send back the previous message, then wait for the next. Cancel-safe."""
+        """Acknowledge the previous message, then wait for the next one. Cancel-safe.
+
+        If the user called `retry` or `reject` on the previous message, it is sent back to the broker instead.
+        """
         current, self._current = self._current, None
         if current is not None:
             await self._inbox._finish(current)

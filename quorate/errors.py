@@ -72,7 +72,10 @@ class SendFailed(QuorateError):
 
 
 class NoReply(QuorateError, TimeoutError):
-    """The request was stored, but no consumer replied in time. A consumer may still have processed it."""
+    """Raised by `Client.request` if the message was stored but no consumer replied in time.
+
+    A consumer may still have processed the message.
+    """
 
 
 class FlushFailed(QuorateError):

@@ -63,7 +63,10 @@ class Sending(Stopwatch):
 
 
 class Handling(Stopwatch):
-    """The argument of `Hooks.handling`. Describes one handler call, loop iteration, or span from `receive` to `ack`."""
+    """The argument of `Hooks.handling`. Describes the handling of one message or batch.
+
+    Handling means one call of a handler, one iteration of a loop over messages, or the time from `receive` to `ack`.
+    """
 
     __slots__ = ("client_id", "group", "messages")
 
@@ -83,13 +86,14 @@ class Hooks:
     """
 
     def sending(self, sending: Sending) -> AbstractContextManager[object]:
-        """Return a context manager that wraps one send. An error of the send propagates through it."""
+        """Return a context manager that wraps one send. If the send fails, the context manager sees the exception."""
         return nullcontext()
 
     def handling(self, handling: Handling) -> AbstractContextManager[object]:
-        """Return a context manager that wraps the handling of a message. A handler's error propagates through it.
+        """Return a context manager that wraps the handling of a message. It sees any exception that the handler raises.
 
-        Context variables set by the hook are visible to handlers, but not to the body of a loop over the inbox.
+        Context variables that the hook sets are visible in handler functions, but not in the body of a `for` loop over
+        messages.
         """
         return nullcontext()
 
@@ -106,11 +110,11 @@ class Handled(Protocol):
 
     raw: MessageExt
     _handling: Interceptor[Handling] | None
-    """The hook contexts that were entered for this message."""
+    """The object that runs the user's hooks around the handling of this message, if there are any hooks."""
 
 
 class HookChain:
-    """Calls a client's hooks in order, with the first one outermost."""
+    """Calls the hooks that were passed to `connect`, in order. The first hook's context manager is the outermost."""
 
     def __init__(self, hooks: Sequence[Hooks], client_id: str, log: Logger) -> None:
         """Raises InvalidArgument if an element of `hooks` is not a `Hooks` instance."""
@@ -129,7 +133,10 @@ class HookChain:
         return Interceptor(Sending(self._client_id, topic, messages), self._sending, self.guarded)
 
     def handling(self, group: str, messages: Sequence[Handled]) -> Interceptor[Handling]:
-        """Return an `Interceptor` that runs the hooks for `messages`, and attach it to each message."""
+        """Return an `Interceptor` that runs the hooks around the handling of `messages`.
+
+        The interceptor is also stored in each message, as `_handling`.
+        """
         handling = Handling(self._client_id, group, [message.raw for message in messages])
         interceptor = Interceptor(handling, self._handling, self.guarded)
         for message in messages:
@@ -141,7 +148,10 @@ class HookChain:
             self.guarded(each.sent_back, group, message, is_dead_letter=is_dead_letter)
 
     def guarded(self, function: Callable[..., T], *args: Any, **kwargs: Any) -> T | None:
-        """Call a hook. Log its exception instead of raising it, so that a faulty hook cannot fail a message."""
+        """Call the hook `function`. If it raises, log the exception and return None.
+
+        This keeps a faulty hook from making a send or a delivery fail.
+        """
         try:
             return function(*args, **kwargs)
         except Exception as error:

@@ -57,13 +57,20 @@ if TYPE_CHECKING:
 Selector = Callable[[Sequence[MessageQueue], Message], MessageQueue]
 
 RETRIES_ELSEWHERE = 2
-"""After a failure, this many other broker groups are tried without a pause (RocketMQ's retryTimesWhenSendFailed)."""
+"""After a failed send, up to this many other broker groups are tried without a backoff.
+
+This corresponds to RocketMQ's retryTimesWhenSendFailed.
+"""
 
 HELD_S = 2.25
-"""Time that a retry needs if no leader is known: a leaderless node holds a send for 2 s before rejecting it."""
+"""If no leader is known, a send is retried only if at least this many seconds remain before its deadline.
+
+A broker waits up to 2 s for a leader before it rejects a send. With less time, the client would give up first and would
+not know whether the message was stored.
+"""
 
 ADDED_PROPERTIES_BYTES = 128
-"""Space reserved for the properties that brokers and this client add."""
+"""Room to leave within the size limit of a message's properties, because brokers and this client add their own."""
 
 SYSFLAG_PREPARED = 4
 """The sysFlag of a half (uncommitted transactional) message."""
@@ -90,17 +97,16 @@ def by_key(key: Text) -> Selector:
 
 @lru_cache(maxsize=4096)
 def in_order_of(key: Text) -> Choice:
-    """Return a function that selects the queue for an `order_key`, with the same mapping as `by_key`.
+    """Return a function that selects the queue for messages whose `order_key` is `key`. It agrees with `by_key`.
 
-    A key keeps its queue when the first send creates the topic, because the client assumes the same queues before the
-    topic exists.
+    The choice stays the same when the first send creates the topic, because the client predicts the new topic's queues.
     """
     selector = by_key(key)
     return lambda route, message: selector(route.writable, message)
 
 
 class Preferred(MessageQueue, frozen=True):
-    """A selector's result that is only a hint. If this queue's broker group fails, the message may go elsewhere."""
+    """A queue that a selector returns only as a hint. If its broker group fails, the client may use another queue."""
 
     @classmethod
     def of(cls, queue: MessageQueue) -> Preferred:
@@ -172,7 +178,10 @@ class Producer:
         selector: Selector | None = None,
         timeout: float = 3.0,
     ) -> SendReceipt:
-        """Send one message, as `Client.send` describes. Adds UNIQ_KEY and WAIT to its properties."""
+        """Send one message, as `Client.send` describes.
+
+        RocketMQ's UNIQ_KEY (message id) and WAIT properties are added to the message.
+        """
         message = message_of(message)
         hooks = self._client.hooks
         if hooks is None or message.topic.startswith(RETRY_TOPIC_PREFIX):  # hooks do not count a redelivery as a send
@@ -222,9 +231,11 @@ class Producer:
         message.properties.setdefault(PROPERTY_WAIT, "true")
 
     def _complete(self, message: Message, batch: Sequence[Message] | None) -> bytes:
-        """Add the UNIQ_KEY (message id) and WAIT properties to the outgoing messages, and return the request body.
+        """Add RocketMQ's UNIQ_KEY (message id) and WAIT properties to the outgoing messages, and return the request
+        body.
 
-        If `batch` is given, `message` stands for the whole batch and gets the id of the batch's first message.
+        For a batch send, `batch` holds the messages and `message` is only their envelope. The envelope gets the id of
+        the first message.
         """
         if batch is None:
             self._prepare(message)
@@ -307,9 +318,9 @@ class Producer:
     def _pick(
         self, route: TopicRoute, failed_groups: Sequence[str], preferred: MessageQueue | None = None
     ) -> MessageQueue:
-        """Return the preferred queue, or the next one round-robin.
+        """Select the queue for a send: `preferred` if it is given, and otherwise the next queue round-robin.
 
-        If possible, skip broker groups that are unresponsive, have just failed or have no leader.
+        If possible, avoid queues whose broker group is unresponsive, has no leader or is in `failed_groups`.
         """
         queues, avoided = route.writable, self.health.avoided
         first = preferred if preferred is not None and preferred in queues else self._following(queues)
@@ -414,13 +425,13 @@ class _Send:
         self.started = self.clock.monotonic()
         self.deadline = self.started + timeout
         self.chosen: MessageQueue | None = None
-        """The queue that the caller or the selector requires. None means round-robin."""
+        """The queue that the message must go to, as set by the caller or its selector. None allows any queue."""
         self.preferred: MessageQueue | None = None
         """The queue to try first if `chosen` is None."""
         self.body = b""
         self.sys_flag = 0
         self.properties: str | None = None
-        """The encoded properties. None until a route is available for selecting the queue."""
+        """The message's properties in wire format. None until the queue has been selected from the topic's route."""
         self.attempts = 0
         self.targets: dict[str, MessageQueue] = {}
         """For each broker address tried, the queue that the message was sent to."""
@@ -480,7 +491,8 @@ class _Send:
     def _complete(self, route: TopicRoute) -> None:
         """Select the queue and encode the message.
 
-        Call this after the route lookup, because the message id contains the local address of an open connection.
+        Call this only after the route lookup. The message id contains this client's IP address, which is not known
+        until the lookup has opened a connection.
         """
         self.body = self.producer._complete(self.message, self.batch)
         if self.selector is not None:
@@ -505,10 +517,10 @@ class _Send:
     async def _ask(
         self, tries: Tries, target: MessageQueue, address: str | None, remaining: float
     ) -> tuple[str, Command] | None:
-        """Return (address, response) for an earlier attempt if its response has arrived. Otherwise send to `address`.
+        """Send the message to the broker at `address`, for the queue `target`. Return (responder's address, response).
 
-        `target` is the destination queue, and `remaining` is the time left in seconds. Returns None if no response
-        arrives.
+        `tries` tracks the earlier attempts. If one of them has received a late response, that response is returned and
+        nothing is sent. `remaining` is the time left in seconds. Returns None if no response arrives.
         """
         try:
             result = tries.take()
@@ -551,9 +563,11 @@ class _Send:
     async def _prepare_retry(
         self, tries: Tries, route: TopicRoute, target: MessageQueue, *, is_exhausted: bool
     ) -> None:
-        """Refresh the route after a failed attempt to send to the queue `target`.
+        """Prepare to retry after a failed attempt to send to the queue `target`: refresh the route, and possibly back
+        off.
 
-        Back off only if no other broker group can be tried and `is_exhausted` says that no member of this one is left.
+        `is_exhausted` means that every broker in the target's group has been tried. The backoff happens only in that
+        case, and only if no other broker group can be tried.
         """
         elsewhere = len(route.members) > 1 and self.chosen is None and len(self.failed_groups) < RETRIES_ELSEWHERE
         self.failed_groups.append(target.broker_name)
@@ -598,7 +612,7 @@ def set_due(message: Message, delay: float | timedelta | None, at: datetime | No
 
 
 def is_without_queue(answer: Command | Exception) -> bool:
-    """Return whether a response or error says that the queue no longer exists, because the topic was shrunk."""
+    """Return whether a response or error says that the queue no longer exists, because the topic lost queues."""
     if isinstance(answer, Command | SendRefused):
         return answer.code == ResponseCode.INVALID_PARAMETER and "queueId[" in (answer.remark or "")
     return False

@@ -37,7 +37,7 @@ _STATUS: dict[int, PullStatus] = {
     ResponseCode.PULL_OFFSET_MOVED: "OFFSET_ILLEGAL",
 }
 GRACE_S = 5.0
-"""Added to a pull's long-poll time to get the client's request timeout."""
+"""The client's timeout for a pull request is the request's long-poll time plus this many seconds."""
 
 
 @frozen
@@ -74,13 +74,14 @@ async def pull_from(
     suspend_s: float,
     commit_offset: int | None = None,
 ) -> PullResult:
-    """Pull once from one broker, long-polling for up to `suspend_s` seconds.
+    """Send one pull request to the broker at `address`, which waits up to `suspend_s` seconds for messages.
+    Cancel-safe.
 
-    Messages whose tag matches only by hash are dropped, bodies are decompressed, and redelivered messages get their
-    original topic back.
+    The broker filters by the hash of the tag, so messages whose actual tag does not match are dropped here. Bodies are
+    decompressed. Messages from the retry topic get the name of their original topic back.
 
     Raises LeaderChanged as soon as the broker group has a new leader. Also raises RequestRefused, ConnectFailed,
-    ConnectionLost, RequestTimeout or PullFailed. Cancel-safe.
+    ConnectionLost, RequestTimeout or PullFailed.
     """
     sys_flag = PULL_SUBSCRIPTION
     if suspend_s > 0:
@@ -130,12 +131,15 @@ async def pull_from(
 
 
 def matches(message: MessageExt, subscription: SubscriptionData) -> bool:
-    """Return whether the message's tag is subscribed. The broker compares only hashes, which can collide."""
+    """Return whether the message's tag matches `subscription`. Brokers compare only hashes, which can collide."""
     return not subscription.tags_set or message.tags in subscription.tags_set
 
 
 def prepare(client: Connected, queue: MessageQueue, message: MessageExt) -> MessageExt:
-    """Prepare a stored message for consumers: set its broker name and original topic, and decompress it if possible."""
+    """Prepare a pulled message for delivery: set its broker name, and decompress its body if possible.
+
+    A message from the retry topic also gets the name of its original topic back.
+    """
     message.broker_name = queue.broker_name
     retry_topic = message.properties.get(PROPERTY_RETRY_TOPIC)
     if retry_topic and message.topic.startswith(RETRY_TOPIC_PREFIX):
@@ -251,9 +255,10 @@ def _queue_fields(queue: MessageQueue) -> dict[str, object]:
 async def query_offset(
     client: Connected, group: str, queue: MessageQueue, *, timeout: float = 5.0, is_held: bool = False
 ) -> int | None:
-    """Return a consumer group's committed offset in `queue`, or None.
+    """Return a consumer group's committed offset in `queue`, or None if there is none.
 
-    Set `is_held` if the caller is already consuming the queue.
+    Set `is_held` if the caller is already consuming the queue. The broker then does not assume that the caller will
+    continue from the returned offset.
     """
     # If the topic was recreated, that position is stale, so the broker must not assume that the caller has reset it.
     held = {"isHeld": True} if is_held else {}
@@ -278,7 +283,7 @@ async def update_offset(
     timeout: float = 3.0,
     unless: Callable[[], bool] | None = None,
 ) -> bool:
-    """Commit a group's offset. Retries stop once `unless` returns True.
+    """Commit a consumer group's offset in `queue`. A failed request is not retried once `unless()` returns True.
 
     Returns False if the broker ignored the commit because an operator has reset the group's offset.
     """

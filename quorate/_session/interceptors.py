@@ -12,10 +12,11 @@ T = TypeVar("T")
 
 
 class Interceptor(Generic[T]):
-    """Enters and exits the context managers that the user's hooks return for one send or one handled message.
+    """Runs the user's hooks around one operation: a send, or the handling of a message.
 
-    Use it in a `with` statement, or call `begin` and `end` if the operation spans several calls. Those two methods run
-    the hooks in a copy of the caller's context variables.
+    Each hook supplies a context manager, which this class enters before the operation and exits afterwards. Use an
+    interceptor in a `with` statement. If the operation does not fit in one block, call `begin` and `end` instead. These
+    two methods run the hooks in a copy of the caller's context variables.
     """
 
     __slots__ = ("_entered", "_guarded", "_inside", "_make", "about", "context")
@@ -63,7 +64,10 @@ class Interceptor(Generic[T]):
         return self
 
     def end(self, error: BaseException | None = None) -> None:
-        """Exit the context managers that `begin` entered, from any thread. Idempotent; does nothing without `begin`."""
+        """Exit the context managers that `begin` entered, passing them the operation's `error`, if any.
+
+        Any thread may call this. It does nothing if it was called before, or if `begin` was never called.
+        """
         if self._inside is not None:
             traceback = None if error is None else error.__traceback__
             self._inside.run(self.__exit__, None if error is None else type(error), error, traceback)

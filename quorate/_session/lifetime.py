@@ -1,4 +1,4 @@
-"""Wraps the results of `connect` and `subscribe`, so that a missing or wrong `with` raises a helpful error."""
+"""Helpful errors for programs that call `connect` or `subscribe` without the right `with` or `async with` statement."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _INBOX = "with mq.subscribe(...) as inbox"
 
 
 class _Block:
-    """Base class for context managers that raise an error showing the correct `with` statement when misused."""
+    """Base class for context managers that detect misuse and raise an error that shows the correct `with` statement."""
 
     _block = ""
 
@@ -84,7 +84,10 @@ class BlockingOpening(_Block, AbstractContextManager[T], Generic[T]):
 
 
 class Connecting(Opening[T]):
-    """The async context manager that `connect` returns. Checks that the expected event loop is running."""
+    """The async context manager that `connect` returns.
+
+    It raises an error if the trio client is used under asyncio, or the other way round.
+    """
 
     def __init__(self, loop: Loop, context: Callable[[], AbstractAsyncContextManager[T]]) -> None:
         super().__init__(_CLIENT[loop], context)
@@ -108,7 +111,10 @@ class Connecting(Opening[T]):
 def connecting(
     loop: Loop,
 ) -> Callable[[Callable[P, AbstractAsyncContextManager[T]]], Callable[P, AbstractAsyncContextManager[T]]]:
-    """Return a decorator for a `connect` function that works only under the event loop `loop`."""
+    """Return a decorator that makes a `connect` function raise a helpful error when it is misused.
+
+    `loop` names the async library that the function requires, "trio" or "asyncio".
+    """
 
     def decorate(connect: Callable[P, AbstractAsyncContextManager[T]]) -> Callable[P, AbstractAsyncContextManager[T]]:
         def connected(*args: P.args, **kwargs: P.kwargs) -> AbstractAsyncContextManager[T]:

@@ -28,13 +28,15 @@ from quorate.runtime.env import Clock
 POLL_S = 30.0
 MISSING_POLL_S = 3.0
 MISSING_MAX = 100
-"""Maximum number of nonexistent topics to keep polling for, so that wrong names cannot accumulate."""
+"""Maximum number of nonexistent topics to keep polling for, so that mistyped topic names cannot accumulate."""
 KEPT_S = 5.0
-"""How long a route stays in use after all name servers have lost it. A restarted name server knows no topics until the
-brokers register again."""
+"""How long the client keeps a cached route after all name servers report that they do not know the topic.
+
+The topic may still exist, because a restarted name server knows no topics until the brokers register again.
+"""
 PROVISIONAL_S = 0.2
 COALESCE_S = 0.02
-"""A refresh within this time of the previous one returns the cached route without a request."""
+"""If a route was fetched less than this many seconds ago, `refresh` returns the cached route and sends no request."""
 TEMPLATE_QUEUES = 4
 
 
@@ -46,10 +48,10 @@ class TopicRoute:
     writable: tuple[MessageQueue, ...]
     readable: tuple[MessageQueue, ...]
     members: Mapping[str, Mapping[int, str]] = field(hash=False)
-    """Member addresses by broker group and broker id. Id 0 is the leader."""
+    """The brokers' addresses, as {broker name: {broker id: address}}. Broker id 0 is the leader."""
     fetched_at: float = field(eq=False)
     provisional: bool = False
-    """Whether the topic does not exist yet, so this route is derived from the auto-creation template (TBW102)."""
+    """True if the topic does not exist yet, so its queues are predicted from RocketMQ's template topic, TBW102."""
 
     def leader(self, broker_name: str) -> str | None:
         """Return the address of the broker group's leader, or None if the name server knew none."""
@@ -66,10 +68,10 @@ class TopicRoute:
 
 
 def route_of(topic: str, data: TopicRouteData, fetched_at: float, *, provisional: bool = False) -> TopicRoute:
-    """Build a route from a name server's response.
+    """Build a `TopicRoute` from `data`, a name server's response.
 
-    A `provisional` route is for a topic that does not exist yet, and `data` then describes the template topic. Such a
-    route has at most 4 queues in each broker group that allows auto-creation.
+    Set `provisional` if the topic does not exist yet. `data` must then be the route of TBW102, RocketMQ's template for
+    new topics. The result has at most 4 queues in each broker group that creates topics automatically.
     """
     members = {broker.broker_name: dict(broker.broker_addrs) for broker in data.broker_datas}
     writable: list[MessageQueue] = []
@@ -120,7 +122,7 @@ class RouteCache:
         self._lost: dict[str, float] = {}
         """Cached topics that the name servers no longer know, each with the time when it was first reported missing."""
         self._missing: dict[str, None] = {}
-        """Topics without a route, ordered from least to most recently looked up."""
+        """Topics that no name server knows. The dict serves as an ordered set, with the most recent lookup last."""
         self.on_change: list[Callable[[str], None]] = []
         """Callbacks that receive the topic whenever its route changes."""
 
@@ -169,8 +171,11 @@ class RouteCache:
         return ""
 
     def at_hand(self, topic: str) -> TopicRoute | None:
-        """Return the cached route, or None. A provisional route (for a topic not yet created) is omitted once
-        expired."""
+        """Return the topic's cached route without querying a name server, or None if there is none.
+
+        A provisional route (the predicted route of a topic that does not exist yet) is returned only for
+        `PROVISIONAL_S` seconds after it was fetched.
+        """
         route = self._routes.get(topic)
         if route is not None and route.provisional and self._clock.monotonic() - route.fetched_at > PROVISIONAL_S:
             return None
@@ -179,7 +184,8 @@ class RouteCache:
     async def get(self, topic: str, *, for_publish: bool = False) -> TopicRoute:
         """Return the cached route, or fetch it from a name server. Raises NoRoute. Cancel-safe.
 
-        With `for_publish`, a topic that does not exist yet gets a provisional route, which has only writable queues.
+        Set `for_publish` when sending, because the first send creates a missing topic. For such a topic, the result is
+        a provisional route: it lists the writable queues that the topic is expected to get.
         """
         route = self.at_hand(topic)
         if route is not None and (for_publish or not route.provisional):
@@ -187,7 +193,10 @@ class RouteCache:
         return await self.refresh(topic, for_publish=for_publish)
 
     async def refresh(self, topic: str, *, for_publish: bool = False) -> TopicRoute:
-        """Like `get`, but query a name server unless the route was fetched within `COALESCE_S`. Cancel-safe."""
+        """Fetch the topic's route from a name server, even if it is cached. Otherwise like `get`. Cancel-safe.
+
+        As an exception, a route that was fetched in the last `COALESCE_S` seconds is returned from the cache.
+        """
         await trio.lowlevel.checkpoint()
         while (lookup := self._lookups.get(topic)) is not None:
             await lookup.done.wait()
@@ -271,10 +280,11 @@ class RouteCache:
         accept: tuple[int, ...] = (ResponseCode.SUCCESS,),
         is_known: Callable[[Command], bool],
     ) -> Command:
-        """Send a request to one name server after another, until `is_known(response)` is true or none is left.
+        """Send a request to one name server after another until `is_known(response)` is true, and return the last
+        response.
 
-        Returns the last response. One name server is not enough, because one that has just started knows nothing until
-        the brokers have registered.
+        Asking a single name server is not enough, because a newly started name server knows nothing until the brokers
+        have registered with it.
         """
         response = await self.call_name_server(code, ext, accept=accept)
         left_out: set[str] = set()
@@ -296,9 +306,10 @@ class RouteCache:
         accept: tuple[int, ...] = (ResponseCode.SUCCESS,),
         timeout: float = 1.5,
     ) -> Command:
-        """Send a request to the current name server, failing over to the others, with `timeout` seconds for each.
+        """Send a request to the name server in use. If it does not respond within `timeout` seconds, try the next one.
 
-        Raises NoRoute if none responds, and RequestRefused for a response code that is not in `accept`. Cancel-safe.
+        Raises NoRoute if no name server responds, and RequestRefused for a response code that is not in `accept`.
+        Cancel-safe.
         """
         problems: list[str] = []
         for _ in range(len(self._namesrv)):
@@ -317,7 +328,7 @@ class RouteCache:
         raise NoRoute(f"no name server responds: {'; '.join(problems)}")
 
     async def is_name_server_stale(self, *, timeout: float) -> bool:
-        """Return whether the current name server has lost contact with a majority of its peers. Raises NoRoute."""
+        """Return whether the name server in use is cut off from a majority of the name servers. Raises NoRoute."""
         response = await self.call_name_server(RequestCode.GET_BROKER_CLUSTER_INFO, timeout=timeout)
         return "controlPlaneStale" in response.ext
 
@@ -330,7 +341,7 @@ class RouteCache:
             self._current += 1
 
     async def poll(self) -> None:
-        """Refresh the routes in use every 30 s, and missing ones every 3 s, until cancelled."""
+        """Refresh the routes in use until cancelled: every 30 s, or every 3 s for a topic that was not found."""
         while True:
             await self._clock.sleep(1.0)
             for topic in list(self._wanted):

@@ -121,7 +121,10 @@ async def _backup(
 
 
 def _source(nodes: tuple[NodeView, ...]) -> NodeView:
-    """Choose the node to back up from: the most up-to-date serving node, preferably a follower. Raises Failure."""
+    """Choose the node to back up from. Raises Failure if no node's log is available.
+
+    Followers are preferred to the leader. Among the followers, the one with the highest commit index is chosen.
+    """
     serving = [node for node in nodes if node.report is not None and node.report["state"] == "serving"]
     if not serving:
         raise Failure("no node of the group has its log available now", NOBODY_REACHED)
@@ -134,7 +137,7 @@ def _source(nodes: tuple[NodeView, ...]) -> NodeView:
 
 
 class _Copy:
-    """Downloads a node's committed segments and checkpoint into the backup directory, chunk by chunk."""
+    """Downloads a node's committed log segments and its checkpoint (metadata snapshot) into the backup directory."""
 
     def __init__(
         self,
@@ -325,11 +328,13 @@ def _restore(
 
 
 def _nodes_to_restore(group: GroupSection, members: Members | None) -> list[str]:
-    """Return the names of the configured nodes that are group members in the backup.
+    """Return the names of the nodes to restore: the nodes of `group` that were members when the backup was taken.
 
-    `members` is the backup's membership, or None if it never changed. Raises Failure if the configuration names other
-    nodes. Addresses may differ, because peers fall back to the configured address when the one in the log is
-    unreachable.
+    `members` is the membership recorded in the backup, or None if the group still had its initial members. Raises
+    Failure if the node names in the configuration do not match that membership.
+
+    The nodes' addresses may have changed. When a peer's address in the log is unreachable, a node tries the configured
+    address.
     """
     voters = [founder.name for founder in group.founders] if members is None else list(members.voters)
     names = voters if members is None else members.all

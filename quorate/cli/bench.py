@@ -129,10 +129,10 @@ async def _processes_of_brokers(mq: Any) -> list[int]:
 
 
 async def _note_cpu(env: Env, window: tuple[float, float], brokers: list[int], used_s: list[float | None]) -> None:
-    """Measure CPU time during `window`, a (start, end) pair of monotonic times.
+    """Measure the CPU time that the client and the brokers use during `window`, a (start, end) pair of monotonic times.
 
-    Appends two values in seconds to `used_s`: this client's CPU time, and the total of the processes whose pids are in
-    `brokers` (None if there are none).
+    `brokers` lists the brokers' pids. Two values, in seconds, are appended to `used_s`: the client's CPU time, and the
+    brokers' total. The second value is None if `brokers` is empty.
     """
 
     def used() -> tuple[float, float]:

@@ -17,9 +17,10 @@ GIVEN = ("topic", "in_flight", "size_bytes", "duration_s")
 
 
 def read_run(files: Files, path: str, **chosen: int) -> dict[str, Any]:
-    """Load the output of an earlier `quorate bench --json`.
+    """Load the saved output of an earlier `quorate bench --json`, to compare the current run with it.
 
-    `chosen` holds the parameters of the current run. Raises Failure if the file is invalid or its parameters differ.
+    `chosen` holds the parameters of the current run. Raises Failure if the file is invalid, or if the earlier run had
+    different parameters.
     """
     try:
         document = json.loads(decode_text(files.read_bytes(path)))
@@ -46,7 +47,10 @@ def ratios(before: Mapping[str, Any], after: Mapping[str, Any]) -> dict[str, flo
 
 
 def lines_of(document: Mapping[str, Any], changes: Mapping[str, float]) -> Iterator[str]:
-    """Yield the lines of a benchmark report. `changes` holds the ratios to an earlier run, or is empty."""
+    """Yield the lines of the text report for the benchmark result `document`.
+
+    `changes` maps each measurement to its ratio to an earlier run. It is empty if no comparison was requested.
+    """
 
     def shown(key: str, text: str) -> str:
         return f"{text} ({changes[key]:.2f} x)" if key in changes else text

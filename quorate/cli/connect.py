@@ -25,7 +25,8 @@ ANSWERS_WITHIN_S: Final = 1.0
 async def connected(target: Target) -> AsyncIterator[quorate.Client]:
     """Yield a client connected to the cluster that `target` selects.
 
-    If no broker is reachable, a NoTopic or SendFailed from the block is replaced by Failure with exit code 3.
+    If the `with` block raises NoTopic or SendFailed and no broker is reachable, Failure with exit code 3 (cluster
+    unreachable) is raised instead.
     """
     import quorate
 

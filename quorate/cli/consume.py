@@ -100,7 +100,10 @@ async def _consume(
 
 @asynccontextmanager
 async def explained_silence(clock: Clock, start: str, as_json: bool) -> AsyncIterator[trio.CancelScope]:
-    """Print "waiting for messages" on a terminal after SILENCE_S. Cancel the yielded scope to prevent that."""
+    """Print "waiting for messages" if the `with` block is still running after `SILENCE_S` seconds.
+
+    Yields a cancel scope, which the caller cancels to suppress the notice. The notice is printed only on a terminal.
+    """
     silence = trio.CancelScope()
 
     async def explain() -> None:

@@ -71,7 +71,10 @@ def check_speed() -> Finding:
 async def _run_checks(
     namesrv: str | None, data_path: str | None, config_path: str | None
 ) -> tuple[list[Finding], Failure | None]:
-    """Run all checks. Return the findings, and the error if the cluster named by --namesrv could not be queried."""
+    """Run all checks, and return (findings, error).
+
+    `error` is None unless the cluster named by --namesrv could not be queried.
+    """
     import quorate
     from quorate.cli.raft import answering, reached
     from quorate.cluster.config import DEFAULT_NAME
@@ -117,10 +120,10 @@ async def _run_checks(
 
 
 def _sections(files: Files, started_with: ClusterConfig, config_path: str | None) -> dict[str, GroupSection]:
-    """Return each Raft group's settings from the current configuration file.
+    """Return each Raft group's settings as the configuration file has them now, by group name.
 
-    The lists of groups and nodes come from `started_with`, the configuration that `quorate up` saved at startup,
-    because command-line options may have overridden the file.
+    Which groups and nodes exist is not taken from the file, because options of `quorate up` may have overridden that.
+    It is taken from `started_with`, the configuration that `quorate up` saved at startup.
     """
     sections = {group.name: group for group in started_with.groups}
     if config_path is not None or (started_with.source == CONFIG_NAME and files.exists(CONFIG_NAME)):

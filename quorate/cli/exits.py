@@ -20,7 +20,8 @@ INTERRUPTED = 130
 class Failure(click.ClickException):
     """An error that ends the command with a message and an exit code.
 
-    The message is one sentence, optionally followed by lines of details. `fields` are added to the error under --json.
+    The message is one sentence, optionally followed by lines of details. With --json, the error is printed as a JSON
+    object that also contains `fields`.
     """
 
     def __init__(self, message: str, exit_code: int = CLUSTER_ANSWERED_ERROR, **fields: Any) -> None:

@@ -77,8 +77,11 @@ async def _list(target: Target, as_json: bool) -> None:
 
 
 def _totals(totals: Mapping[str, int | None], unavailable: Mapping[str, str]) -> Mapping[str, object]:
-    """Return `totals` as JSON fields. If a Raft group is unavailable, each total is null and the partial sums go under
-    `at_least`."""
+    """Return the JSON fields for `totals`, which are sums over all Raft groups.
+
+    If a Raft group is unavailable, the sums are incomplete. Each field is then null, and the incomplete sums go in an
+    extra field, `at_least`.
+    """
     return {**dict.fromkeys(totals), "at_least": totals} if unavailable else totals
 
 
@@ -192,8 +195,10 @@ async def _reset(name: str, topic: str, to: Any, preview: bool, target: Target) 
 
 
 def _place_of(places: Sequence[str]) -> str | int | dict[str, int]:
-    """Parse the --to values into a named position such as "earliest", a time in ms, or an offset per queue. Raises
-    UsageError."""
+    """Parse the --to values of `quorate group reset`. Raises UsageError.
+
+    Returns a named position such as "earliest", a Unix time in milliseconds, or a dict from queue name to offset.
+    """
     if len(places) == 1 and places[0] in ENDS:
         return places[0]
     if len(places) == 1 and "=" not in places[0]:

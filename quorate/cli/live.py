@@ -47,7 +47,10 @@ class _Row:
 
 @define
 class _Rate:
-    """Computes messages per second over the last RATE_OVER_S from a node's message counter, which a restart resets."""
+    """Computes a node's messages per second over the last `RATE_OVER_S` seconds, from samples of its message counter.
+
+    If the counter decreases, the node has restarted, so the earlier samples are discarded.
+    """
 
     samples: deque[tuple[float, int]] = field(factory=lambda: deque(maxlen=64))
 
@@ -68,8 +71,7 @@ class LiveView:
     """Shows `quorate up` on a terminal: one line per startup step, then a table that is updated in place."""
 
     def __init__(self, env: Env, config: ClusterConfig, head: str, steps: Sequence[str]) -> None:
-        """`head` is the text printed at the start, and `steps` are the suggested next steps, printed once the cluster
-        is ready."""
+        """`head` is the text to print first. `steps` are suggested commands, to print once the cluster is ready."""
         self._env = env
         self._config = config
         self._console = Console(highlight=False, markup=False, emoji=False)
@@ -121,7 +123,7 @@ class LiveView:
     async def _watch_at_one_size(
         self, supervisor: Supervisor, reader: StatusReader, brokers: Sequence[RunningNode]
     ) -> None:
-        """Redraw the table until the terminal is resized, then clear the screen, because resizing reflows all lines."""
+        """Keep redrawing the table until the terminal is resized. Then clear the screen, which resizing garbles."""
         size = self._console.size
         with Live(console=self._console, auto_refresh=False) as live:
             while not supervisor.is_stopping and self._console.size == size:

@@ -24,7 +24,11 @@ _IGNORED_FIELDS: Final = frozenset(
         *("sent_ms", "given_up_ms", "sent_again"),
     }
 )
-"""JSON input fields that are ignored. `consume --json` and `dlq show --json` print them to describe a delivery."""
+"""Fields that are ignored in a JSON input line, so that the output of `consume --json` or `dlq show --json` is valid
+input.
+
+These fields describe how a message was delivered, not its content.
+"""
 _FIELDS: Final = ("key", "keys", "tag", "properties", "body", "body_hex")
 
 
@@ -111,9 +115,9 @@ def _is_blank(line: bytes) -> bool:
 
 
 def message_in(line: bytes) -> tuple[bytes, dict[str, Any]]:
-    """Parse a JSON line into a message body and keyword arguments for `Client.send`. Raises ValueError.
+    """Parse a JSON line into (message body, keyword arguments for `Client.send`). Raises ValueError.
 
-    The line may come from `consume --json`, so properties that RocketMQ reserves are dropped.
+    Properties that RocketMQ reserves are dropped, so that the output of `consume --json` can be sent again.
     """
     from quorate.remoting.message import PROPERTY_KEYS, PROPERTY_TAGS, RESERVED_PROPERTIES
 

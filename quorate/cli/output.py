@@ -9,10 +9,10 @@ from quorate.runtime.system.processes import terminal_columns
 
 
 def table(headings: Sequence[str], rows: Iterable[Sequence[object]], columns: int | None = None) -> str:
-    """Format a table with right-aligned numbers.
+    """Format a plain-text table, with numbers aligned right.
 
-    If it is wider than `columns` (by default the terminal's width), the remaining columns continue in further blocks
-    below, each of which repeats the first column.
+    `columns` is the maximum width in characters, by default the terminal's. A wider table is split into several tables,
+    one below the other, and each repeats the first column.
     """
     cells = [[str(cell) for cell in row] for row in rows]
     widths = [max(len(h), *(len(row[i]) for row in cells)) if cells else len(h) for i, h in enumerate(headings)]
@@ -26,7 +26,7 @@ def table(headings: Sequence[str], rows: Iterable[Sequence[object]], columns: in
 
 
 def _blocks(widths: Sequence[int], columns: int | None) -> list[list[int]]:
-    """Split the column indexes into blocks that each fit the width `columns`."""
+    """Split a table into parts at most `columns` characters wide, and return the column indexes of each part."""
     blocks: list[list[int]] = [[0]]
     for number in range(1, len(widths)):
         block = [*blocks[-1], number]

@@ -1,4 +1,4 @@
-"""The output of `quorate up` without a terminal: one line per event, or JSON lines for the supervisor's log file."""
+"""Output of `quorate up` without a terminal: a line of text per event, or JSON lines in the supervisor's log file."""
 
 from __future__ import annotations
 
@@ -73,8 +73,7 @@ class PlainView:
     """Shows `quorate up` as plain lines on stdout."""
 
     def __init__(self, config: ClusterConfig, head: str, steps: Sequence[str]) -> None:
-        """`head` is the text printed at the start, and `steps` are the suggested next steps, printed once the cluster
-        is ready."""
+        """`head` is the text to print first. `steps` are suggested commands, to print once the cluster is ready."""
         self._config = config
         self._steps = steps
         self._head: str | None = head

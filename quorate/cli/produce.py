@@ -30,7 +30,7 @@ LINES_NAMED_MAX: Final = 10
 REFUSED_KEPT_MAX: Final = 10_000
 OPEN_MESSAGES_MAX: Final = 10_000
 OPEN_BYTES_MAX: Final = 32 << 20
-"""Limit on the total body size of messages that have been read but whose send result is not printed yet."""
+"""Limit on the total body size of messages in flight, from reading a message to printing its result."""
 
 
 @click.command(
@@ -134,8 +134,7 @@ class Sending:
     def __init__(
         self, topic: str, options: dict[str, Any], count: int | None, rate: float | None, *, as_json: bool
     ) -> None:
-        """`options` are keyword arguments for `Client.send_soon`. `count` limits the messages read from standard
-        input."""
+        """`options` are keyword arguments for `Client.send_soon`. `count` is the maximum number of messages to send."""
         from quorate._produce.window import InFlight
 
         self._topic = topic
@@ -192,7 +191,10 @@ class Sending:
     async def _submit_all(
         self, mq: quorate.Client, source: Source, submit: trio.MemorySendChannel[tuple[Outgoing, Any]]
     ) -> None:
-        """Submit messages to the client as they arrive, until the source ends or `self._reading` is cancelled."""
+        """Read messages from `source` and start sending each one, until the input ends or a signal stops the command.
+
+        Each message is passed to the channel `submit`, together with its pending receipt or its error.
+        """
         started = self._clock.monotonic()
         taken = 0
         with submit, self._reading:
@@ -208,7 +210,7 @@ class Sending:
                 self._input_failure = failure
 
     async def _submit(self, mq: quorate.Client, message: Outgoing) -> Any:
-        """Submit one message to the client. Return its pending receipt, or the error if the message is invalid."""
+        """Start sending one message. Return the future for its receipt, or the error if the message is invalid."""
         import quorate
 
         if message.fault:
@@ -222,15 +224,19 @@ class Sending:
             return error
 
     def _any_queue(self, queues: Sequence[MessageQueue], message: Message) -> MessageQueue:
-        """Select the next queue for an unordered message. The client may switch queues if that queue's Raft group
-        fails."""
+        """Select a queue round-robin, for a message whose order does not matter.
+
+        The choice is only a hint: if the queue's Raft group fails, the client may use another queue.
+        """
         from quorate.producer import Preferred
 
         return Preferred.of(self._next_queue(queues))
 
     def _queue_of_line(self, queues: Sequence[MessageQueue], message: Message) -> MessageQueue:
-        """Select the queue for an input line, round-robin, skipping queues without a leader. Retries use the same
-        queue, to keep the lines in order."""
+        """Select a queue round-robin for a line of standard input, skipping queues whose Raft group has no leader.
+
+        Retries use the same queue, to keep the lines in order.
+        """
         assert self._routes is not None
         route = self._routes.known(self._topic)
         queue = self._next_queue(queues)

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 CAUGHT_UP_LOOK_S = 0.25
 PROGRESS_EVERY_S = 2.0
 LEVEL_BYTES = 1024 * 1024
-"""A learner counts as caught up, and is promoted, once it lags by fewer bytes than this."""
+"""A learner counts as caught up, and is promoted to voter, once it is fewer than this many bytes behind the leader."""
 
 
 @click.group(
@@ -138,7 +138,10 @@ async def reached(target: Target) -> AsyncIterator[ReachedCluster]:
 
 
 def _configured(files: Any, data_path: str | None, config_path: str | None) -> Mapping[str, list[str]]:
-    """Return the broker addresses by group, from the data directory's up.json or else from the configuration."""
+    """Return the broker addresses of each Raft group, by group name.
+
+    They are read from up.json, the state file of a running `quorate up`, or else from the configuration.
+    """
     from quorate.cluster.layout import read_up_state
 
     state = read_up_state(files, layout_of(files, data_path, config_path))
@@ -298,7 +301,7 @@ def _print_node(report: Mapping[str, Any]) -> None:
 
 
 def _plain(value: Any) -> str:
-    """Format one value of a node's report for display. A list is a (host, port) address."""
+    """Format one value of a node's Raft status for display. A list is taken to be a [host, port] address."""
     if isinstance(value, float):
         return f"{value:.3f}"
     if isinstance(value, list):
@@ -446,8 +449,10 @@ async def _add_node(name: str, peer: str, stays_learner: bool, wait_s: float, ta
 
 
 def _section(group_name: str, target: Target) -> GroupSection | None:
-    """Return a Raft group's settings from the data directory, or else from the configuration file. Return None if
-    neither has them or --namesrv is given."""
+    """Return a Raft group's settings, as saved in the data directory or else as given in the configuration file.
+
+    Returns None if neither has the group, or if the cluster was selected with --namesrv.
+    """
     from quorate.cluster.config import DEFAULT_NAME
     from quorate.cluster.layout import read_identity
 
@@ -463,8 +468,10 @@ def _section(group_name: str, target: Target) -> GroupSection | None:
 
 
 def _check_configured(node: str, peer: str, section: GroupSection | None) -> None:
-    """Raise Failure if --peer differs from the node's configured address. A mistyped address would stay in the Raft
-    log."""
+    """Raise Failure if the --peer address differs from the node's address in the configuration.
+
+    This catches a mistyped address before it is recorded in the Raft log.
+    """
     configured = next((each for each in section.nodes if each.name == node), None) if section is not None else None
     if configured is not None and _dialled(configured.peer) != peer:
         raise Failure(
@@ -600,7 +607,10 @@ async def _recover(name: str, is_accepted: bool, target: Target, as_json: bool) 
 
 
 def _describe_risk(group: GroupView, report: Mapping[str, Any]) -> tuple[str, dict[str, Any]]:
-    """Return a message and JSON fields that describe which entries may be lost if a recovering node votes again."""
+    """Describe which log entries may be lost if a recovering node is allowed to vote. Return (message, JSON fields).
+
+    A node is recovering if it may have lost entries that it acknowledged, for example in a power failure.
+    """
     unresponsive = [other for other in report["members"] if group.node(other) is None]
     text = (
         f"{group.name}/{report['node_id']} has entries up to {number(report['last_index'])} (known to be committed: "
@@ -616,7 +626,7 @@ def _describe_risk(group: GroupView, report: Mapping[str, Any]) -> tuple[str, di
 
 
 def _describe_damage(group: GroupView, report: Mapping[str, Any]) -> tuple[str, dict[str, Any]]:
-    """Return a message and JSON fields that describe which entries are lost if the node's damaged log is truncated."""
+    """Describe which entries are lost if the node's damaged log is truncated. Return (message, JSON fields)."""
     waits_for = report["waits_for"] or "its peers"
     damaged = [(int(first), int(last)) for first, last in report.get("damaged", ())]
     text = f"The log of {group.name}/{report['node_id']} is damaged, and it is waiting for {waits_for}. "

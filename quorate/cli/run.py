@@ -13,8 +13,10 @@ T = TypeVar("T")
 
 
 def run(body: Callable[..., Awaitable[T]], *arguments: Any) -> T:
-    """Run `body` with `trio.run`, and convert cluster errors to `Failure`. If several occur together, raise the
-    first."""
+    """Run the async function `body` with `trio.run`, and convert cluster errors to `Failure`.
+
+    If several errors occur together, only the first is raised.
+    """
     try:
         return trio.run(body, *arguments, strict_exception_groups=True)
     except BaseExceptionGroup as group:

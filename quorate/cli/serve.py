@@ -198,8 +198,10 @@ def _warn_if_mlock_denied(assignment: Assignment, log: Logger) -> None:
 
 
 def _operating_errors() -> tuple[type[Exception], ...]:
-    """Return the exception types that indicate an operational problem (ports, directories, formats, damage), not a
-    bug."""
+    """Return the exception types that indicate an operational problem rather than a bug.
+
+    Examples are a port in use, an unusable directory, an unsupported file format and a damaged log.
+    """
     from namesrv.mirror import MirrorDamaged
 
     return (OSError, MirrorDamaged, ConfigError)  # a broker's StartupError and NodeStopped are OSErrors
@@ -249,7 +251,10 @@ async def _run_service(
 async def _handle_signals(
     service: Service, assignment: Assignment, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
 ) -> None:
-    """Stop the service on SIGTERM (with draining) or SIGINT (without). A second signal exits immediately."""
+    """Stop the node gracefully on SIGTERM or SIGINT, and exit immediately on a second signal.
+
+    After SIGTERM, the node first drains: it keeps forwarding requests to the leader for a while.
+    """
     with trio.open_signal_receiver(signal.SIGINT, signal.SIGTERM) as signals:
         task_status.started()
         async with trio.open_nursery() as nursery:
@@ -281,7 +286,10 @@ async def _report_when_filled(env: Env, service: Service, events: EventWriter) -
 
 
 async def _exit_with_supervisor(env: Env, assignment: Assignment) -> None:
-    """Exit when the supervisor dies. This is the fallback for platforms without a parent-death signal."""
+    """Exit when the supervisor (the `quorate up` process) dies.
+
+    This is needed on platforms where the kernel cannot signal a process when its parent dies.
+    """
     while assignment.supervisor_pid is not None:
         if is_orphan(assignment.supervisor_pid):
             exit_now(CLUSTER_ANSWERED_ERROR)
@@ -364,8 +372,10 @@ def namesrv_config(assignment: Assignment) -> NamesrvConfig:
 
 
 def _store_host(config: BrokerConfig) -> str:
-    """Return the broker's IP address to record in stored messages. Use the advertised host, or the listen address if
-    this machine cannot resolve that host."""
+    """Return the IP address that the broker records in each message as its store host.
+
+    This is the advertised host's address, or the listen address if this machine cannot resolve the advertised host.
+    """
     found = numeric_host(config.advertised[0]) or numeric_host(config.listen[0])
     return found if found is not None else "127.0.0.1"
 

@@ -37,8 +37,10 @@ def _decorate(*options: Callable[[Any], Any]) -> Callable[[Decorated], Decorated
 
 
 def given(_context: click.Context, parameter: click.Parameter, value: Any) -> Any:
-    """Reject an empty option value (a click callback), so that an unset shell variable cannot select the wrong
-    cluster."""
+    """A click callback that rejects an empty option value.
+
+    An empty value usually comes from an unset shell variable, and could select the wrong cluster.
+    """
     if isinstance(value, str) and not value.strip():
         wanted = f"the value is empty (is a shell variable unset?): give {parameter.make_metavar(_context)}"
         raise click.BadParameter(wanted if parameter.required else f"{wanted}, or omit the option")

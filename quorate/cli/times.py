@@ -18,7 +18,10 @@ else:  # ParamType is not generic in older releases of click
 
 SECONDS = {"s": 1, "m": 60, "h": 3600, "d": 86_400}
 EPOCH_UNITS_MS = {10: 1000, 13: 1}
-"""Maps the number of digits of a Unix time to its unit in milliseconds. Valid for the years 2001 to 2286."""
+"""Milliseconds per unit of a Unix time, by its number of digits: 10 digits are seconds, and 13 are milliseconds.
+
+This holds for the years 2001 to 2286.
+"""
 
 
 class TimeType(_ParamType):

@@ -1,4 +1,4 @@
-"""Helps listing commands show partial results and name the Raft groups that are down."""
+"""Lets commands such as `quorate group list` show partial results and name the Raft groups that are down."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ if TYPE_CHECKING:
 
 
 async def unregistered_groups(mq: quorate.Client, target: Target) -> dict[str, str]:
-    """Map each configured Raft group that the name servers do not list to an error message.
+    """Return {group name: error message} for each Raft group that is configured but unknown to the name servers.
 
-    Name servers forget a group when its last node stops, so only the configuration shows that it is missing.
+    Name servers forget a group when its last node stops, so only the configuration shows that the group is missing.
     """
     config = config_of(real_env().files, *target)
     if config is None:

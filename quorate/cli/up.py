@@ -174,7 +174,7 @@ async def _when_ready(supervisor: Supervisor, view: View, daemon: Daemon | None,
 
 
 async def _report_startup_progress(env: Env, supervisor: Supervisor, daemon: Daemon) -> None:
-    """During a detached startup, tell the foreground process what the supervisor is still waiting for."""
+    """During `up --detach`, keep telling the foreground process what startup is still waiting for."""
     reported = ""
     await env.clock.sleep(MISSING_LOOK_S)
     while not supervisor.ready.is_set():
@@ -208,8 +208,10 @@ def _up_detached(env: Env, start: Start, as_json: bool) -> None:
 
 
 def _run_in_background(env: Env, start: Start, daemon: Daemon) -> None:
-    """Run the supervisor in the background process. Errors before the cluster is ready are sent to the foreground
-    process."""
+    """Run the supervisor in the background process of `up --detach`.
+
+    Errors that occur before the cluster is ready are sent to the foreground process.
+    """
     from quorate.cli.plain import LogView
 
     code = 0

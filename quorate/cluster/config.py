@@ -23,7 +23,7 @@ from quorate.runtime.hosts import is_host
 GROUP_SIZES = (1, 3, 5)
 PORTS_PER_CLUSTER = 100
 SEGMENT_BYTES_MIN = 5 << 20
-"""A message never spans segments, so a segment must hold the largest stored message (4 MiB + 64 KiB)."""
+"""The smallest allowed log segment. A message cannot span segments, so the largest one (4 MiB + 64 KiB) must fit."""
 SEGMENT_BYTES_MAX = 1 << 30
 SMALL_SEGMENT_BYTES = 16 << 20
 HEARTBEATS_PER_ELECTION_TIMEOUT_MIN = 3
@@ -35,7 +35,7 @@ _ALL_ADDRESSES = frozenset({"0.0.0.0", "::"})
 _NODE_ID = re.compile(r"n(0|[1-9][0-9]{0,2})")
 _NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,126}")
 VIP_PORT_BELOW = 2
-"""The distance from a broker's port down to its VIP port, a second port that RocketMQ clients can be set to use."""
+"""A broker's VIP port is this much lower than its main port. RocketMQ clients can be set to use this second port."""
 _NAMESRV_PORTS = 10
 _PORTS_PER_GROUP = 10
 
@@ -64,7 +64,7 @@ class Address:
 
     @property
     def pair(self) -> tuple[str, int]:
-        """The (host, port) tuple that nodes use. "localhost" is always mapped to 127.0.0.1."""
+        """The address as a (host, port) tuple, with "localhost" replaced by 127.0.0.1."""
         return ("127.0.0.1" if self.host == "localhost" else self.host, self.port)
 
 
@@ -220,7 +220,7 @@ class GroupSection:
 
     @property
     def locked_bytes(self) -> int:
-        """The bytes of memory that the `mlock` setting locks: the active log segment and the next one."""
+        """The number of bytes that the `mlock` setting pins in memory: the current log segment and the next one."""
         return 2 * self.segment_bytes
 
     @property
@@ -300,8 +300,10 @@ class ClusterConfig:
         raise ConfigError(f'no Raft group "{name}" in this cluster; there are {", ".join(g.name for g in self.groups)}')
 
     def vip_address(self, node: Node) -> Address | None:
-        """Return the address of the broker's VIP channel (RocketMQ's second client port), or None if the cluster
-        already uses that port."""
+        """Return the address of the broker's VIP channel, a second port that RocketMQ clients can be set to use.
+
+        Returns None if the configuration uses that port for something else.
+        """
         address = node.listen.at(node.listen.port - VIP_PORT_BELOW)
         return address if address.port > 0 and not any(map(address.meets, self._addresses())) else None
 
@@ -325,7 +327,10 @@ def short_name(group_name: str) -> str:
 
 
 def promise_of(flush: str, nodes: int) -> str:
-    """Describe the durability guarantee of an acknowledgement in a group with `nodes` voters, for `up` and `doctor`."""
+    """Return a sentence that tells the operator which failures an acknowledged message survives.
+
+    `flush` is the Raft group's flush mode, and `nodes` is its number of voters.
+    """
     quorum = nodes // 2 + 1
     if flush == "sync":
         return (
@@ -477,10 +482,13 @@ def _show(value: Any) -> str:
 
 
 def _leaves(error: Exception, steps: tuple[str | int, ...]) -> Iterator[tuple[tuple[str | int, ...], str, int]]:
-    """Flatten a nested cattrs validation error into (path, message, rank) tuples.
+    """Flatten a nested cattrs validation error into (path, message, rank) tuples, one for each problem.
 
-    A path is a tuple of keys and list indexes in the TOML document, and `steps` is the path of `error`. A lower rank
-    means a more useful message: a misspelt key is both unknown and missing, and "unknown" ranks first.
+    A path is the tuple of keys and list indexes that leads to the problem in the TOML document. `steps` is the path of
+    `error` itself.
+
+    A lower rank marks a more useful message. For example, a misspelt key causes both an "unknown key" and a "missing
+    key" error, and "unknown key" has the lower rank.
     """
     import cattrs
 
@@ -511,9 +519,9 @@ def _unknown_key(key: str, kind: type | None) -> str:
 
 
 def _where(document: Any, steps: tuple[str | int, ...]) -> str:
-    """Format `steps`, a path of keys and list indexes in `document`, as in 'group "broker-a", node "n1", listen'.
+    """Describe a place in the TOML `document` for an error message, such as 'group "broker-a", node "n1", listen'.
 
-    Unnamed tables are numbered.
+    `steps` are the keys and list indexes that lead to the place. A table without a name is identified by its number.
     """
     words: list[str] = []
     at = document
@@ -730,9 +738,10 @@ def _moved(address: Address, ports: int) -> Address:
 
 
 def with_small_segments(config: ClusterConfig, free_bytes: int) -> ClusterConfig:
-    """Shrink the log segment size so that the cluster fits on a RAM-backed file system.
+    """Return `config` with log segments small enough for the cluster to fit on a RAM-backed file system.
 
-    Each broker allocates two segments at once, and all brokers together should use at most half of `free_bytes`.
+    Each broker allocates two segments. The size is chosen so that the segments of all brokers take at most half of
+    `free_bytes`, but it is never below `SEGMENT_BYTES_MIN`.
     """
     brokers = sum(len(group.present) for group in config.groups)
     fitting = free_bytes // (4 * brokers) // 4096 * 4096
@@ -742,10 +751,10 @@ def with_small_segments(config: ClusterConfig, free_bytes: int) -> ClusterConfig
 
 
 def with_port_base(config: ClusterConfig, base: int) -> ClusterConfig:
-    """Move every port of the cluster into base..base+99, keeping the hosts. Raises ConfigError.
+    """Return `config` with all ports moved into the range from `base` to `base + 99`. Raises ConfigError.
 
-    Name server i listens on base + i, and node k of group g on base + 10 + 10 g + k. Each peer port is 5 higher. The
-    range has no ports left for `metrics` addresses, so those are dropped.
+    Name server `i` listens on `base + i`, and node `k` of group `g` on `base + 10 + 10 * g + k`. Each node's port for
+    Raft traffic is 5 higher. The `metrics` addresses are dropped, because the range has no room for them.
     """
     if not 1024 <= base <= 65535 - PORTS_PER_CLUSTER + 1:
         raise ConfigError(f"--port-base {base}: must be between 1024 and {65535 - PORTS_PER_CLUSTER + 1}")
@@ -800,7 +809,7 @@ def to_plain(config: ClusterConfig) -> dict[str, Any]:
 def from_plain(document: Mapping[str, Any]) -> ClusterConfig:
     """Rebuild a configuration from the output of `to_plain`, without validating it again.
 
-    This avoids cattrs, whose import would add 0.15 s to the startup of every node.
+    Validation needs the cattrs library, and importing that would add 0.15 s to the startup of every node.
     """
 
     def address(text: str | None) -> Address | None:

@@ -22,7 +22,7 @@ SATURATION_MAX = 0.8
 LAG_SECONDS_MAX = 10.0
 FREE_BYTES_MIN = 1 << 30
 CLOCKS_APART_S_MAX = 5.0
-"""Largest tolerated clock skew between nodes. It exceeds the measurement error, which is at most two seconds."""
+"""The largest clock skew between nodes that causes no warning. The measurement itself can be off by up to 2 s."""
 HANDSHAKE_ADVICE = (
     "give all nodes the same cluster.toml, including `secret` in [cluster], and restart the node whose file differed"
 )
@@ -77,8 +77,8 @@ def check_config(
 ) -> Iterator[Finding]:
     """Report the configured durability guarantees, and warn about settings that are unsuitable for production.
 
-    `outgoing_ports` is the kernel's ephemeral port range (first, last). Guarantees are omitted for the Raft groups in
-    `running`, because `check_group` reports them.
+    `outgoing_ports` is the kernel's ephemeral port range (first, last). `running` names the Raft groups that are
+    running. Their guarantees are left out here, because `check_group` reports them.
     """
     first, last = outgoing_ports or (0, -1)
     at_risk = sorted(
@@ -161,7 +161,8 @@ def _check_names(config: ClusterConfig) -> Iterator[Finding]:
 def check_group(group: GroupView, section: GroupSection | None, *, is_supervised: bool = False) -> Iterator[Finding]:
     """Check a running Raft group: its leader, nodes, replication, settings and membership.
 
-    `is_supervised` is True if `quorate up` runs the nodes. It affects only the advice.
+    `section` is the group's configuration, if known. `is_supervised` is True if the nodes were started by `quorate up`,
+    which changes only the suggested fixes.
     """
     unresponsive = [node for node in group.nodes if node.report is None]
     best = group.best
@@ -216,9 +217,9 @@ def _report(node: NodeView) -> Mapping[str, Any]:
 
 
 def _check_guarantee(group: GroupView, voters: list[str], section: GroupSection | None) -> Iterator[Finding]:
-    """Report the Raft group's durability guarantee.
+    """Report which failures an acknowledged message survives in this Raft group.
 
-    A quorum can include any voter, so the guarantee is that of the voter with the weakest flush mode.
+    The weakest flush mode among the voters decides, because any voter can be part of the quorum that commits a message.
     """
     flush_of = {node.node_id: _report(node)["flush"] for node in group.responding if node.node_id in voters}
     flush = "sync" if set(flush_of.values()) == {"sync"} else "async"

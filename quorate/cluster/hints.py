@@ -1,4 +1,4 @@
-"""Builds the `quorate ...` commands that messages suggest as a next step, ready to be pasted into a shell."""
+"""Builds the `quorate ...` commands that error messages and other output suggest, ready to be pasted into a shell."""
 
 from __future__ import annotations
 
@@ -18,11 +18,13 @@ _NOT_BY_DEFAULT: Final = frozenset({ParameterSource.COMMANDLINE, ParameterSource
 
 
 def command(*words: str, data: str | None = None) -> str:
-    """Return a `quorate` command line that targets the same cluster as the current command.
+    """Return a `quorate` command line to suggest to the user. It targets the same cluster as the running command.
 
     `words` are the subcommand and its arguments, and are shell-quoted as needed. The user's --data, --config and
-    --namesrv are appended, plus --port-base and --groups for `up` and `serve`. Values from environment variables are
-    appended too, because another terminal may not have them. `data` is used if the user gave no --data.
+    --namesrv options are appended. For `up` and `serve`, --port-base and --groups are appended too.
+
+    Options that the user set through environment variables are spelled out, because another terminal may not have those
+    variables. `data` is the value for --data if the user gave none.
     """
     given = _given({**_TARGET_OPTIONS, **(_START_OPTIONS if words[0] in ("up", "serve") else {})})
     if data is not None:
@@ -33,7 +35,10 @@ def command(*words: str, data: str | None = None) -> str:
 
 
 def other_cluster() -> str:
-    """Return the hint to append when no cluster is reachable, or "" if the user selected a cluster explicitly."""
+    """Return advice on starting or selecting a cluster, to append to the error that no cluster is reachable.
+
+    Returns "" if the user has already selected a cluster explicitly.
+    """
     if _given(_TARGET_OPTIONS):
         return ""
     return f"; start a cluster with `{command('up')}`, or select one with --data or --namesrv"

@@ -77,12 +77,15 @@ class Layout:
 
 @frozen(kw_only=True)
 class GroupIdentity:
-    """The record of one Raft group in cluster.json. `nodes` are its initial members, fixed when it is formatted."""
+    """The record of one Raft group in cluster.json. `nodes` are the members with which the group was created."""
 
     nodes: tuple[str, ...]
     is_formatted: bool = False
-    """True once all the group's nodes have been up at the same time. Until then they start with --format, so a node
-    with an empty directory creates a new log. This is safe because a new node has no votes or entries to lose."""
+    """True once the group has been created, which means that all of its nodes have been up at the same time.
+
+    Until then, the nodes are started with --format, which lets a node with an empty directory create a new log. This is
+    safe only because a new node has no votes or entries to lose.
+    """
 
 
 @frozen(kw_only=True)
@@ -94,14 +97,14 @@ class ClusterIdentity:
     config: ClusterConfig
 
     def formatted(self) -> ClusterIdentity:
-        """Return a copy with all groups of the current configuration marked as formatted."""
+        """Return a copy in which `is_formatted` is True for every configured Raft group."""
         identity = self
         for group in self.config.groups:
             identity = identity.formatted_group(group.name)
         return identity
 
     def formatted_group(self, name: str) -> ClusterIdentity:
-        """Return a copy with the named group marked as formatted."""
+        """Return a copy in which `is_formatted` is True for the named Raft group."""
         return attrs.evolve(self, groups={**self.groups, name: attrs.evolve(self.groups[name], is_formatted=True)})
 
 
@@ -166,7 +169,8 @@ def _dump(document: Any) -> bytes:
 def write_up_state(files: Files, layout: Layout, state: UpState) -> None:
     """Write DATA/up.json atomically. Raises OSError.
 
-    On a full disk the file is overwritten in place instead. The file is padded to whole blocks to leave room for this.
+    An atomic write needs a temporary file, so on a full disk the file is overwritten in place instead. The content is
+    always padded to whole disk blocks, so that overwriting it needs no new space.
     """
 
     def plain(_: Any, __: Any, value: Any) -> Any:
@@ -265,10 +269,10 @@ def lock_data(env: Env, layout: Layout) -> AbstractContextManager[None]:
 
 
 def prepare(env: Env, layout: Layout, config: ClusterConfig) -> ClusterIdentity:
-    """Prepare the data directory for `config`: create a cluster identity, or validate the existing one.
+    """Prepare the data directory for `config`: create cluster.json, or check that the existing one matches `config`.
 
-    The caller must hold `lock_data`. Raises UpRefused if the directory has unrelated files, a group's initial members
-    have changed, too many nodes of a group have lost their data, or the disk is full.
+    The caller must hold the lock from `lock_data`. Raises UpRefused if the directory has unrelated files, a group's
+    initial members have changed, too many nodes of a group have lost their data, or the disk is full.
     """
     former = known = read_identity(env.files, layout)
     if known is None:
@@ -305,15 +309,22 @@ def is_node_blank(files: Files, folder: str) -> bool:
 
 
 def filling_mark(folder: str) -> str:
-    """Return the path of a marker file that exists while a broker that started empty copies the log from its peers."""
+    """Return the path of the marker file that shows that the broker in `folder` is still copying the log from its
+    peers.
+
+    The file exists only for a broker that started with an empty directory.
+    """
     return f"{folder}/filling"
 
 
 def lost_folders(files: Files, group: GroupSection, folders: Mapping[str, str]) -> list[str]:
-    """Return the directories of initial members that lost their data, if too few intact nodes remain to restore it.
+    """Check whether too many nodes of a Raft group have lost their data for the other nodes to restore it.
 
-    A directory counts as lost if it has no log or is still copying the log from its peers. The result is empty if every
-    directory has a log. `folders` maps node ids to directories.
+    If so, return the directories of the initial members that lost their data. Otherwise return an empty list. `folders`
+    maps node ids to directories.
+
+    A node counts as lost if it has no log, or is still copying the log from its peers. However, the result is always
+    empty if every node has a log.
     """
     blank = {name for name in folders if is_node_blank(files, folders[name])}
     lacking = blank | {name for name in folders if files.exists(filling_mark(folders[name]))}

@@ -1,6 +1,8 @@
-"""The object behind the pytest fixture `quorate_own_cluster`: a real cluster into which one test can inject faults.
+"""Implements the pytest fixture `quorate_own_cluster`: a real cluster for a single test, which may inject faults into
+it.
 
-The methods block, so they work in both sync and async tests. Each returns the name of the affected node.
+The methods of `OwnCluster` are not async, so both sync and async tests can call them. Each method returns the name of
+the affected node.
 """
 
 from __future__ import annotations

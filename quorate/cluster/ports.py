@@ -1,4 +1,4 @@
-"""Checks that a cluster's ports are free on this machine, and identifies the process that holds one that is not."""
+"""Checks that a cluster's ports are free on this machine. If a port is taken, finds the process that uses it."""
 
 from __future__ import annotations
 
@@ -13,9 +13,10 @@ LOOK_S = 0.05
 
 
 async def refuse_taken_ports(env: Env, config: ClusterConfig) -> None:
-    """Raise UpRefused if a node's client or peer port is in use. The optional VIP channel ports are not checked.
+    """Raise UpRefused if a port that a node needs for clients or for Raft traffic is in use.
 
-    Checking first gives one clear error instead of several nodes that fail to start.
+    Checking before startup gives one clear error instead of several nodes that fail to start. The brokers' second
+    client ports (RocketMQ's VIP channel) are optional, so they are not checked.
     """
     deadline = env.clock.monotonic() + GRACE_S
     for node in config.nodes():

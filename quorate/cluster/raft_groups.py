@@ -44,14 +44,19 @@ class GroupView:
 
     @property
     def leader(self) -> NodeView | None:
-        """The ready leader with the highest term, if any."""
+        """The group's leader, or None. A leader counts only once it has applied the first log entry of its term.
+
+        If several nodes claim to lead, the one with the highest term is returned.
+        """
         leading = [node for node in self.responding if node.report is not None and node.report["ready"]]
         return max(leading, key=_term_of, default=None)
 
     @property
     def best(self) -> NodeView | None:
-        """The node with the most authoritative view of the membership: the leader, or else the one with the latest
-        log."""
+        """The node whose report of the group's membership is most reliable, or None if no node responded.
+
+        This is the leader if there is one, and otherwise the node with the most up-to-date log.
+        """
         return self.leader or max(self.responding, key=_log_of, default=None)
 
     def node(self, node_id: str) -> NodeView | None:
@@ -67,9 +72,10 @@ def _log_of(node: NodeView) -> tuple[int, int]:
 
 
 async def known_addresses(client: quorate.Client, configured: Mapping[str, Sequence[str]]) -> dict[str, list[str]]:
-    """Return the client addresses of each Raft group's nodes, merging the name servers' list with `configured`.
+    """Return the addresses on which each Raft group's nodes serve clients, by group name.
 
-    Name server errors are ignored unless `configured` is empty.
+    The result combines the addresses that the name servers know with those in `configured`. Name server errors are
+    ignored unless `configured` is empty.
     """
     found: dict[str, set[str]] = {name: set(addresses) for name, addresses in configured.items()}
     try:

@@ -1,4 +1,7 @@
-"""Writes the supervisor's state files, retrying while the disk is full. Running nodes do not depend on these files."""
+"""Writes the state files of `quorate up` (up.json and cluster.json), and retries while the disk is full.
+
+Running nodes do not depend on these files.
+"""
 
 from __future__ import annotations
 
@@ -35,8 +38,11 @@ class StateWriter:
         self._write()
 
     def remove_state(self) -> None:
-        """Remove DATA/up.json at shutdown. Errors are ignored, because readers notice that the supervisor's pid is
-        dead."""
+        """Remove DATA/up.json at shutdown.
+
+        Errors are ignored. A leftover file is harmless, because readers check whether the supervisor that it names is
+        alive.
+        """
         self._state = None
         try:
             if self._env.files.exists(self._layout.up_file):

@@ -22,13 +22,19 @@ CATCHING_UP_BYTES = 64 << 20
 """A follower that lags by more than this is shown as catching up. Normal lag under full load is a few MiB."""
 STALE_RETRIES = 4
 STALE_RETRY_S = 0.5
-"""Delay before rechecking a name server that has no contact with its peers, which is normal just after startup."""
+"""How long to wait before querying a name server again if it reports no contact with the other name servers.
+
+Such a report is normal just after startup.
+"""
 STALE = "has no contact with a majority of the name servers: they are down, unreachable, or have another `secret`"
 
 
 @frozen(kw_only=True)
 class NodeStatus:
-    """The status of one node. Indexes count log entries, positions count log bytes, and None means unknown."""
+    """The status of one node. A field is None if its value is unknown.
+
+    The `*_index` fields count log entries, and the `*_position` fields count bytes of the log.
+    """
 
     name: str
     group: str | None
@@ -49,7 +55,7 @@ class NodeStatus:
     """The state of the node's log: serving, recovering (reading its own disk), repairing (fetching damaged parts from
     peers) or installing (fetching whole segments from peers)."""
     recovering: bool | None = None
-    """True if the node may have lost entries that it acknowledged, which restricts its vote."""
+    """True if the node may have lost entries that it acknowledged, so its vote does not count in normal elections."""
     membership: str | None = None
     """"voter", "learner" or "none", as reported by the leader, or by the node itself if there is no leader."""
     leader: str | None = None
@@ -152,8 +158,10 @@ def _from_runtime_info(node: RunningNode, info: Mapping[str, str]) -> NodeStatus
 
 
 def _membership(node_id: str, info: Mapping[str, str]) -> str | None:
-    """Return "voter", "learner" or "none" for a node, from a broker's runtime `info`. None if `info` lists no
-    members."""
+    """Return whether `node_id` is a "voter", a "learner" or not a member ("none") of its Raft group.
+
+    `info` is a broker's GET_BROKER_RUNTIME_INFO response. Returns None if it does not list the group's members.
+    """
     voters = [name for name in info.get("raftMembers", "").split(";") if name]
     if not voters:
         return None
@@ -191,9 +199,10 @@ def _behind(status: NodeStatus, leader: NodeStatus | None) -> NodeStatus:
 
 
 def with_membership(statuses: Sequence[NodeStatus], reports: Mapping[str, Mapping[str, str]]) -> list[NodeStatus]:
-    """Fill in each node's membership from its leader's report, because a node may not know that it was removed.
+    """Fill in each node's `membership` as its group's leader reports it, because a removed node may not know of its
+    removal.
 
-    `reports` maps the name of each responding node to its runtime information.
+    `reports` maps the name of each responding node to its GET_BROKER_RUNTIME_INFO response.
     """
     leaders: dict[str | None, NodeStatus] = {}
     for status in statuses:
@@ -211,9 +220,9 @@ def with_membership(statuses: Sequence[NodeStatus], reports: Mapping[str, Mappin
 
 
 def with_problems(statuses: Sequence[NodeStatus], reports: Mapping[str, Mapping[str, str]]) -> list[NodeStatus]:
-    """Fill in `problem` for running members that are disconnected from their group.
+    """Fill in `problem` for each node that is running but disconnected from its Raft group.
 
-    `reports` maps the name of each responding node to its runtime information.
+    `reports` maps the name of each responding node to its GET_BROKER_RUNTIME_INFO response.
     """
     problems: dict[str, str] = {}
     for group in dict.fromkeys(status.group for status in statuses):
@@ -223,8 +232,10 @@ def with_problems(statuses: Sequence[NodeStatus], reports: Mapping[str, Mapping[
 
 
 def _problems_of(members: Sequence[NodeStatus], reports: Mapping[str, Mapping[str, str]]) -> dict[str, str]:
-    """Return the connection problems in one Raft group, by node name. If the group has no leader, only failed
-    handshakes are reported."""
+    """Describe the broken connections between the nodes of one Raft group. Return {node name: description}.
+
+    If the group has no leader, a connection is reported only if its handshake failed.
+    """
     # A node's name is its id, with a prefix in every group but the first.
     by_id = {status.name.rpartition("-")[2]: status for status in members}
     leader = leader_among(members)

@@ -47,19 +47,22 @@ RESTART_AFTER_FAILED_STARTS_S = 10.0
 FAILED_STARTS_MAX = 5
 """After this many consecutive failed starts, the restart delay rises to RESTART_AFTER_FAILED_STARTS_S."""
 READY_WITHIN_S = 30.0
-"""Startup fails after this long without progress. The total may be longer on a busy machine or with a long log."""
+"""Startup fails after this many seconds without progress. As long as the nodes make progress, it may take longer."""
 PROGRESS_LOOK_S = 0.5
 WORK_CPU_S = 0.5
-"""A starting node counts as making progress each time it has used this much more CPU time."""
+"""A starting node counts as making progress while it uses CPU time, measured in steps of this many seconds."""
 STOP_WITHIN_S = 8.0
 DOUBLED_WITHIN_S = 0.5
 MENDING = frozenset({"repairing", "installing"})
-"""Log states in which a node is fetching data from its peers. The startup timeout does not apply to them."""
+"""The states that a node reports while it fetches log data from its peers.
+
+A group that has no leader because of such a node does not make startup fail.
+"""
 EVENTS_KEPT = 200
 LOG_TAIL_LINES = 8
 LOG_TAIL_BYTES = 4096
 STDERR_BYTES = 1 << 20
-"""A node's stderr file is rotated at its next start if it exceeds this size, so a crash loop cannot fill the disk."""
+"""Size above which a node's stderr file is rotated when the node starts, so that a crash loop cannot fill the disk."""
 
 State = Literal["starting", "up", "down"]
 
@@ -104,7 +107,7 @@ class _Slot:
     spawn_error: str | None = None
     """The error from the last attempt to spawn the node's process, if it failed."""
     wake: trio.Event = field(factory=trio.Event)
-    """Set to cut the restart delay short, when a restart or shutdown is requested."""
+    """Set to end the wait before the node's automatic restart early, because a restart or shutdown was requested."""
     ready: trio.Event = field(factory=trio.Event)
     """Set when the current process is ready."""
 
@@ -151,7 +154,7 @@ class Supervisor:
         self.ready = trio.Event()
         """Set once every node is up and each Raft group either has a leader or is repairing its logs."""
         self.notice = ""
-        """A message about Raft groups that still had no leader when `ready` was set, or ""."""
+        """A message for the operator if a Raft group still had no leader when startup finished, and otherwise ""."""
         self.events: deque[Event] = deque(maxlen=EVENTS_KEPT)
         self._env = env
         self._restarts = restarts_dead_nodes
@@ -211,7 +214,8 @@ class Supervisor:
     def request_stop(self) -> None:
         """Request a graceful shutdown. A second request kills the nodes immediately.
 
-        Requests within DOUBLED_WITHIN_S count as one, because a launcher such as `uv run` may duplicate a Ctrl-C.
+        Requests less than `DOUBLED_WITHIN_S` seconds apart count as one, because a launcher such as `uv run` may
+        deliver one Ctrl-C twice.
         """
         now = self._env.clock.monotonic()
         if self._stop_requested.is_set() and now - self._stop_requested_at > DOUBLED_WITHIN_S:
@@ -225,8 +229,11 @@ class Supervisor:
         self._slots[name].wake.set()
 
     def format_at_next_start(self, name: str) -> None:
-        """Pass --format instead of --join at a broker's next start. Chaos tests use this to simulate an operator's
-        mistake."""
+        """Make a broker create a new log at its next start (--format), instead of copying the log from its peers
+        (--join).
+
+        Chaos tests use this to simulate an operator's mistake.
+        """
         self._slots[name].is_format_requested = True
 
     def missing(self) -> str:
@@ -278,8 +285,10 @@ class Supervisor:
         scope.cancel()
 
     async def _wait_ready(self) -> None:
-        """Wait for startup to finish. Raises NotReadyInTime if it stalls, unless the nodes are only repairing their
-        logs."""
+        """Wait for startup to finish.
+
+        Raises NotReadyInTime if startup stalls, unless the only cause is that nodes are repairing their logs.
+        """
         if not await self._is_ready_in_time():
             self.notice = await self._why_not_ready()
         assert self._identity is not None
@@ -307,9 +316,10 @@ class Supervisor:
         return False
 
     def _progress(self) -> tuple[object, ...]:
-        """Return a snapshot of startup progress: the CPU time of starting nodes, and the number of leaderless groups.
+        """Return a value that changes whenever startup makes progress.
 
-        Restarted nodes are left out, so that a crash loop does not count as progress.
+        It consists of the CPU time of each starting node and the number of Raft groups without a leader. Restarted
+        nodes are left out, so that a crash loop does not count as progress.
         """
         work = [
             int(cpu_seconds(slot.child.pid) / WORK_CPU_S)
@@ -319,8 +329,10 @@ class Supervisor:
         return work, len(self._leaderless())
 
     async def _why_not_ready(self) -> str:
-        """Explain a stalled startup. Return a notice if log repair is the only cause, and otherwise raise
-        NotReadyInTime."""
+        """Raise NotReadyInTime with the reason why startup has stalled.
+
+        If the only reason is that nodes are repairing their logs, return a message for the operator instead.
+        """
         late = [slot.node.name for slot in self._slots.values() if not slot.ready.is_set()]
         if late:
             names = ", ".join(late)
@@ -498,7 +510,7 @@ class Supervisor:
         return arguments
 
     async def _read_events(self, slot: _Slot, child: Child) -> None:
-        """Handle the child's event lines until it closes the pipe."""
+        """Read and handle the JSON events that a node's process writes to its pipe, until the pipe is closed."""
         pending = b""
         async for chunk in child.events:
             *lines, pending = (pending + chunk).split(b"\n")
@@ -642,7 +654,10 @@ def _retry_advice() -> str:
 
 
 def _describe_repairs(view: GroupView) -> str:
-    """Describe which nodes of a leaderless group are repairing their logs and what they wait for, or return ""."""
+    """Describe which nodes of a leaderless Raft group are repairing their logs, and what each is waiting for.
+
+    Returns "" if no node is repairing its log.
+    """
     reports = [node.report for node in view.responding if node.report is not None]
     repairing = [each for each in reports if each["state"] in MENDING]
     if not repairing:

@@ -1,4 +1,7 @@
-"""Assigns broker ports for `up --port-base`, leaving room for RocketMQ's VIP channel on each broker's port minus 2."""
+"""Chooses broker ports for `up --port-base` so that each broker can also open RocketMQ's VIP channel.
+
+The VIP channel is a second client port, which is always 2 below the broker's main port.
+"""
 
 from __future__ import annotations
 
@@ -8,10 +11,10 @@ from quorate.cluster.config import PORTS_PER_CLUSTER, VIP_PORT_BELOW, Address, C
 
 
 def with_vip_room(config: ClusterConfig, known: ClusterConfig | None) -> ClusterConfig:
-    """Reassign broker ports within the --port-base range so that each port minus 2 is free for RocketMQ's VIP channel.
+    """Return `config` with broker ports chosen so that the port 2 below each one is free for RocketMQ's VIP channel.
 
-    Returns `config` unchanged if the range is too small. Brokers in `known`, the previous configuration, keep their
-    ports.
+    All ports stay within the --port-base range. If the range is too small, `config` is returned unchanged. `known` is
+    the previous configuration, if any, and its brokers keep their ports.
     """
     base = config.namesrvs[0].listen.port
     taken = {address.port for namesrv in config.namesrvs for address in (namesrv.listen, namesrv.peer) if address}

@@ -9,8 +9,10 @@ from collections.abc import Callable, Sequence
 from quorate.remoting.message import MessageQueue
 
 Strategy = Callable[[str, Sequence[MessageQueue], Sequence[str]], list[MessageQueue]]
-"""A function (own client id, all queues, all client ids) that returns this client's queues. Input order is
-irrelevant."""
+"""A rebalance strategy: a function that returns the queues that are assigned to this client.
+
+Its arguments are this client's id, all queues and all client ids. The order within the two lists does not matter.
+"""
 
 
 def _position(client_id: str, client_ids: Sequence[str]) -> tuple[int, list[str]]:
@@ -19,7 +21,10 @@ def _position(client_id: str, client_ids: Sequence[str]) -> tuple[int, list[str]
 
 
 def average(client_id: str, queues: Sequence[MessageQueue], client_ids: Sequence[str]) -> list[MessageQueue]:
-    """AVG strategy: assign contiguous blocks. With n queues and m members, the first n mod m get one extra."""
+    """RocketMQ's AVG strategy: give each member a contiguous block of queues.
+
+    If the queues do not divide evenly, the first members get one extra queue each.
+    """
     index, members = _position(client_id, client_ids)
     if index < 0 or not queues:
         return []
@@ -45,7 +50,10 @@ def _ring_position(text: str) -> int:
 
 
 def consistent_hash(client_id: str, queues: Sequence[MessageQueue], client_ids: Sequence[str]) -> list[MessageQueue]:
-    """CONSISTENT_HASH strategy: hash each queue's Java string form onto a ring with ten virtual nodes per member."""
+    """RocketMQ's CONSISTENT_HASH strategy: assign queues by consistent hashing, with ten virtual nodes per member.
+
+    A queue is hashed as the text that Java's `MessageQueue.toString` returns.
+    """
     index, members = _position(client_id, client_ids)
     if index < 0:
         return []

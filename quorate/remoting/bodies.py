@@ -1,7 +1,7 @@
 """The JSON bodies of remoting requests and responses, and their codecs.
 
-Encoding follows Java: members are sorted by name and None is omitted. Decoding is as lenient as Java's (see
-`quorate.remoting.lenient`).
+As in RocketMQ's Java code, encoding sorts the fields by name and omits those that are None. Decoding accepts the same
+loosely typed input as the Java code (see `quorate.remoting.lenient`).
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ INFLATED_LIMIT_BYTES = 16 * 1024 * 1024
 
 
 class Body(msgspec.Struct, kw_only=True, rename="camel"):
-    """Base class of bodies whose JSON members are named in camel case."""
+    """Base class of request and response bodies whose JSON field names are in camel case."""
 
 
 Int = Annotated[int, JAVA_INT]
@@ -63,7 +63,7 @@ def decode_body(data: bytes | memoryview | str, kind: type[B]) -> B:
 
 
 def to_plain(value: Any) -> Any:
-    """Convert structs recursively to dicts with sorted keys, omitting None members."""
+    """Convert structs recursively to dicts with sorted keys, omitting fields that are None."""
     if isinstance(value, MessageQueue):
         return queue_object(value)
     if isinstance(value, msgspec.Struct):
@@ -82,7 +82,10 @@ def to_plain(value: Any) -> Any:
 
 
 def encode_body(value: Any, *, raw_keys: bool = True, ascii_only: bool = False) -> bytes:
-    """Encode a struct of this module, or plain values, as Java does."""
+    """Encode a struct of this module, or plain values, as JSON in the same way as RocketMQ's Java code.
+
+    With `raw_keys`, map keys that are numbers or queues are left unquoted. `ascii_only` escapes non-ASCII characters.
+    """
     if isinstance(value, TopicConfigSerializeWrapper) and not ascii_only:
         return msgspec.json.encode(_all_topics(value), order="sorted")
     return dumps(to_plain(value), raw_keys=raw_keys, ascii_only=ascii_only)
@@ -269,7 +272,10 @@ class TopicConfig(Body):
     attributes: dict[str, str] = {}
 
     def to_text(self) -> str:
-        """Return the text form used in compressed registrations, which omits `order` and `topic_sys_flag`."""
+        """Return the text form that a broker uses for this topic in a compressed REGISTER_BROKER request.
+
+        It omits `order` and `topic_sys_flag`.
+        """
         attributes = dumps(self.attributes, raw_keys=False).decode()
         return (
             f"{self.topic_name} {self.read_queue_nums} {self.write_queue_nums} {self.perm}"
@@ -278,7 +284,7 @@ class TopicConfig(Body):
 
     @classmethod
     def from_text(cls, text: str) -> TopicConfig:
-        """Parse the output of `to_text`, in which the attributes are optional. Raises BodyError."""
+        """Parse the output of `to_text`. The topic's `attributes` may be missing from the text. Raises BodyError."""
         parts = text.split(" ", 5)
         if len(parts) < 5:
             raise BodyError(f"topic in text form has {len(parts)} parts: {text[:80]!r}")
@@ -297,8 +303,10 @@ class TopicConfig(Body):
 
 
 class TopicConfigSerializeWrapper(Body):
-    """All topics of a broker. The three mapping fields are for RocketMQ's static topics, and Quorate leaves them
-    empty."""
+    """The settings of all topics of a broker.
+
+    Three fields describe the queue mappings of RocketMQ's static topics. Quorate leaves those fields empty.
+    """
 
     topic_config_table: dict[str, TopicConfig] = {}
     data_version: DataVersion = DataVersion()
@@ -359,9 +367,10 @@ class GetBrokerMemberGroupResponseBody(Body):
 
 
 def encode_topic_route(route: TopicRouteData, *, standard_json: bool) -> bytes:
-    """Encode a topic route as standard JSON (quoted keys, ASCII only) or in fastjson's dialect.
+    """Encode a topic route as JSON.
 
-    Clients before 4.9.4 need fastjson's dialect, without whitespace.
+    With `standard_json`, all keys are quoted and the text is ASCII. Otherwise the format is that of Java's fastjson
+    library, without whitespace, which RocketMQ clients before 4.9.4 need.
     """
     if not standard_json:
         return encode_body(route, raw_keys=True)
@@ -380,8 +389,11 @@ def register_body_crc(data: bytes) -> int:
 
 
 def _all_topics(wrapper: TopicConfigSerializeWrapper) -> dict[str, Any]:
-    """Return the wrapper's non-null fields as a shallow dict. The recursive `to_plain` would block the broker for half
-    a second with thousands of topics."""
+    """Return the fields of `wrapper` that are not None, as a dict, without converting nested values.
+
+    This replaces the recursive `to_plain`, which would block the broker for half a second if there are thousands of
+    topics.
+    """
     names = zip(wrapper.__struct_encode_fields__, wrapper.__struct_fields__, strict=True)
     members = {wire: getattr(wrapper, name) for wire, name in names}
     return {wire: member for wire, member in members.items() if member is not None}
@@ -413,7 +425,8 @@ def encode_register_broker(body: RegisterBrokerBody, *, compressed: bool = False
 
 
 def _decode_plain_registration(raw: bytes) -> RegisterBrokerBody:
-    """Decode an uncompressed registration. Strict JSON, which Quorate's brokers send, takes a fast path."""
+    """Decode an uncompressed REGISTER_BROKER body, with a fast path for the standard JSON that Quorate's brokers
+    send."""
     try:
         return msgspec.json.decode(raw, type=RegisterBrokerBody)
     except msgspec.MsgspecError:
@@ -566,7 +579,11 @@ def decode_topic_stats(data: bytes | memoryview | str) -> TopicStatsTable:
 
 
 def decode_reset_offset(data: bytes | memoryview | str) -> ResetOffsetBody:
-    """Decode a ResetOffsetBody whose table has object keys, string keys, or the list form of the C++ client."""
+    """Decode a ResetOffsetBody in any of its three wire formats.
+
+    The offset table may be a map whose keys are JSON objects, a map whose keys are strings, or a list (as in the C++
+    client).
+    """
     return ResetOffsetBody(offset_table=_queue_table(_members(data).get("offsetTable"), int))
 
 
@@ -657,9 +674,9 @@ class TopicConfigList(Body):
 
 
 class LogicQueueMappingItem(Body):
-    """One offset range of a logical queue in a RocketMQ static topic.
+    """One offset range of a queue in a RocketMQ static topic, whose queues can move between brokers.
 
-    Each remapping of the queue adds an item with a higher generation number, `gen`.
+    Each move adds an item with a higher generation number, `gen`.
     """
 
     gen: int = 0
@@ -667,7 +684,7 @@ class LogicQueueMappingItem(Body):
 
 
 class TopicQueueMappingDetail(Body):
-    """The logical queues of a static topic that one broker hosts. Only the fields that Quorate validates are
+    """Lists which queues of a RocketMQ static topic one broker hosts. Only the fields that Quorate validates are
     decoded."""
 
     hosted_queues: dict[int, list[LogicQueueMappingItem]] = {}
@@ -734,7 +751,7 @@ class MessageQueueAssignment(Body):
 
 
 class QueryAssignmentResponseBody(Body):
-    """Response body of QUERY_ASSIGNMENT. None means that the consumer should keep its current queues."""
+    """Response body of QUERY_ASSIGNMENT. If the list of assignments is None, the consumer keeps its current queues."""
 
     message_queue_assignments: list[MessageQueueAssignment] | None = []
 
@@ -747,7 +764,7 @@ class SetMessageRequestModeRequestBody(Body):
 
 
 class BatchAck(msgspec.Struct, kw_only=True):
-    """Acknowledges messages of one popped batch. The short field names are those on the wire."""
+    """An acknowledgement of several messages from one POP response. On the wire, the fields have abbreviated names."""
 
     consumer_group: str = msgspec.field(name="c")
     topic: str = msgspec.field(name="t")
