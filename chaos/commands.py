@@ -1,7 +1,15 @@
-"""The `quorate chaos` command group and its simulator commands. `live/commands.py` has those for real processes.
+"""The `quorate chaos` command group and its simulator commands.
 
-Exit codes: 0 all invariants held, 1 one was violated, 2 usage error, 3 inconclusive (nothing was elected or committed),
-4 the kit itself failed (a seed gave two different results), 130 interrupted.
+The commands that test real processes are in `live/commands.py`.
+
+Exit codes:
+
+- 0: all invariants held
+- 1: an invariant was violated
+- 2: usage error
+- 3: inconclusive, because no leader was elected or nothing was committed
+- 4: the simulator itself failed, because a seed gave two different results
+- 130: interrupted
 """
 
 from __future__ import annotations
@@ -34,7 +42,7 @@ AUDIT_EVERY = 100
 """To check determinism, one seed in this many is rerun with another PYTHONHASHSEED and must give the same trace."""
 PROGRESS_SECONDS = 10.0
 SHRUNK_MAX = 3
-"""The maximum number of failing seeds that one command shrinks."""
+"""The maximum number of failing seeds that one command shrinks (reduces to a minimal failing scenario)."""
 NARRATIVE_LINES = 12
 
 
@@ -59,7 +67,7 @@ for _command in (*COMMANDS, selftest_command):
 
 
 def _engine(name: str) -> Engine:
-    """Import and return the engine "core" or "full", without importing the other one."""
+    """Import and return the simulator engine `name`, which is "core" or "full". The other engine is not imported."""
     if name == "full":
         from chaos.sim.full.run import FULL
 
@@ -70,13 +78,16 @@ def _engine(name: str) -> Engine:
 
 
 def _play_seed(name: str, seed: int) -> SeedResult:
-    """Run one seed on the engine `name`. Safe to call in a worker process."""
+    """Simulate one seed with the simulator engine `name`, "core" or "full". Safe to call in a worker process."""
     engine = _engine(name)
     return engine.play(engine.draw(seed))
 
 
 def _play_again(name: str, seeds: Sequence[int]) -> list[str]:
-    """Rerun the seeds in a fresh process with another PYTHONHASHSEED, and return their trace hashes."""
+    """Rerun the seeds in a fresh process with another PYTHONHASHSEED, and return a hash of each run's event trace.
+
+    The caller compares these hashes with those of the first runs, to check that the simulator is deterministic.
+    """
     if not seeds:
         return []
     return [result.trace_hash for result in map_in_processes(partial(_play_seed, name), seeds, 1)]
@@ -131,9 +142,9 @@ class _Tally:
         return f"{before}{met} of {len(self.reached)} states" if self.reached else ""
 
     def audited(self, again: Sequence[str]) -> None:
-        """Record which of the rerun seeds were not deterministic.
+        """Record and print the seeds whose second run differed from their first, which shows nondeterminism.
 
-        `again` holds the trace hashes of the reruns, in the order of the seeds in `to_audit`.
+        `again` holds a hash of each second run's event trace, in the order of the seeds in `self.to_audit`.
         """
         pairs = zip(self.to_audit.items(), again, strict=True)
         self.unstable = [seed for (seed, first), second in pairs if first != second]
@@ -237,9 +248,10 @@ def _is_seed(what: str) -> bool:
 
 
 def _scenario_of(what: str, *, is_full: bool) -> Scenario:
-    """Return the scenario for `what`, which is a seed or the path of a scenario file. Raises UsageError.
+    """Return the scenario for the argument `what`, which is a seed or the path of a scenario file. Raises UsageError.
 
-    For a seed, `is_full` selects the full engine instead of the core engine. A file names its own engine.
+    For a seed, `is_full` selects the simulator engine: "full" (real servers) instead of "core" (only the Raft
+    algorithm). A scenario file specifies its engine itself.
     """
     from chaos.sim.scenario_file import read_scenario
     from quorate.runtime.real import real_env
@@ -324,9 +336,10 @@ def shrink(what: str, out: str | None, is_full: bool) -> None:
 
 
 def _report_shrunk(scenario: Scenario, path: str, *, file: str | None = None, on_stderr: bool = False) -> Shrunk | None:
-    """Shrink a scenario, write it to `path` and print a summary. Return None if the scenario does not fail.
+    """Minimize a failing scenario, write the result to `path` and print a summary.
 
-    `file` is the file that the scenario was read from, or None if it was drawn from a seed.
+    Return None if the scenario does not fail. `file` is the path that the scenario was read from, or None if the
+    scenario was generated from a seed.
     """
     from chaos.sim.scenario_file import write_scenario
     from chaos.sim.shrink import Shrinker

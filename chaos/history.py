@@ -81,9 +81,10 @@ class Received(Event, tag="received", frozen=True):
     times: int = 0
     """The redelivery count."""
     invisible_for: float = 0.0
-    """With POP, the remaining seconds for which the message is certain to be hidden from the rest of the group.
+    """With POP, how many more seconds the message is certain to stay hidden from the group's other consumers.
 
-    The pop's response time is subtracted, so the value can be 0. All messages of one pop have the same `at`.
+    This is the requested invisible time minus the duration of the POP request, so it can be 0. All messages of one POP
+    response have the same timestamp `at`.
     """
 
 
@@ -99,7 +100,7 @@ class Prolonged(Event, tag="prolonged", frozen=True):
     group: str
     outcome: Outcome
     invisible_for: float = 0.0
-    """The remaining invisible time in seconds, as in `Received.invisible_for`."""
+    """How many more seconds the message is certain to stay hidden from the group's other consumers."""
 
 
 class Acknowledging(Event, tag="acknowledging", frozen=True):
@@ -122,11 +123,11 @@ class Removed(Event, tag="removed", frozen=True):
 
 
 class Overfull(Event, tag="overfull", frozen=True):
-    """Event: a disk was so full that brokers may have deleted pending half messages and delayed messages."""
+    """Event: a disk was so full that brokers may have deleted undelivered transactional or delayed messages."""
 
 
 class Misdated(Event, tag="misdated", frozen=True):
-    """Event: a leader's wall clock was stepped, so delayed messages sent before time `before` may arrive early."""
+    """Event: a leader's wall clock has jumped. Delayed messages sent before the time `before` may now arrive early."""
 
     before: float
 
@@ -141,7 +142,10 @@ class Stored(Event, tag="stored", frozen=True):
 
 
 class ReadToTheEnd(Event, tag="read to the end", frozen=True):
-    """Event: the scan of a topic at the end of the run is complete. Each message has produced a `Stored` event."""
+    """Event: the scan of a topic at the end of the run is complete.
+
+    A `Stored` event has been recorded for every message in the topic.
+    """
 
     topic: str
 

@@ -11,7 +11,7 @@ from chaos.checkers.verdict import Verdict
 from chaos.history import Acknowledged, Acknowledging, Event, Received
 
 REPEATED_S: Final = 0.1
-"""If an offset commit took at least this many seconds, the client may have sent it to two brokers."""
+"""An offset commit that took at least this many seconds may have been retried, and so may take effect twice."""
 
 
 @define(eq=False)
@@ -23,14 +23,17 @@ class _Place:
     committed: Received | None = None
     """The last message whose offset was definitely committed."""
     late: dict[int, Received] = Factory(dict)
-    """Offset commits that were retried or got no response. They may still take effect, even after later commits."""
+    """The commits that were retried or got no response, as {committed offset: last message before that offset}.
+
+    Such a commit may still take effect after a later one, and so move the group's offset back.
+    """
     begun_at: float = 0.0
 
 
 class OffsetsKept(SequentialReadChecker):
     """Checks that a consumer group skips no message, and never receives a message below its committed offset.
 
-    Each queue has one reader. An `Acknowledged` event stands for an offset commit.
+    It assumes that each queue has one consumer, and treats an `Acknowledged` event as an offset commit.
     """
 
     name: ClassVar[str] = "offsets"
@@ -39,7 +42,7 @@ class OffsetsKept(SequentialReadChecker):
         super().__init__(group)
         self._places: dict[Queue, _Place] = {}
         self._queue_of: dict[str, Queue] = {}
-        """The queue of each reader."""
+        """The queue that each consumer reads, by consumer name."""
         self._commits = 0
         self._again = 0
 

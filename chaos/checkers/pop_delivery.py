@@ -17,24 +17,27 @@ class _Open:
     event: Event
     """The latest event about the message."""
     since: int
-    """The number of the newest message that had been sent when `event` happened."""
+    """The number of the most recently sent message at the time of `event`. Messages are numbered in send order."""
     is_stored: bool = False
     is_ending: bool = False
     """Whether an acknowledgement is in flight."""
 
 
 class PopDelivery(Checker):
-    """Checks that every successfully sent message reaches the group, and is redelivered until it is acknowledged.
+    """Checks that a POP consumer group receives every stored message, and receives it again until it is acknowledged.
 
-    Messages that retention has deleted are exempt. At the end of a run, consumers must acknowledge all that they
-    receive.
+    Messages that retention has deleted are exempt. The check assumes that, at the end of a run, the consumers
+    acknowledge every message that they receive.
     """
 
     name: ClassVar[str] = "pop-delivery"
 
     def __init__(self, group: str, topic: str, *, is_ordered: bool = False) -> None:
-        """Set `is_ordered` if the group uses ordered POP, which redelivers from the original queue, not a retry
-        topic."""
+        """Create a checker for the messages that `group` pops from `topic`.
+
+        Set `is_ordered` if the group uses ordered POP, which redelivers from the original queue instead of a retry
+        topic.
+        """
         super().__init__()
         self._is_ordered = is_ordered
         self._group = group

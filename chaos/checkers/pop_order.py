@@ -17,13 +17,14 @@ class _InFlight:
     received: Received
     since: float
     invisible_for: float
-    """The seconds after `since` for which the message stays in flight, unless it is acknowledged."""
+    """The message's invisible time in seconds, counted from the time `since`."""
 
 
 class PopOrder(Checker):
-    """Checks that two messages of a queue are only in flight together if one pop returned both.
+    """Checks that ordered POP delivers the messages of each queue in order.
 
-    Also checks that first deliveries come in offset order.
+    Two messages of a queue may be in flight (delivered but unacknowledged) together only if the same POP response
+    contained both. First deliveries must come in offset order.
     """
 
     name: ClassVar[str] = "pop-order"
@@ -39,8 +40,11 @@ class PopOrder(Checker):
         """The delivery with the highest offset in each queue."""
         self._received = 0
         self._given: set[int] = set()
-        """Messages that the group has received. A redelivery count of 0 does not prove a first delivery, because an
-        ordered pop can reset the count."""
+        """The numbers of the messages that the group has received at least once.
+
+        This set tells first deliveries from redeliveries. The redelivery count cannot, because ordered POP may reset it
+        to 0.
+        """
 
     def feed(self, event: Event) -> None:
         match event:

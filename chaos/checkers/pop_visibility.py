@@ -20,7 +20,7 @@ class _Delivery:
     received: Received
     since: float
     invisible_for: float
-    """The seconds after `since` during which the message must not be redelivered."""
+    """The message's invisible time in seconds, counted from the time `since`. An earlier redelivery is a violation."""
 
 
 class PopVisibility(Checker):
@@ -42,7 +42,7 @@ class PopVisibility(Checker):
         self._deliveries: dict[int, _Delivery] = {}
         """The latest delivery of each message that may still be redelivered."""
         self._done_at: dict[int, float] = {}
-        """The time of each acknowledgement that completed within the invisible time."""
+        """For each message that was acknowledged within its invisible time, the time of the acknowledgement."""
         self._returns = 0
 
     def feed(self, event: Event) -> None:

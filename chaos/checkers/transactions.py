@@ -17,7 +17,10 @@ class TransactionsSettled(Checker):
         self._open: dict[int, Sending] = {}
         """Transactions that no producer has committed or rolled back yet."""
         self._stored: dict[int, Sent] = {}
-        """Undecided transactions whose half message was acknowledged. A check-back must eventually come for each."""
+        """Undecided transactions whose half message the broker has stored.
+
+        The broker must eventually ask the producer for the outcome of each (a check-back).
+        """
         self._to_come: dict[int, Deciding] = {}
         """Committed transactions whose message has not been received yet."""
         self._never: dict[int, Event] = {}

@@ -25,7 +25,7 @@ class Violation:
 class Verdict:
     checker: str
     outcome: Literal["valid", "broken", "unknown"]
-    """"unknown" means that the run is inconclusive."""
+    """"valid" if the invariant held, "broken" if it was violated, and "unknown" if the run was inconclusive."""
     sentence: str
     numbers: Mapping[str, float] = field(factory=dict)
     violations: tuple[Violation, ...] = ()
@@ -47,14 +47,18 @@ class Checker(ABC):
         self.clocks_differ = 0.0
         """The tolerated clock drift, as a fraction of a duration."""
         self.early_seconds = 0.0
-        """The seconds by which a delay may end early, in addition to the drift."""
+        """How many seconds early a delayed message or a redelivery may come, on top of the tolerance for clock
+        drift."""
 
     @abstractmethod
     def feed(self, event: Event) -> None:
         """Process the next event of the history. Called for every kind of event."""
 
     def awaited(self) -> str | None:
-        """Describe what must still happen before the run may end, or return None. Called often, so it must be cheap."""
+        """Describe an event that this checker is still waiting for, such as a delivery, or return None.
+
+        A run waits for these events before it ends. It polls this method often, so the method must be cheap.
+        """
         return None
 
     @abstractmethod
@@ -62,7 +66,7 @@ class Checker(ABC):
         """Return the verdict. Called after all faults have ended and consumers had time to receive everything."""
 
     def shortest(self, seconds: float) -> float:
-        """Return the shortest time that a delay of `seconds` may take without counting as early."""
+        """Return the shortest acceptable duration of a delay of `seconds`, after subtracting the clock tolerances."""
         return seconds * (1 - self.clocks_differ) - self.early_seconds
 
     def verdict(self, sentence: str, numbers: dict[str, float], *, has_evidence: bool) -> Verdict:

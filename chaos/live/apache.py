@@ -33,7 +33,7 @@ POLL_S: Final = 0.02
 REQUEST_TIMEOUT_S: Final = 1.0
 READY_WITHIN_S: Final = 180.0
 HEAP: Final = "1g"
-"""The heap of each broker. Apache's start script asks for 8 GiB, which is too much for three on a small machine."""
+"""The JVM heap size of each broker. Apache's default of 8 GiB is too much for three brokers on a small machine."""
 DIRECT_MEMORY: Final = "2g"
 DISK_BYTES: Final = 8 << 30
 POSSIBLE: Final = frozenset({"kill", "pause", "restart", "power-cut"})
@@ -131,18 +131,18 @@ def validate_scenario(files: Files, jars: str, scenario: Scenario, kinds: Iterab
 
 
 class _Power(Disks):
-    """Replaces the `Disks` fault injector for Apache's brokers. It supports only power cuts."""
+    """The disk fault injector for Apache's brokers. Unlike `Disks`, it supports only power cuts."""
 
     def __init__(self) -> None:
         self.is_cut = False
 
     def boot_anew(self) -> None:
-        """Make the next SIGKILL also simulate a power cut on the killed nodes."""
+        """Request a power cut: the next nodes to get SIGKILL also lose their unsynced writes."""
         self.is_cut = True
 
 
 class ApacheCluster(Cluster):
-    """A cluster of Apache's servers. A node that dies stays down until its fault ends."""
+    """A cluster of Apache RocketMQ's servers. A killed node is restarted only when the fault that killed it ends."""
 
     is_ours = False
 

@@ -1,7 +1,7 @@
-"""Uses a cluster that `quorate up` already runs on this host as the cluster under test.
+"""Runs chaos tests on a cluster that the user has already started on this host with `quorate up`.
 
-The supervisor is another process, so the kit reads the running nodes from DATA/up.json and asks the brokers for their
-roles.
+That command supervises the nodes from another process. This module therefore reads the list of running nodes from
+up.json in the cluster's data directory, and asks the brokers for their Raft roles.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ POLL_S: Final = 0.02
 REQUEST_TIMEOUT_S: Final = 0.5
 HEALS_WITHIN_S: Final = 30.0
 POSSIBLE: Final = frozenset({"kill", "pause", "restart", "transfer"})
-"""The kinds of fault that need only signals and requests, and that leave the data intact."""
+"""The kinds of fault that are allowed on a user's running cluster. They leave its data intact."""
 
 
 @frozen
@@ -86,7 +86,7 @@ class RunningCluster(Cluster):
         self._target = target
         self._undo = undo
         self._hit: dict[str, ProcessId] = {}
-        """The processes that were signalled to exit, kept until their nodes have restarted."""
+        """For each node that was signalled to exit and has not restarted yet, the process that got the signal."""
         self._leader: tuple[int, str] | None = None
         """The term and name of the latest known leader."""
 
@@ -99,7 +99,7 @@ class RunningCluster(Cluster):
         return self._target.state.namesrv
 
     def state(self) -> UpState:
-        """Read the supervisor's current state. Raises ClusterError."""
+        """Read the cluster state that the `quorate up` process last wrote to up.json. Raises ClusterError."""
         return find_cluster(self.env.files, self.data).state
 
     def nodes(self) -> Mapping[str, RunningNode]:
@@ -182,7 +182,10 @@ class RunningCluster(Cluster):
 
 @asynccontextmanager
 async def attached_cluster(env: Env, target: Target, scenario: Scenario, history: History) -> AsyncIterator[Cluster]:
-    """Attach to a running cluster for the duration of the block, then undo all changes. Raises ClusterError."""
+    """Use a running cluster for the duration of the `async with` block. Raises ClusterError.
+
+    On exit, the cluster is restored: paused nodes resume, killed nodes restart, and the test topics are deleted.
+    """
     with alone(env.files, target.layout):
         undo = Undo.read(env.files, target.layout)
         await undo.heal(env, target.state)

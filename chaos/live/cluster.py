@@ -36,7 +36,10 @@ SEGMENT_BYTES: Final = 16 << 20
 
 
 class Cluster:
-    """A cluster that the kit has started. A node that dies stays down until its fault ends."""
+    """A cluster that was started for one chaos run.
+
+    A killed node is restarted only when the fault that killed it ends.
+    """
 
     is_ours: ClassVar[bool] = True
     """Whether the brokers are Quorate's rather than Apache's."""
@@ -66,7 +69,7 @@ class Cluster:
         return [name for name, node in self.nodes().items() if node.kind == "broker"]
 
     def leader(self) -> str | None:
-        """Return the last reported leader of the first Raft group."""
+        """Return the name of the node that was last reported as the leader of the cluster's first Raft group."""
         return self._supervisor.leader_of(self.config.groups[0].name)
 
     def folder(self, name: str) -> str:
@@ -142,10 +145,11 @@ async def running_cluster(
     faults: Mapping[str, Any] | None = None,
     links: Links | None = None,
 ) -> AsyncIterator[Cluster]:
-    """Run a cluster in the empty directory `data` for the duration of the block, and record its node events.
+    """Run a cluster in the empty directory `data` for the duration of the `async with` block.
 
-    `faults` are the initial disk faults of every broker; None disables disk fault injection for the whole run. Network
-    faults require `links`. Raises ConfigError or ClusterError.
+    Node starts, exits and role changes are recorded in `history`. `faults` holds the initial disk faults of every
+    broker, or is None to disable disk fault injection. `links` is the network fault injector, if the run needs one.
+    Raises ConfigError or ClusterError.
     """
     with take_ports() as base, nullcontext() if links is None else links.returning():
         config = shape_config(topology, base)
@@ -184,6 +188,6 @@ async def running_cluster(
 
 
 async def _run_to_the_end(supervisor: Supervisor, nursery: trio.Nursery) -> None:
-    """Run the supervisor, and cancel the nursery's other tasks when it exits."""
+    """Run the supervisor of the node processes. When it exits, cancel the other tasks in `nursery`."""
     await supervisor.run()
     nursery.cancel_scope.cancel()

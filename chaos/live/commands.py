@@ -1,7 +1,13 @@
-"""The commands for real processes: `quorate chaos run`, `heal`, `doctor`, `list` and `compare`.
+"""The chaos commands that test real processes: `quorate chaos run`, `heal`, `doctor`, `list` and `compare`.
 
-Exit codes: 0 all invariants held, 1 one was violated, 2 usage error, 3 inconclusive, 4 the host or the kit failed, 130
-interrupted.
+Exit codes:
+
+- 0: all invariants held
+- 1: an invariant was violated
+- 2: usage error
+- 3: inconclusive
+- 4: the host or the test harness failed
+- 130: interrupted
 """
 
 from __future__ import annotations
@@ -45,7 +51,7 @@ from quorate.runtime.system.stdio import decode_text
 T = TypeVar("T")
 
 EXIT_CODES: Final = {"valid": 0, "unknown": 3, "broken": 1}
-"""The exit code of each outcome, ordered from best to worst. Several runs exit with the code of the worst."""
+"""The exit code of each outcome, from best to worst. A command with several runs uses its worst outcome."""
 EXIT_USAGE: Final = 2
 EXIT_KIT_FAILED: Final = 4
 EXIT_INTERRUPTED: Final = 130
@@ -175,11 +181,11 @@ class RunTarget:
     """The cluster that a scenario runs on, as selected by the command-line options."""
 
     open_cluster: OpenCluster | None = None
-    """Opens the cluster. None means that the kit starts its default cluster."""
+    """A function that starts or attaches to the cluster, or None to start the default local cluster."""
     touches: str = ""
     """A warning for the user that lists what the run may affect in an already running cluster."""
     options: tuple[str, ...] = ()
-    """The command-line options that select this cluster again."""
+    """The command-line options that selected this cluster. The report repeats them in its rerun command."""
 
 
 def _run_target(env: Env, scenario: Scenario, data_path: str | None, jars: str | None, links: str | None) -> RunTarget:
@@ -277,7 +283,7 @@ def _failed(reason: BaseException | None, code: int = EXIT_KIT_FAILED) -> System
 
 
 def _show(event: Event) -> None:
-    """Print one progress line for fault evidence and for important node changes."""
+    """Print a progress line if the event is the observed effect of a fault, or an important change of a node."""
     match event:
         case Evidence():
             click.echo(f"{event.at:7.2f}  {event.by}: {event.what if event.is_there else f'NO EFFECT, {event.what}'}")

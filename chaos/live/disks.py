@@ -1,4 +1,8 @@
-"""Injects disk faults through a plan file that the nodes read while they run (`quorate.runtime.faults`)."""
+"""Injects disk faults into running nodes.
+
+The active faults are written to a file, called the plan file. Each node reads that file while it runs, and simulates
+the faults in its own file operations (see `quorate.runtime.faults`).
+"""
 
 from __future__ import annotations
 
@@ -15,7 +19,8 @@ class Disks:
     """Controls the disk faults of each broker's data directory."""
 
     def __init__(self, files: Files, data: str, plan: str) -> None:
-        """`data` is the cluster's data directory, and `plan` is the path of the plan file."""
+        """`data` is the cluster's data directory. `plan` is the path of the file that lists the faults for the
+        nodes."""
         self._files = files
         self._data = data
         self._plan = plan
@@ -24,20 +29,21 @@ class Disks:
 
     @property
     def environment(self) -> dict[str, str]:
-        """The environment variables that point a node to the plan file."""
+        """The environment variables that tell a node which file lists its disk faults."""
         return {FAULTS_VARIABLE: self._plan}
 
     def start(self, brokers: Sequence[str], faults: Mapping[str, Any], parts: Sequence[str] = ()) -> None:
-        """Write the initial disk faults of all brokers to the plan file.
+        """Give every broker in `brokers` the initial disk faults `faults`.
 
-        `parts` names subdirectories of a broker's data directory whose faults can later be changed separately.
+        `parts` names subdirectories of each broker's data directory. `change` can later set faults on one of these
+        subdirectories alone.
         """
         self._faults = {name: dict(faults) for name in brokers}
         self._faults.update({f"{name}/{part}": dict(faults) for name in brokers for part in parts})
         self.boot_anew()
 
     def boot_anew(self) -> None:
-        """Change the boot id that newly started processes see, as a power cut would."""
+        """Change the simulated kernel boot id, so that nodes started from now on believe that the host has rebooted."""
         self._boots += 1
         self._write()
 

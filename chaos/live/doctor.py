@@ -1,4 +1,4 @@
-"""Probes which kinds of fault this host supports, by trying each on a process or socket that the kit creates."""
+"""Probes which kinds of fault this host supports, by trying each kind on a throwaway process or socket."""
 
 from __future__ import annotations
 
@@ -86,7 +86,7 @@ def _try_limits(program: Program) -> Ability:
 
 
 async def _try_links(env: Env) -> Ability:
-    """Probe whether loopback connections work, as the proxies need, and whether network namespaces are available."""
+    """Probe which ways of injecting network faults work here: TCP proxies on loopback, and network namespaces."""
     try:
         listener = await env.net.listen("127.0.0.1", 0)
         try:
@@ -102,7 +102,7 @@ async def _try_links(env: Env) -> Ability:
 
 
 def _try_disks(env: Env) -> Ability:
-    """Check the free space. Disk faults need nothing else, since the brokers inject them themselves."""
+    """Check that the host has enough free disk space, which is all that disk fault injection requires."""
     free = env.files.free_space(".")[0]
     room = f"{free / 1e9:.1f} GB free in this directory"
     if free < FREE_BYTES:

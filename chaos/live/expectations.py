@@ -11,7 +11,10 @@ from chaos.live.scenario import Expect
 
 
 class ExpectationsMet(Checker):
-    """Checks the availability of the cluster against a scenario's limits, from the moment when the cluster is ready."""
+    """Checks that outages, failed sends and leader changes stay within the limits that the scenario sets.
+
+    Counting begins once the cluster is ready.
+    """
 
     name: ClassVar[str] = "service"
 

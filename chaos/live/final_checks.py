@@ -1,6 +1,6 @@
-"""Checks after a run that the brokers have equal Raft logs, complete key indexes and no file descriptor leaks.
+"""Checks after a run that the brokers have equal Raft logs, can look up messages by key, and leaked no files.
 
-It can also limit how often a broker caught up by copying whole log segments.
+If the scenario sets a limit, it also checks how often a lagging broker caught up by copying whole log segments.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ CHUNK_BYTES: Final = 1 << 20
 LOOKED_UP_MAX: Final = 200
 """The maximum number of messages to look up by key on each broker."""
 OPENED_MAX: Final = 300
-"""The allowed growth of a broker's open descriptors during a run. Most of it is queue files."""
+"""How many more file descriptors a broker may have open after a run than before. Most are for new queue files."""
 FOREVER_MS: Final = 2**62
 CATCH_UP_TIMEOUT_S: Final = 60.0
 POLL_S: Final = 0.1
@@ -86,7 +86,7 @@ async def _wait_for_catch_up(cluster: Cluster) -> str | None:
 
 
 async def _compare_logs(cluster: Cluster, statuses: Mapping[str, Mapping[str, Any]]) -> Verdict:
-    """Check that the logs are byte for byte equal in the committed range that all brokers have."""
+    """Check that the brokers' Raft logs are byte for byte equal, over the committed range that all of them store."""
     begin = max(each["first_position"] for each in statuses.values())
     end = min(each["committed_position"] for each in statuses.values())
     digests = {
@@ -104,7 +104,7 @@ async def _compare_logs(cluster: Cluster, statuses: Mapping[str, Mapping[str, An
 
 
 def digest_of_log(files: Files, folder: str, begin: int, end: int) -> str:
-    """Hash the log bytes from position `begin` to `end`. Each segment file is named after its first position."""
+    """Hash the bytes of the Raft log in `folder`, from byte position `begin` to `end`."""
     digest = blake2b()
     names = sorted(name for name in files.listdir(folder) if name.isdigit())
     for name, following in zip(names, [*map(int, names[1:]), end], strict=True):

@@ -18,7 +18,7 @@ from quorate.cluster.config import ClusterConfig
 from quorate.runtime.env import Env
 
 CLIENTS: Final = "clients"
-"""The endpoint name that stands for all clients."""
+"""The name that stands for all clients when it is the source or destination of a network link."""
 
 Direction = tuple[str, str]
 """A directed link, as (source, destination)."""
@@ -55,7 +55,7 @@ class Counts:
 
 
 class Links(ABC):
-    """The base class of the network backends. Holds the faults and counters of all links of a cluster."""
+    """The base class of the network fault injectors. Holds the faults and traffic counters of each network link."""
 
     def __init__(self, env: Env, rng: Random) -> None:
         self._env = env
@@ -66,7 +66,8 @@ class Links(ABC):
         """The time at which each bandwidth-limited link can take more data."""
 
     def shape(self, direction: Direction, shape: Shape) -> None:
-        """Apply faults to a link from now on, including its open connections."""
+        """Apply the faults in `shape` to the network link `direction`. Connections that are already open are
+        affected."""
         self._shapes[direction] = shape
 
     def heal(self, direction: Direction) -> None:
@@ -77,9 +78,9 @@ class Links(ABC):
 
     @property
     def enter_machine(self) -> Callable[[str], AbstractContextManager[None]] | None:
-        """A function that takes a node's name and returns a context manager that enters its network namespace.
+        """A function for starting a node in its own network namespace, or None if nodes use the host's network.
 
-        It is None if the nodes use the host's network.
+        The function takes a node's name, and returns a context manager that enters that node's namespace.
         """
         return None
 
@@ -92,7 +93,7 @@ class Links(ABC):
 
     @abstractmethod
     async def put_between(self, config: ClusterConfig, nursery: trio.Nursery) -> ClusterConfig:
-        """Set up the links, and return `config` with addresses that use them. Call this before the nodes start.
+        """Route the cluster's traffic through this fault injector. Call this before the nodes start.
 
-        The tasks that carry the traffic run in `nursery`.
+        Return `config` with the addresses that the nodes must use. The tasks that forward the traffic run in `nursery`.
         """

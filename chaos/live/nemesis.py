@@ -1,7 +1,7 @@
-"""Injects the faults of a run on schedule, and records the evidence that each took effect.
+"""Injects the faults of a run on schedule, and records the observed effect of each.
 
-To stay within what the Raft group tolerates, a single-node fault is postponed while too many others are active. A fault
-that destroys data is postponed until all nodes are caught up.
+The Raft group must be able to survive the faults. A fault on a single node is therefore postponed while too many other
+nodes have faults. If the fault destroys data, it is also postponed until all nodes have caught up with the leader.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from chaos.live.targets import MANY, resolve
 POLL_S: Final = 0.05
 UNSHOWN_SHARE_MAX: Final = 0.1
 CHANGED_WITHIN_S: Final = 60.0
-"""The time limit for starting or ending a fault. Ending a kill includes restarting the node."""
+"""The time limit in seconds for starting or ending a fault. It must allow for the restart of a killed node."""
 
 
 class Nemesis:
@@ -37,14 +37,17 @@ class Nemesis:
         self._losable = (len(cluster.brokers()) - 1) // 2
         """The number of broker failures that the group tolerates."""
         self._active: dict[int, Fault] = {}
-        """The active faults, by step number."""
+        """The active faults, keyed by their number in the fault schedule."""
         self._leader = cluster.leader()
         self.ex_leader: str | None = None
         """The node that led before the current leader."""
         self.played: set[int] = set()
-        """The numbers of the scheduled faults that ran. A fault is skipped if it has no target or the time runs out."""
+        """The numbers of the scheduled faults that were injected.
+
+        A fault is skipped if no node matches its target, or if it is postponed past the end of the fault phase.
+        """
         self._shown: Counter[str] = Counter()
-        """For each kind of fault, how often its start or end was confirmed by evidence."""
+        """For each kind of fault, how often starting or ending such a fault had an observable effect."""
         self._unshown: Counter[str] = Counter()
         history.listeners.append(self._on_event)
 
@@ -65,7 +68,8 @@ class Nemesis:
     async def play(self, steps: Sequence[Step], seconds: float) -> None:
         """Inject the scheduled faults in `steps`, and return when all of them have ended.
 
-        `seconds` is the length of the fault phase. A fault that is still postponed at its end is skipped.
+        A fault is postponed while the Raft group could not survive it. It is skipped if it is still waiting `seconds`
+        after this call.
         """
         clock = self._cluster.env.clock
         begin = clock.monotonic()

@@ -37,7 +37,10 @@ JAVA_FOLDER: Final = "java"
 _BUFFER_BYTES: Final = 1 << 16
 
 OpenCluster = Callable[[Scenario, str, History], AbstractAsyncContextManager[Cluster]]
-"""Opens a ready cluster, given the scenario, a data directory, and the history for its node events."""
+"""A function that provides a running cluster as an async context manager.
+
+Its arguments are the scenario, a data directory, and the `History` in which to record the nodes' events.
+"""
 
 
 class HistoryFile:
@@ -86,9 +89,13 @@ async def play(
 ) -> Played:
     """Start a cluster, run and check the scenario, and write the report into `folder`.
 
-    `source` (the scenario's name or path) and `options` appear in the report's rerun command. `open_cluster` replaces
-    the default cluster. If `java` names a directory of jars, Apache's Java client runs the orders workload. The nodes'
-    data is deleted if the run passes. Raises ConfigError or ClusterError.
+    The nodes' data is deleted if the run passes. Raises ConfigError or ClusterError.
+
+    - `source` is the scenario's name or path, and `options` are command-line options. The report uses both to show the
+      command that repeats the run.
+    - `open_cluster`, if given, provides the cluster instead of the default local one.
+    - `java`, if given, is a directory with the jars of Apache's Java client. That client then runs the "orders"
+      workload.
     """
     history = History(env.clock.monotonic)
     env.files.make_dirs(folder)
@@ -134,7 +141,8 @@ def own_cluster(
 ) -> AbstractAsyncContextManager[Cluster]:
     """Start a local cluster for the scenario.
 
-    Network fault injection is set up if the scenario needs it, or if `backend` names an implementation of it.
+    Network fault injection is enabled if the scenario has network faults, or if `backend` is given. `backend` selects
+    how those faults are injected: with proxies or with network namespaces.
     """
     kinds = kinds_in(scenario)
     has_links = backend is not None or any(kind.needs_links for kind in kinds)
@@ -149,7 +157,10 @@ def kinds_in(scenario: Scenario) -> list[type[Fault]]:
 
 
 def _disks_for(kinds: Sequence[type[Fault]]) -> dict[str, Any] | None:
-    """Return the disk settings that these faults need from the start, or None if they inject no disk faults."""
+    """Return the disk fault settings that brokers must be started with for the fault classes `kinds`.
+
+    Return None if none of the classes injects a disk fault.
+    """
     wanted = [kind.disks for kind in kinds if kind.disks is not None]
     return {name: value for disks in wanted for name, value in disks.items()} if wanted else None
 

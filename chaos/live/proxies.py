@@ -1,7 +1,8 @@
-"""The network backend that puts a TCP proxy on each link between two brokers, and from clients to each broker.
+"""Injects network faults with TCP proxies between each pair of brokers, and between the clients and each broker.
 
-It needs no privileges and works on every platform. During a partition, data is held back and connections stay open
-until a peer closes them. Unlike on a real network, new connections are accepted at once and TCP sees no packet loss.
+This needs no privileges and works on every platform. During a partition, a proxy holds data back, and connections stay
+open until a peer closes them. Unlike on a real network, new connections are accepted at once and TCP sees no packet
+loss.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ _CHUNKS_MAX: Final = 64
 _CHUNK_BYTES: Final = 65_536
 _POLL_S: Final = 0.02
 _RESENT_AFTER_S: Final = 0.2
-"""The delay that stands in for one TCP retransmission."""
+"""The extra delay in seconds that simulates the loss and TCP retransmission of a packet."""
 
 
 Serve = Callable[[Stream], Awaitable[None]]
@@ -42,7 +43,7 @@ class Proxies(Links):
     """Runs the proxies of one cluster."""
 
     async def put_between(self, config: ClusterConfig, nursery: trio.Nursery) -> ClusterConfig:
-        """Start a proxy on each link of the first Raft group."""
+        """Start the proxies for the cluster's first Raft group, and return `config` with addresses that use them."""
         group = config.groups[0]
         nodes = []
         for node in group.nodes:
@@ -100,9 +101,10 @@ class Proxies(Links):
             far.abort()
 
     async def _pump(self, direction: Direction, source: Stream, target: Stream, connection: trio.CancelScope) -> None:
-        """Forward data from `source` to `target`, applying the link's faults. Cancel `connection` at the end.
+        """Forward data from the stream `source` to `target`, applying the faults of the network link `direction`.
 
-        Reading continues while earlier data is being delayed, until a bounded buffer is full.
+        Data that is being delayed waits in a bounded buffer. When the stream ends, the cancel scope `connection` is
+        cancelled, which closes the proxied connection.
         """
         sending, arriving = trio.open_memory_channel[tuple[float, bytes]](_CHUNKS_MAX)
         clock = self._env.clock
@@ -118,7 +120,7 @@ class Proxies(Links):
         connection.cancel()
 
     def _due(self, direction: Direction, nbytes: int, now: float) -> float:
-        """Return the delivery time of `nbytes` that are sent now."""
+        """Return when `nbytes` bytes sent at time `now` should arrive, given the link's delay, loss and bandwidth."""
         shape = self._shapes.get(direction)
         if shape is None:
             return now

@@ -31,18 +31,24 @@ from chaos.workloads.workload import Workload, WorkloadContext, number_in
 
 POLL_S: Final = 0.1
 EARLY_SECONDS_MAX: Final = 0.25
-"""How early a delayed message may arrive. After a failover, the new leader can only estimate a message's age."""
+"""How many seconds early a delayed message may arrive.
+
+After a failover, the new leader can only estimate how much of the delay has already passed.
+"""
 JAVA_AT_WORK_WITHIN_S: Final = 120.0
 """How long to wait for Apache's Java client to start working before faults are injected.
 
-The client starts badly without a leader: a consumer idles for 20 s, and a producer that uses Apache's name server never
-finds the leader of a new topic.
+A fault during the client's startup could leave it without a leader, which it handles badly. A consumer then idles for
+20 s. A producer that uses Apache's name server never finds the leader of a new topic.
 """
 JAVA_ROUTE_POLL_S: Final = 30.0
-"""Apache's client learns of a new leader only at its next route poll, so its outages may be this much longer."""
+"""The interval in seconds at which Apache's Java client refreshes its routes.
+
+The client learns of a new leader only at a refresh, so an outage may last this much longer for it.
+"""
 READ_AT_ONCE: Final = 32
 KNOWN_MAX: Final = 100_000
-"""The maximum number of stored messages that are remembered for the key lookup check."""
+"""The maximum number of messages that are remembered so that the final checks can look them up by key."""
 
 
 @frozen(kw_only=True)
@@ -154,8 +160,10 @@ class Run:
             yield client
 
     async def _settle(self, seconds: float) -> str | None:
-        """Stop the producers and wait up to `seconds` for the checkers to be satisfied. Return what is still
-        missing."""
+        """Stop the producers, and wait up to `seconds` for the events that the checkers expect, such as deliveries.
+
+        Return a description of an event that is still missing, or None.
+        """
         for workload in self._workloads:
             workload.is_busy = False
         missing: str | None = None

@@ -1,7 +1,7 @@
-"""The scenario file format: a TOML file that describes the cluster, the workloads and the faults of a live run.
+"""The scenario file format: a TOML file that describes the cluster, the workloads and the faults of a chaos run.
 
-A scenario has rules such as "kill the leader every 8 to 15 seconds". `draw_steps` expands them into a timed schedule
-from a seed. The schedule is saved with the report, and the same seed reproduces it.
+A scenario has rules such as "kill the leader every 8 to 15 seconds". `draw_steps` turns these rules into a timed
+schedule, using a random seed. The schedule is saved with the report, and the same seed reproduces it.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ class BadScenario(ValueError):
 
 
 class Span:
-    """A duration, or a range from which one is drawn: "20s", "500ms", "8s..15s"."""
+    """A fixed duration such as "20s" or "500ms", or a range such as "8s..15s" from which one is picked at random."""
 
     __slots__ = ("longest", "shortest")
 
@@ -57,7 +57,7 @@ Kinds = Annotated[tuple[str, ...], Meta(min_length=1)]
 
 
 class Topology(Struct, forbid_unknown_fields=True, frozen=True, kw_only=True):
-    """The `[cluster]` section: the size and settings of the cluster that the kit starts."""
+    """The `[cluster]` section: the size and settings of the cluster that is started for the run."""
 
     brokers: Literal[1, 3, 5] = 3
     namesrvs: Annotated[int, Meta(ge=1, le=5)] = 1
@@ -70,7 +70,7 @@ class Workload(Struct, forbid_unknown_fields=True, frozen=True, kw_only=True):
 
     kinds: Kinds = ("orders",)
     rate: Rate = 200.0
-    """Messages per second, over all workloads. Producers do not wait for each other."""
+    """The total send rate of all workloads, in messages per second. A slow producer does not delay the others."""
     body_bytes: Annotated[int, Meta(ge=12, le=4 << 20)] = 512
     """The maximum body size. Each body has a random size."""
 
@@ -115,9 +115,9 @@ class Expect(Struct, forbid_unknown_fields=True, frozen=True, kw_only=True):
     max_failed: Count | None = None
     """The maximum number of sends that are not acknowledged."""
     max_installs: int | None = None
-    """How many times a broker may catch up by copying whole log segments, counted since its last start."""
+    """How often a lagging broker may catch up by copying whole log segments. A restart resets the broker's count."""
     outage_max: Span | None = None
-    """The longest allowed time without an acknowledgement."""
+    """The longest allowed period in which no send is acknowledged."""
 
     def __post_init__(self) -> None:
         if self.max_leader_changes is not None and self.min_leader_changes > self.max_leader_changes:
@@ -144,13 +144,16 @@ class Step(Struct, frozen=True, kw_only=True):
 
     number: int
     at: float
-    """The start time, in seconds after the beginning of the chaos phase."""
+    """The start time, in seconds after the beginning of the phase in which faults are injected."""
     do: str
     target: str
     """The target as the scenario names it, such as "leader". It is resolved to nodes when the fault starts."""
     seconds: float
     fault: int | None = None
-    """The number of the `[[fault]]` section that this step comes from, counted from 1. None for `[nemesis]`."""
+    """The number of the scenario's `[[fault]]` section that produced this step, counted from 1.
+
+    None if the step comes from the `[nemesis]` section, which picks faults at random.
+    """
 
 
 def read_scenario(text: str, source: str) -> Scenario:
@@ -171,7 +174,7 @@ def _convert(kind: type, value: Any) -> Any:
 
 
 def draw_steps(scenario: Scenario, seconds: float, rng: Random) -> list[Step]:
-    """Draw the fault schedule for a chaos phase of `seconds`, sorted by time."""
+    """Generate a random schedule of the scenario's faults over a period of `seconds`, sorted by start time."""
     drawn: list[tuple[float, FaultLine, float, int | None]] = []
     for number, line in enumerate(scenario.faults, 1):
         drawn += [(at, line, line.lasts.draw(rng), number) for at in _times(line, seconds, rng)]

@@ -1,8 +1,8 @@
-"""The network backend that gives each broker a network namespace, and forwards packets between them in user space.
+"""Injects network faults by giving each broker a network namespace, and forwarding their packets in user space.
 
-A partition therefore behaves like a real one: TCP retransmits with backoff, new connections time out, and a close does
-not reach the peer. The test clients share one more namespace, and the name servers another. All namespaces disappear
-when the process exits.
+A partition therefore behaves like a real one: TCP retransmits with backoff, new connections time out, and a peer does
+not see a connection close. The test clients share one more namespace, and the name servers another. All namespaces
+disappear when the process exits.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from quorate.runtime.system.namespaces import Namespace, returning
 NAMESRVS: Final = "namesrvs"
 """The name of the namespace that all name servers share."""
 NETWORK: Final = "198.18"
-"""The address prefix. RFC 2544 reserves it for tests, so no real network uses it."""
+"""The first two octets of the nodes' IP addresses. RFC 2544 reserves this range for tests."""
 NETMASK: Final = "255.255.0.0"
 NAMESRV_PORT: Final = 9876
 BROKER_PORT: Final = 10911
@@ -53,7 +53,8 @@ class Switch(Links):
         self._names: dict[bytes, str] = {}
         """The namespace name for each packed IPv4 address."""
         self._arrived: dict[Direction, float] = {}
-        """For each link, the arrival time of the last packet that was not reordered."""
+        """For each network link, the arrival time of its latest in-order packet. Later packets must not arrive
+        earlier."""
         self._in_flight: list[tuple[float, int, Direction, bytes]] = []
         """A heap of undelivered packets: (arrival time, sequence number, link, packet)."""
         self._numbers = count()
@@ -106,7 +107,7 @@ class Switch(Links):
                 task_status.started()
 
     async def _take_packets(self, source: str, machine: Namespace) -> None:
-        """Read and forward the packets that are sent in one namespace."""
+        """Read the packets sent from the network namespace named `source`, and forward them to their destinations."""
         while True:
             await machine.wait_readable()
             for _ in range(_PACKETS_AT_ONCE):  # bounded, so that other namespaces are served too

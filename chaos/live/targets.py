@@ -21,7 +21,10 @@ TARGETS: Final = {
 }
 
 MANY: Final = frozenset({"followers", "minority", "majority", "all", "namesrvs"})
-"""Fault targets that mean several nodes. A fault with such a target does not wait for other faults to end."""
+"""The target names in a scenario that select several nodes.
+
+A fault with such a target starts on schedule, even if other faults are still active.
+"""
 
 
 def resolve(target: str, cluster: Cluster, ex_leader: str | None, rng: Random) -> list[str]:

@@ -1,7 +1,7 @@
-"""The undo log for a cluster that the kit did not start, kept in DATA/chaos.json.
+"""Records what a chaos run changes in a user's running cluster, so that the changes can be undone.
 
-Each change is recorded before it is made. If the kit is killed, `quorate chaos heal` or the next run reverts the
-changes.
+Each change is written to chaos.json in the cluster's data directory before it is made. If the run is killed, `quorate
+chaos heal` or the next run reverts the changes.
 """
 
 from __future__ import annotations
@@ -43,7 +43,10 @@ def alone(files: Files, layout: Layout) -> Iterator[None]:
 
 @define
 class Undo:
-    """The changes that must still be reverted. Every update is on disk before the method returns."""
+    """The changes that a chaos run has made to a cluster and must still revert, such as paused nodes.
+
+    Each method that updates this record writes it to disk before returning.
+    """
 
     _files: Files
     _path: str
@@ -52,7 +55,7 @@ class Undo:
     down: set[str] = field(factory=set)
     """The nodes that were killed and that the supervisor will not restart by itself."""
     topics: set[str] = field(factory=set)
-    """The topics that the kit's workloads create."""
+    """The test topics that the run creates, and that must be deleted afterwards."""
 
     @classmethod
     def read(cls, files: Files, layout: Layout) -> Undo:
@@ -99,10 +102,10 @@ class Undo:
         self._files.write_atomic(self._path, json.dumps(document).encode() + b"\n")
 
     async def heal(self, env: Env, state: UpState | None) -> list[str]:
-        """Revert all recorded changes, and return a line of text for each. `state` is None if the cluster is not
-        running.
+        """Revert all recorded changes, and return a description of each.
 
-        Raises ClusterError if a change cannot be reverted. That change stays in the file.
+        `state` describes the running cluster, and is None if the cluster is stopped. If a change cannot be reverted, it
+        stays recorded and ClusterError is raised.
         """
         done = []
         for name, process in list(self.stopped.items()):

@@ -18,7 +18,11 @@ ON_NAME_SERVERS: Final = frozenset(
 
 
 def check_names(scenario: Scenario, node_kinds: Mapping[str, str]) -> None:
-    """Raise BadScenario for an unknown or misplaced name. `node_kinds` maps each node to "broker" or "namesrv"."""
+    """Raise BadScenario if the scenario names an unknown fault, target or workload.
+
+    Also raise it if a fault that only applies to brokers targets a name server. `node_kinds` maps the name of each node
+    to "broker" or "namesrv".
+    """
     for number, line in enumerate(scenario.faults, 1):
         where = f"fault {number}"
         _check_known(where, "kind of fault", line.do, FAULTS)

@@ -1,4 +1,4 @@
-"""The workloads for real clusters: all those of the simulator, and "backlog"."""
+"""The workloads that can run on real clusters: the simulator's workloads, plus one named "backlog"."""
 
 from __future__ import annotations
 

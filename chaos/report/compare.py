@@ -13,13 +13,13 @@ ROWS: Final = (
     ("outage, half are shorter, s", ("outages", "p50"), False),
     ("longest outage, s", ("outages", "max"), False),
 )
-"""The compared figures: name in the JSON output, path in summary.json, and whether a higher value is better."""
+"""The figures to compare, as (name in the JSON output, key path in summary.json, whether higher is better)."""
 LABELS: Final = {
     "acknowledged a second": "acknowledged per second",
     "outage, half are shorter, s": "outage p50, s",
     "longest outage, s": "outage max, s",
 }
-"""Display labels for the compared figures. The names in the JSON output differ, because they must stay stable."""
+"""Maps a figure's name in the JSON output, which must stay stable, to the label that is printed for people."""
 
 
 @frozen
@@ -31,7 +31,10 @@ class Row:
 
 
 def compare(before: Mapping[str, Any], after: Mapping[str, Any], tolerance: float) -> list[Row]:
-    """Compare two summaries. `tolerance` is how much worse a figure may be, as a fraction of its value in `before`."""
+    """Compare the summary.json contents of two runs.
+
+    `tolerance` is how much worse a figure may be in `after`, as a fraction of its value in `before`.
+    """
     rows = []
     for what, path, more_is_better in ROWS:
         one, other = _at(before, path), _at(after, path)

@@ -1,4 +1,4 @@
-"""Measures the outage after each fault of the leader, and splits it into the stages of a failover."""
+"""Measures the outage that follows each fault on the leader, and how long each stage of the failover took."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from chaos.history import Event, FaultBegan, FaultEnded, RoleSeen, RouteSeen, Se
 
 STAGES: Final = ("detect", "elect", "ready", "route", "client")
 SHOWN_FROM_S: Final = 0.05
-"""Shorter gaps between two acknowledgements do not count as outages."""
+"""The shortest gap between two acknowledged sends, in seconds, that counts as an outage."""
 
 
 @frozen
@@ -24,8 +24,11 @@ class Recovery:
     seconds: float
     """The time from the last acknowledgement before the outage to the first one after it."""
     stages: dict[str, float]
-    """The seconds spent in each failover stage. The stages end when a new candidate campaigns, is elected, serves
-    requests and appears in the route, and when a producer gets a response."""
+    """The seconds spent in each stage of the failover.
+
+    The stages end, in order, when a node starts an election, wins it, begins to serve requests and appears in the name
+    server's route. The last stage ends when a producer gets a response.
+    """
 
 
 @define

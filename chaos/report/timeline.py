@@ -11,7 +11,7 @@ from chaos.report.recoveries import Recoveries, Recovery
 
 SLICE_S: Final = 0.5
 SLICES_MAX: Final = 600
-"""If a run has more slices than this, neighbouring slices are merged."""
+"""The maximum number of time intervals in a chart. In a longer run, neighbouring intervals are merged."""
 
 
 @frozen
@@ -56,7 +56,7 @@ class Slice:
 
 
 class Timeline:
-    """Builds the chart data from the events of a run, which must be fed in order."""
+    """Builds the chart data from the events of a run. The events must be passed in chronological order."""
 
     def __init__(self) -> None:
         self.nodes: dict[str, list[StateSpan]] = {}
@@ -95,7 +95,7 @@ class Timeline:
                 pass
 
     def finish(self) -> None:
-        """Close the open spans and slices at the end of the run."""
+        """Complete the chart data at the end of the run, by ending the periods that are still in progress."""
         for node, (since, state, term) in self._now.items():
             self.nodes[node].append(StateSpan(since, max(since, self.ended), state, term))
         if self.slices:

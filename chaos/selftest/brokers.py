@@ -26,8 +26,7 @@ from quorate.remoting.codes import MASTER_ID
 
 
 def names_not_judged(patch: Any) -> None:
-    """Injected bug: Send-backs skip the validation of the retry topic's name, and topic names are used as directory
-    names unchanged."""
+    """Injected bug: A retry topic's name is not validated, and is used unchanged as a directory name."""
     patch.setattr(send_back, "validate_retry_topic", lambda _name: None)
     for module in (consume_queue, queue_files):
         patch.setattr(module, "folder_name", lambda topic: topic)
@@ -44,7 +43,7 @@ def retries_stored(patch: Any) -> None:
 
 
 def age_by_date(patch: Any) -> None:
-    """Injected bug: The deduplication window is measured by wall clocks alone."""
+    """Injected bug: The time for which duplicate sends are detected is measured only by wall clocks, which can jump."""
     patch.setattr(DedupWindow, "is_young", lambda self, _position, age_ms: age_ms <= self.window_ms)
 
 
@@ -84,7 +83,7 @@ def offsets_not_replicated(patch: Any) -> None:
 
 
 def old_offsets_logged(patch: Any) -> None:
-    """Injected bug: A new leader overwrites consumer offsets with those of its last checkpoint."""
+    """Injected bug: A new leader overwrites the consumer offsets with the older ones from its last checkpoint."""
     snapshot, role_changed = OffsetTable.snapshot, BrokerState.role_changed
     saved: dict[int, list[Any]] = {}
 
@@ -103,7 +102,7 @@ def old_offsets_logged(patch: Any) -> None:
 
 
 def locks_forgotten(patch: Any) -> None:
-    """Injected bug: A new leader forgets the leases of all queue locks."""
+    """Injected bug: A new leader treats all queue locks of ordered consumers as expired."""
 
     def leading(self: QueueLocks) -> None:
         self._leases = {}
@@ -117,7 +116,7 @@ def leases_ignored(patch: Any) -> None:
 
 
 def keys_not_made_again(patch: Any) -> None:
-    """Injected bug: A checkpoint omits the key index entries that are not in files yet."""
+    """Injected bug: A checkpoint omits the key index entries that exist only in memory, so a restart loses them."""
     snapshot = KeyIndex.snapshot
 
     def without_rows(self: KeyIndex) -> dict[str, Any]:
@@ -137,7 +136,7 @@ def leads_from_the_start(patch: Any) -> None:
 
 
 def partitions_not_healed(patch: Any) -> None:
-    """Injected bug: A bug in the simulator itself: partitions never heal."""
+    """Injected bug: The simulator itself never heals a network partition."""
     patch.setattr(Network, "heal", lambda *_: None)
 
 

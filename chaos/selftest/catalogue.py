@@ -1,4 +1,4 @@
-"""The catalogue of the injected bugs of both engines, and the search for a seed that finds one."""
+"""Lists all bugs that the self-test injects, and searches for a seed with which the simulator finds a given bug."""
 
 from __future__ import annotations
 
@@ -14,13 +14,17 @@ from dledger.core.raft import Raft
 from quorate.runtime.clock import Stopwatch
 
 NEXT_SEEDS: Final = 8
-"""How many seeds to try, starting at the one known to find a bug. After a code change, that seed may miss it."""
+"""How many consecutive seeds to try for each injected bug.
+
+The search starts at a seed that is known to expose the bug. More are tried because a code change can make that seed
+miss the bug.
+"""
 ANEW_SEEDS: Final = 100
 
 
 @frozen(kw_only=True)
 class Bug:
-    """One injected bug of either engine, and how to search for it."""
+    """One bug that the self-test injects, and how to run the simulator to find it."""
 
     name: str
     what: str
@@ -28,7 +32,11 @@ class Bug:
     first: int
     """The first seed that is known to find the bug."""
     run: Callable[..., str | None]
-    """Runs a seed with the bug and returns the violation, if any. `is_drawn` disables the bug's tuned settings."""
+    """A function that simulates one seed with the bug injected, and returns the violated invariant or None.
+
+    By default it uses settings that are tuned to expose the bug. With `is_drawn=True`, it uses the seed's random
+    settings.
+    """
 
 
 @frozen(kw_only=True)
@@ -44,7 +52,7 @@ class Found:
 
 
 def _description(bug: object) -> str:
-    """Return the docstring of an injected bug on one line, without its prefix."""
+    """Return the docstring of an injected bug on one line, without the leading "Injected bug:"."""
     return " ".join((bug.__doc__ or "").removeprefix("Injected bug:").split())
 
 

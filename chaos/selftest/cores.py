@@ -1,4 +1,4 @@
-"""Raft implementations with one injected bug each. The simulator's core engine must find every bug."""
+"""Subclasses of the Raft algorithm with one injected bug each. The simulator must find every one of these bugs."""
 
 from __future__ import annotations
 
@@ -106,7 +106,8 @@ class LeaderCountsItselfAtTheCall(Raft):
 
 
 class EveryAppendCuts(Raft):
-    """Injected bug: A follower truncates its log after the previous index, even without a conflict (PySyncObj)."""
+    """Injected bug: On every append, a follower truncates its log after prevLogIndex, even without a conflict
+    (PySyncObj)."""
 
     def _take(self, entries: Any) -> None:
         log = self.log
@@ -125,7 +126,7 @@ class LogThatHintsTooHigh(RaftLog):
 
 
 class HintTooHigh(Raft):
-    """Injected bug: A follower that rejects an append hints at too high an index to retry from."""
+    """Injected bug: A follower that rejects an append tells the leader to retry from an index that is too high."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
@@ -283,7 +284,7 @@ class NoPreVote(Raft):
 
 
 def play_with(bug: type[Raft]) -> Play:
-    """Return a function that runs a scenario on the core engine, using the faulty Raft class `bug`."""
+    """Return a function that simulates a scenario with the faulty Raft class `bug` in place of the real one."""
     return partial(run_scenario, make_raft=bug)
 
 
@@ -311,7 +312,7 @@ INJECTED: dict[type[Raft], int] = {
     AllCommittedAtStart: 0,
     NoPreVote: 0,
 }
-"""Each faulty core, with the first seed that finds its bug."""
+"""Maps each faulty Raft class to the first seed with which the simulator finds its bug."""
 
 
 ELECTIONS: dict[str, Any] = {
@@ -337,9 +338,10 @@ PLAN_OVERRIDES: dict[type[Raft], dict[str, Any]] = {
 
 
 def violation(bug: type[Raft], seed: int, *, is_drawn: bool = False) -> str | None:
-    """Run a seed with a faulty Raft core, and return the violation, if any.
+    """Simulate one seed with the faulty Raft class `bug`, and return the violated invariant or None.
 
-    By default, the seed's plan is adjusted to expose this bug sooner. With `is_drawn`, the plan runs unchanged.
+    By default, the simulation settings are tuned to expose this bug sooner. With `is_drawn`, the seed's random settings
+    are used unchanged.
     """
     changes = {} if is_drawn else PLAN_OVERRIDES.get(bug, {})
     return run_plan(attrs.evolve(draw_plan(seed), **changes), bug).violation

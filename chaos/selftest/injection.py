@@ -1,4 +1,4 @@
-"""Injects a bug into the real code for the duration of a run of the full engine, by patching attributes."""
+"""Injects a bug into the real server code for the duration of one simulation, by monkeypatching."""
 
 from __future__ import annotations
 import __future__
@@ -22,7 +22,10 @@ class Patches:
         self._before: list[tuple[Any, str, Any]] = []
 
     def setattr(self, owner: Any, name: str, value: object) -> None:
-        """Replace an attribute. Raises KeyError if it is missing or inherited, since the patch might have no effect."""
+        """Replace the attribute `name` of `owner`.
+
+        Raises KeyError unless `owner` itself defines the attribute, since the patch might otherwise have no effect.
+        """
         self._before.append((owner, name, vars(owner)[name]))
         setattr(owner, name, value)
 
@@ -66,7 +69,10 @@ def injected(inject: Patch) -> Iterator[None]:
 
 @frozen
 class InjectedBug:
-    """A bug to inject into the full simulator, with the expected violation text and the settings that expose it."""
+    """A bug to inject into the simulated servers.
+
+    It comes with the text of the violation that it should cause, and the simulation settings that expose it.
+    """
 
     inject: Patch
     first: int

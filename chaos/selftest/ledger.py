@@ -1,4 +1,4 @@
-"""Injected bugs in the Raft log outside its core: store, recovery, repair and segment installation."""
+"""Injected bugs in the storage of the Raft log: writing, recovery, repair and copying segments between nodes."""
 
 from __future__ import annotations
 
@@ -41,7 +41,8 @@ def page_cache_trusted(patch: Any) -> None:
 
 
 def damage_cut(patch: Any) -> None:
-    """Injected bug: Recovery truncates any unreadable entry as if it were a torn tail (nats-server#7549, FAST'18)."""
+    """Injected bug: Recovery treats any unreadable entry as an incomplete last write, and truncates the log there
+    (nats-server#7549, FAST'18)."""
     is_torn = "fault.first_index > evidence and not (walk.unreadable[number] or walk.is_cache_kept)"
     reword(patch, recovery, "_classify_holes", (is_torn, "True"), ("walk.last.index < evidence or unreadable", "False"))
 
@@ -54,7 +55,7 @@ def evidence_lost(patch: Any) -> None:
 
 
 def recovering_forgotten(patch: Any) -> None:
-    """Injected bug: A node that is killed while recovering forgets that it was recovering."""
+    """Injected bug: A node that may have lost acknowledged entries forgets this if it is killed again."""
     reword(patch, MetaFile, "save_started", ("recovering=recovering, is_async", "recovering=False, is_async"))
 
 
@@ -64,7 +65,7 @@ def blank_votes(patch: Any) -> None:
 
 
 def formatted_node_votes(patch: Any) -> None:
-    """Injected bug: A freshly formatted node votes as an initial member, although a peer already has a log."""
+    """Injected bug: A node with a reformatted directory votes as if the group were new, although a peer has a log."""
     reword(patch, Raft, "_end_being_new", ("self.recovering = recovering", "recovering = False"))
 
 
@@ -74,7 +75,7 @@ def old_copy_trusted(patch: Any) -> None:
 
 
 def segments_offered_again(patch: Any) -> None:
-    """Injected bug: A follower that still lags after a segment installation is sent the whole log again."""
+    """Injected bug: A follower that still lags after copying the leader's log segments is sent the whole log again."""
     reword(patch, Replication, "_is_far_behind", ("index > progress.offered_at", "False"))
 
 
@@ -85,7 +86,7 @@ def entries_deleted_during_install(patch: Any) -> None:
 
 
 def install_forgets_vote(patch: Any) -> None:
-    """Injected bug: Installing segments from a peer erases the term and vote."""
+    """Injected bug: A node loses its term and vote when it replaces its log with segments copied from a peer."""
     end = "await env.run_in_thread(complete_install, env.files, folder)"
     forgetful = f"{end}\n    if new_end is not None:\n        await meta.save_hard_state(0, None)"
     patch.setattr(lifecycle, "end_switch", reword(patch, install, "end_switch", (end, forgetful)))
@@ -97,7 +98,8 @@ def damage_served(patch: Any) -> None:
 
 
 def silence_is_a_no(patch: Any) -> None:
-    """Injected bug: Log repair assumes that a silent peer never had the damaged entries (nats-server#7549, #7556)."""
+    """Injected bug: Log repair assumes that a peer that does not respond never had the damaged entries
+    (nats-server#7549, #7556)."""
     reword(patch, RepairPhase, "_query_peers", ("else:\n            found.others", "else:\n            found.absent"))
     reword(patch, RepairPhase, "_was_never_committed", ("never > 0 and len(self._voters) - never <", "never <"))
     reword(patch, RepairPhase, "_from_divergence", ("each.first_index)", "each.first_index, default=fault)"))
@@ -123,8 +125,8 @@ def refuses_for_ever(patch: Any) -> None:
 
 
 def wiped_never_filled(patch: Any) -> None:
-    """Injected bug: A node without a log never installs segments, and so waits for entries that retention has
-    deleted."""
+    """Injected bug: A node without a log never copies a peer's segments. It waits instead for entries that retention
+    has deleted."""
 
     async def pull(*_: object) -> None:
         await trio.sleep_forever()
@@ -133,7 +135,7 @@ def wiped_never_filled(patch: Any) -> None:
 
 
 def connections_kept(patch: Any) -> None:
-    """Injected bug: A connection that was replaced stays open."""
+    """Injected bug: An old connection to a peer stays open after a new connection has replaced it."""
     reword(patch, Link, "close", ("self.stream.abort()", "pass"))
 
 

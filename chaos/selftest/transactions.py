@@ -52,7 +52,7 @@ def nobody_asked(patch: Any) -> None:
 
 
 def due_by_date(patch: Any) -> None:
-    """Injected bug: Due times are compared with the leader's wall clock instead of the group's clock."""
+    """Injected bug: Delayed messages fall due by the leader's own wall clock, not by the Raft group's shared clock."""
     patch.setattr(GroupClock, "now_ms", lambda self: self._clock.wall_ms())
 
 

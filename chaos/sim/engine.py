@@ -26,7 +26,7 @@ class Play(Protocol):
 
 @frozen(kw_only=True)
 class Engine:
-    """The functions and settings through which the commands use one engine."""
+    """One simulator engine ("core" or "full"), as the functions and settings that the `chaos` commands need."""
 
     name: str
     draw_plan: Callable[[int], RunPlan]
@@ -42,6 +42,6 @@ class Engine:
     """Raises NotDeterministic if runs are not reproducible on this host."""
 
     def draw(self, seed: int) -> Scenario:
-        """Draw the plan and the fault schedule of a seed."""
+        """Generate the simulation settings and the fault schedule for a seed."""
         plan = self.draw_plan(seed)
         return Scenario(plan, draw_schedule(plan))

@@ -1,7 +1,7 @@
-"""The base class of all faults on real processes.
+"""The base class of all faults that are injected into real processes.
 
-Starting and ending a fault both return evidence that the change took effect. Without such evidence a run is
-inconclusive, and its verdict is "unknown".
+The methods that start and end a fault also verify that they had an observable effect. If too many faults have none, the
+run is inconclusive.
 """
 
 from __future__ import annotations
@@ -26,11 +26,11 @@ class Fault(ABC):
     sentence: ClassVar[str]
     """The description shown by `chaos list --faults`."""
     disks: ClassVar[Mapping[str, Any] | None] = None
-    """The disk settings that this fault needs from the cluster's start, or None if it injects no disk fault."""
+    """The disk fault settings that the brokers must be started with, or None if this is not a disk fault."""
     takes_data: ClassVar[bool] = False
-    """Whether a node may lose data that it had acknowledged."""
+    """Whether this fault can make a node lose data that the node has acknowledged."""
     needs_links: ClassVar[bool] = False
-    """Whether this fault needs a network backend."""
+    """Whether this fault needs the network fault injector (proxies or network namespaces)."""
 
     def __init__(self, cluster: Cluster, targets: Sequence[str], rng: Random) -> None:
         """`targets` are node names."""

@@ -13,7 +13,7 @@ SPARE_BYTES: Final = 4 << 20
 
 
 class _LimitFault(Fault):
-    """Lowers a resource limit of the targets to slightly above their current usage."""
+    """Lowers a resource limit of each target node to slightly above the node's current usage."""
 
     spare: ClassVar[int]
 
@@ -24,7 +24,7 @@ class _LimitFault(Fault):
 
     @abstractmethod
     def used_by(self, pid: int) -> int:
-        """Return a process's current usage, or 0 if it has exited."""
+        """Return how much of the limited resource a process uses now, or 0 if the process has exited."""
 
     @abstractmethod
     def limit(self, pid: int, allowed: int) -> int:

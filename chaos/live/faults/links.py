@@ -15,7 +15,10 @@ CUT: Final = Shape(is_cut=True)
 
 
 class _LinkFault(Fault):
-    """Base class of network faults. Applies `shape` to some links, and verifies that traffic was blocked or delayed."""
+    """The base class of network faults.
+
+    It applies `shape` (a partition, delay or loss) to some links, and verifies that traffic was really affected.
+    """
 
     needs_links = True
     shape = CUT
@@ -36,7 +39,7 @@ class _LinkFault(Fault):
 
     @property
     def to_clients(self) -> list[Direction]:
-        """The links between the targets and the clients, in both directions."""
+        """The network links between the target nodes and the clients, in both directions."""
         return [direction for one in self.targets for direction in ((CLIENTS, one), (one, CLIENTS))]
 
     async def begin(self) -> str:
@@ -137,7 +140,7 @@ class Lossy(_LinkFault):
     shape = Shape(loss=0.1, doubled=0.05, overtaken=0.05)
 
     def directions(self) -> list[Direction]:
-        """Return all links of the targets, including those between two targets."""
+        """Return all network links to and from the target nodes, including links between two target nodes."""
         between = [
             direction
             for direction in permutations(self.cluster.brokers(), 2)

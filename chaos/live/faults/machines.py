@@ -18,7 +18,10 @@ FLIPPED_BYTES: Final = 3
 
 
 class _DiskFault(Fault):
-    """Injects a disk or wall clock fault into the targets. A node that exits because of it is restarted at the end."""
+    """Injects a disk fault or a wall clock jump into the target nodes.
+
+    If the fault makes a node exit, the node is restarted when the fault ends.
+    """
 
     disks = HEALTHY
     faults: ClassVar[Mapping[str, Any]]

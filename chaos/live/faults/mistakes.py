@@ -15,7 +15,7 @@ from chaos.live.faults.processes import kill
 from quorate.runtime.files import copy_tree
 
 BEHIND_S: Final = 1.0
-"""How long the other followers are kept down, missing messages, before the target's data is destroyed."""
+"""How many seconds the other followers miss new messages before the target follower's data is destroyed."""
 
 
 class _Mistake(Fault):

@@ -26,7 +26,10 @@ class _OperatorFault(Fault):
             yield client.admin.raft
 
     def address(self) -> str:
-        """Return the address of a running broker that is not a target. That broker forwards requests to the leader."""
+        """Return the address for admin requests: that of a running broker that this fault does not target.
+
+        The broker need not be the leader, since followers forward requests.
+        """
         nodes = self.cluster.nodes()
         for name in self.cluster.brokers():
             if name not in self.targets and nodes[name].state == "up":
@@ -39,7 +42,7 @@ class Transfer(_OperatorFault):
     sentence = "an operator transfers leadership away from the targets"
 
     async def begin(self) -> str:
-        """Transfer leadership away from the targets, retrying until another node leads."""
+        """Transfer leadership away from the target nodes, retrying until another node is the leader."""
         clock, last_error = self.cluster.env.clock, ""
         async with self.administration() as raft:
             with clock.move_on_after(TRANSFER_TIMEOUT_S):
@@ -83,9 +86,10 @@ class Replace(_OperatorFault):
         return f"voters are {', '.join(members['voters'])}"
 
     async def _persist(self, change: Callable[..., Awaitable[dict[str, Any]]], *words: str) -> dict[str, Any]:
-        """Call the admin request `change` with a broker's address and the arguments `words` until it succeeds.
+        """Call `change(broker_address, *words)`, an admin request for a membership change, until it succeeds.
 
-        A membership change fails while there is no leader or the learner has not caught up. Raises NoEffect on timeout.
+        Retries are needed because the request fails while there is no leader, or while a learner is still catching up.
+        Raises NoEffect on timeout.
         """
         clock, last_error = self.cluster.env.clock, ""
         with clock.move_on_after(CHANGED_WITHIN_S):

@@ -1,1 +1,1 @@
-"""The "core" engine: runs the real Raft core against models of its driver, disk and network."""
+"""The simulator's "core" engine: runs the real Raft algorithm against models of its event loop, disk and network."""

@@ -1,8 +1,10 @@
-"""The fault budget: limits data-destroying faults to what a Raft group is meant to survive.
+"""Limits the faults that destroy data to what a Raft group is meant to survive.
 
-Crashes, partitions and pauses are unlimited, as are power losses with sync flush. A wipe, or a power loss with async
-flush, may lose data, and the node counts as impaired until a leader has restored its log. Only a minority may be
-impaired at once, and a node is wiped only if its entries remain on a majority.
+Crashes, partitions and pauses lose no acknowledged data, so they are not limited. Neither are power losses with sync
+flush.
+
+Erasing a disk can lose data, and so can a power loss with async flush. At most a minority of the nodes may be
+recovering from such a fault at once. A disk is erased only if a majority of the nodes still has its committed entries.
 """
 
 from __future__ import annotations
@@ -23,7 +25,7 @@ class Budget:
         self._nodes = nodes
 
     def _may_impair(self, node: Member) -> bool:
-        """Return whether a majority stays intact if this node loses data too."""
+        """Return whether a majority of the voters would still have all their data if `node` lost data now."""
         voters = self._properties.members.voters
         impaired = sum(1 for name in voters if name != node.name and self._nodes[name].disk.recovering)
         return impaired + 1 <= len(voters) - majority(len(voters))
@@ -39,7 +41,8 @@ class Budget:
     def may_wipe(self, node: Member) -> bool:
         """Return whether this node's disk can be erased without endangering a committed entry.
 
-        Each of its entries must either be on enough other nodes to form a majority, or be unable to commit.
+        That is the case if each entry in the node's log is also stored by a majority of the voters, not counting this
+        node. Entries that cannot be part of a quorum are ignored.
         """
         properties = self._properties
         if node.disk.recovering or not properties.committed_index or not self._may_impair(node):

@@ -1,12 +1,15 @@
-"""A message-level model of the TCP connections between simulated nodes.
+"""Models the TCP connections between simulated nodes, at the level of whole messages.
 
-Each node dials every peer and sends its requests on that connection. A lost packet delays all later messages in its
-direction. Partitions can be one-way. Each end closes a connection after the TCP user timeout, so connections can be
-half open. A dead process refuses connections, while a dead machine is silent. A full send queue drops its oldest log
-entries, so that heartbeats still pass.
+- Each node connects to every peer, and sends its requests on that connection.
+- A lost packet delays all later messages in the same direction.
+- A partition can block one direction only.
+- Each end times out on its own, so a connection can be half open.
+- Connecting to a dead process is refused, while connecting to a dead machine gets no response.
+- A full send queue drops its oldest messages with log entries, so that heartbeats still pass.
+- No message reaches a process that started after the message was sent.
 
-If `plan.tcp` is false, single messages are dropped, duplicated or replayed much later. In both modes, no message
-reaches a process that started after the message was sent.
+If `plan.tcp` is false, the network does not behave like TCP: it drops single messages, duplicates them or replays them
+much later.
 """
 
 from __future__ import annotations
@@ -26,7 +29,7 @@ from dledger.core.messages import Append, AppendReply, Message, PreVoteReply, Vo
 from dledger.transport.wire import MESSAGE_BYTES_MAX, MessageReader, decode_raft, encode_raft
 
 CODEC_EVERY = 20
-"""One message in this many passes through the real codec, split at a random byte."""
+"""One message in this many is really encoded and decoded, to test the wire format. The rest travel as objects."""
 REPLIES = (AppendReply, PreVoteReply, VoteReply)
 USER_TIMEOUT = 2.0
 RECONNECT_SECONDS_MIN = 0.02
@@ -70,16 +73,16 @@ class Stream:
 
 @define(eq=False)
 class Conn:
-    """The connection that `dialer` makes to `acceptor`."""
+    """A simulated TCP connection, opened by the node `dialer` to the node `acceptor`."""
 
     dialer: str
     acceptor: str
     requests: Stream
     replies: Stream
     is_up: bool = False
-    """Whether the dialer considers the connection open."""
+    """Whether the node that opened the connection considers it open."""
     is_accepted: bool = False
-    """Whether the acceptor considers the connection open. If this differs from `is_up`, the connection is half open."""
+    """Whether the node that accepted the connection considers it open. The two ends can disagree."""
     epoch: int = 0
     is_dialling: bool = False
     attempts: int = 0
@@ -105,7 +108,7 @@ class End(Protocol):
     def chance(self) -> Random: ...
 
     def post(self, kind: type, *details: Any) -> None:
-        """Put an event into the process's inbox."""
+        """Queue an event, such as a received message, for the node's Raft core to handle."""
 
 
 class Connections:
@@ -254,7 +257,7 @@ class Connections:
                 self._resume(conn.dialer, conn.acceptor)
 
     def _resume(self, source: str, target: str) -> None:
-        """Retransmit the messages that a partition held back, and redial the connections that timed out."""
+        """Resume traffic after a partition: deliver the delayed messages, and reopen connections that timed out."""
         for conn, line in (
             (self.conns[source, target], self.conns[source, target].requests),
             (self.conns[target, source], self.conns[target, source].replies),
@@ -294,7 +297,7 @@ class Connections:
             self._lost(conn)
 
     def _stop_accepting(self, conn: Conn) -> None:
-        """Close the acceptor's end, and discard the requests that it has not read."""
+        """Close the connection on the node that accepted it, and discard the requests that this node has not read."""
         conn.is_accepted = False
         conn.requests.queue.clear()
         conn.requests.owed = 0
@@ -306,7 +309,7 @@ class Connections:
             self._lost(conn)
 
     def _lost(self, conn: Conn) -> None:
-        """Notify the dialer that its connection is lost, and redial at once."""
+        """Tell the node that opened the connection that it is lost, and make that node reconnect at once."""
         conn.is_up = False
         conn.is_loss_reported = False
         conn.attempts = 0
@@ -370,7 +373,7 @@ class Connections:
                     self._dial(conn, RECONNECT_SECONDS_MIN + rng.random() * 0.3)
 
     def notify_connected(self, name: str) -> None:
-        """Post a PeerUp event to a node for each of its open outgoing connections."""
+        """Tell the Raft core of node `name` which peers it is connected to, with one `PeerUp` event for each."""
         for conn in self.conns.values():
             if conn.dialer == name and conn.is_up:
                 self._ends[name].post(PeerUp, conn.acceptor)

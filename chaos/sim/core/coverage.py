@@ -1,6 +1,7 @@
-"""The coverage states of the core engine: rare situations that runs should reach.
+"""Lists the rare Raft situations that the simulator's runs should reach.
 
-`chaos sim` counts each state over all seeds. A state that is never reached shows a gap in the fault injection.
+`quorate chaos sim` counts how often each situation occurs over all seeds. A situation that never occurs shows a gap in
+the fault injection.
 """
 
 from __future__ import annotations

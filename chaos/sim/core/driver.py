@@ -1,6 +1,7 @@
-"""A model of the Raft driver: feeds events to one node's Raft core on virtual time, and executes its effects.
+"""Simulates the event loop (the "driver") that runs one node's Raft core.
 
-An effect is an action that the core requests, such as writing entries or sending a message.
+The core does no I/O. The driver feeds it events on virtual time, and executes the actions that it requests, such as
+writing entries or sending a message. These actions are called effects.
 """
 
 from __future__ import annotations
@@ -47,7 +48,7 @@ READS_WAITING_MAX = 1000
 
 
 class Crashed(Exception):
-    """Aborts a driver iteration when the process crashes between two effects."""
+    """Raised to abort an iteration of the node's event loop when a crash is injected in the middle of it."""
 
 
 class MakeRaft(Protocol):
@@ -83,7 +84,7 @@ class GroupContext:
 
 
 class Driver:
-    """Drives one node through all its restarts. `raft` is None while the node is down."""
+    """Runs one simulated node, across all its restarts. The attribute `raft` is None while the node is down."""
 
     def __init__(self, name: str, context: GroupContext) -> None:
         self.name = name
@@ -113,7 +114,7 @@ class Driver:
         self.is_alive = False
         self.has_power = True
         self.is_left_down = False
-        """Whether the node is never restarted, to test that a majority suffices."""
+        """Whether the node stays down for the rest of the run, to test that the group works with a bare majority."""
         self.incarnation = 0
         self.applied_index = 0
         self._watch: InvariantChecker | None = None
@@ -123,9 +124,12 @@ class Driver:
         self.paused_until = 0.0
         self.late_until = 0.0
         self.crash_countdown = 0
-        """The number of Raft effects (such as sends and writes) left before an injected crash, or 0 for no crash."""
+        """How many more actions (such as sends and writes) the node executes before an injected crash. 0 for none."""
         self.crash_before = ""
-        """The node crashes just before its next Raft effect of this kind. Empty for no crash. Survives restarts."""
+        """The kind of action, such as a send or a write, just before which the node will crash. Empty for no crash.
+
+        The setting stays in place when the node restarts.
+        """
         self.crash_loses_power = False
         self.crash_down_seconds = 1.0
         self._asked: deque[int] = deque()
@@ -183,7 +187,7 @@ class Driver:
         self._set_alarm()
 
     def kill(self, *, power: bool) -> None:
-        """End the process at once. With `power`, the page cache is lost too. The caller has to restart it."""
+        """Kill the node's process without scheduling a restart. With `power`, the page cache is lost too."""
         if not self.is_alive:
             return
         self._timeline.note(self.name, "loses power" if power else "is killed")
@@ -237,9 +241,10 @@ class Driver:
         return len(self._inbox)
 
     def has_kept(self, entry: Entry, *, durable: bool) -> bool:
-        """Return whether the entry is in the page cache or, with `durable`, on stable storage.
+        """Return whether this node has stored the log entry: in the page cache or, with `durable`, on stable storage.
 
-        An entry that was lost to an injected wipe or power loss also counts as kept.
+        Also return True if an injected disk wipe or power loss erased the entry, since the node is not to blame for
+        that.
         """
         if self.disk.holds(entry.index, entry.head_crc, durable=durable):
             return True
@@ -374,7 +379,10 @@ class Driver:
             self._step(follow_up)
 
     def _crash_at(self, effect: fx.Effect) -> None:
-        """Crash just before executing this Raft effect. If the effect is a log truncation, crash partway through it."""
+        """Crash just before executing `effect`, an action that the Raft core has requested.
+
+        If the action is a log truncation, crash partway through it instead.
+        """
         timeline = self._timeline
         self.crash_before = ""
         if (state := f"dies-before-{type(effect).__name__}") in REACHED:

@@ -1,8 +1,10 @@
-"""An entry-level model of one node's disk, with a page cache and power losses.
+"""Models one node's disk as a list of log entries, with a page cache and power losses.
 
-The log has three lengths: *appended* by the core, *written* to the page cache, and *durable*. A killed process keeps
-what was written. A power loss keeps what was durable, and a random part of the rest. Corruption, failed writes and
-files are left to the full engine, which runs the real store.
+An entry is first *appended* in memory, then *written* to the page cache, and finally *durable*. Killing the process
+keeps the written entries. A power loss keeps the durable entries and a random part of the rest.
+
+Corruption, failed writes and files are not modelled here. The simulator's "full" engine tests those with the real
+storage code.
 """
 
 from __future__ import annotations
@@ -18,14 +20,14 @@ from dledger.core.log import MemoryLog
 from dledger.core.types import HardState
 
 DISK_STALL_NOTICED = 2.0
-"""The seconds without a completed write (two election timeouts) after which a disk stall is reported to Raft."""
+"""The seconds without a completed write after which Raft is told that the disk has stalled: two election timeouts."""
 FULL_NOTICED = 0.3
-"""The seconds after which a full disk is reported to Raft. This models the real driver's polling interval."""
+"""The seconds after which Raft is told that the disk is full. A real node also notices late, since it polls."""
 
 
 @define(eq=False)
 class _Job:
-    """A write or sync in flight that covers the log up to entry `index`. Truncating the log lowers that index."""
+    """An unfinished write or sync of all log entries up to `index`. Truncating the log lowers `index`."""
 
     index: int
 
@@ -35,7 +37,7 @@ class Owner(Protocol):
 
     @property
     def incarnation(self) -> int:
-        """A number that changes with every restart, so that completions for a dead process can be dropped."""
+        """A number that changes with every restart. It is used to ignore disk operations that a dead process began."""
 
     def saved(self, state: HardState) -> None: ...
     def wrote(self, index: int) -> None: ...
@@ -56,9 +58,15 @@ class SimDisk:
         self.written = 0
         self.durable = 0
         self.recovering = False
-        """A persistent flag: this node may lack entries that it acknowledged, until a leader has confirmed its log."""
+        """Whether this node may have lost entries that it acknowledged.
+
+        The flag survives restarts. It is cleared when a leader confirms that the node's log is complete again.
+        """
         self.excused: set[tuple[int, int]] = set()
-        """The (index, head_crc) of each entry that this disk lost to an injected wipe or power loss."""
+        """The (index, header checksum) of each entry that an injected wipe or power loss erased from this disk.
+
+        The safety checks do not blame the node for losing these entries.
+        """
         self.stalled_until = 0.0
         self.full_until = 0.0
         self._writes: list[_Job] = []
@@ -98,7 +106,10 @@ class SimDisk:
             self._owner.saved(state)
 
     def write(self) -> int:
-        """Write all appended entries. Return the last index, or 0 if the write will complete asynchronously."""
+        """Write the entries that were appended in memory to the page cache.
+
+        Return the index of the last entry written, or 0 if the write will complete asynchronously.
+        """
         index = self.log.last_index
         if not self._plan.threaded_writes and self._timeline.now >= max(self.stalled_until, self.full_until):
             self._wrote(index)
@@ -156,7 +167,10 @@ class SimDisk:
             self._sync.index = min(self._sync.index, kept)
 
     def torn_cut(self, from_index: int) -> None:
-        """Simulate a crash during log truncation, which leaves a random prefix of the entries being removed."""
+        """Simulate a crash in the middle of truncating the log at `from_index`.
+
+        A random number of the entries from that index on survive.
+        """
         left = self._rng.randint(from_index - 1, self.log.last_index)
         if left < self.log.last_index:
             self.cut(left + 1)

@@ -20,7 +20,7 @@ HASTY = 0.25
 
 
 class Nemesis:
-    """Injects faults into the core engine. Each fault has its own random number generator."""
+    """Injects faults into a simulated Raft group. Each fault has its own random number generator."""
 
     def __init__(self, world: World) -> None:
         self._world = world
@@ -73,7 +73,7 @@ class Nemesis:
         return node.crash(fault.seconds)
 
     def _crash_at_effect(self, fault: Fault, node: Driver, rng: Random) -> bool:
-        """Schedule a crash in the middle of a driver iteration, between two Raft effects such as a write and a send."""
+        """Schedule a crash between two actions that the Raft core requests together, such as a write and a send."""
         if node.raft is None:
             return False
         if rng.random() < 0.5:
@@ -147,7 +147,7 @@ class Nemesis:
                 self._connections.heal(source, target)
 
     def _partition(self, fault: Fault, node: Driver, rng: Random) -> bool:
-        """Partition the target, or a random subset of the nodes, from the rest."""
+        """Partition the fault's target node, or a random subset of the nodes, from the other nodes."""
         names = self._plan.targets
         side = [node.name] if rng.random() < 0.6 else rng.sample(names, rng.randint(1, len(names) - 1))
         rest = [name for name in names if name not in side]
@@ -250,9 +250,10 @@ class Nemesis:
         return change
 
     def _may_change(self, change: Change, voters: tuple[str, ...]) -> bool:
-        """Return whether a membership change is safe now.
+        """Return whether a membership change is safe now, given that some nodes may have lost data.
 
-        A promotion is unsafe if the learner may have lost data. Any other change is unsafe if one of `voters` may have.
+        Promoting a learner is unsafe if that learner may have lost data. Any other change is unsafe if a node in
+        `voters` may have lost data.
         """
         nodes = self._nodes
         if isinstance(change, Promote):

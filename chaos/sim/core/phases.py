@@ -1,4 +1,4 @@
-"""The phases of a run of the core engine: faults under load, healing, and the final check."""
+"""The phases of a simulation of the Raft core: inject faults under load, end all faults, and check the result."""
 
 from __future__ import annotations
 
@@ -86,7 +86,10 @@ def _heal(world: World) -> None:
 
 
 def _choose_left_down(world: World, rng: Random) -> frozenset[str]:
-    """Choose a minority of voters to leave broken, to expose bugs in which the group waits for a dead node."""
+    """Choose a minority of the voters that stay down or partitioned after all other faults have ended.
+
+    This exposes bugs in which the group waits for a dead node. The result may be empty.
+    """
     voters = world.properties.members.voters
     leader = world.leader()
     is_settled = (
@@ -109,7 +112,7 @@ def _has_leader(world: World) -> bool:
 
 
 def _healthy_members(world: World) -> list[Driver]:
-    """Return the members whose faults have ended. Their logs must converge."""
+    """Return the group's members, except those that are deliberately left down for the rest of the run."""
     leader = world.leader()
     assert leader is not None and leader.raft is not None
     members = [world.nodes[name] for name in leader.raft.members.all]

@@ -1,5 +1,4 @@
-"""The parameters that the core engine draws from a seed: group size, flush mode, network and disk quality, and
-faults."""
+"""The settings of one Raft core simulation, derived from a seed: group size, flush mode, network, disk and faults."""
 
 from __future__ import annotations
 
@@ -32,7 +31,7 @@ KINDS: dict[str, int] = {
     "transfer": 2,
     "members": 3,
 }
-"""Every kind of fault, with its weight in a schedule."""
+"""Every kind of fault, with its relative probability of being picked for a fault schedule."""
 
 ANY_LENGTH = (0.1, 1.0, 3.0, 6.0)
 LENGTHS: dict[str, tuple[float, ...]] = {
@@ -54,7 +53,7 @@ LENGTHS: dict[str, tuple[float, ...]] = {
 
 @frozen(kw_only=True)
 class Plan(RunPlan):
-    """The parameters of one run of the core engine. Times are in seconds, and probabilities are per message."""
+    """The settings of one simulation of the Raft core. Times are in seconds, and probabilities are per message."""
 
     engine: ClassVar[str] = "core"
     retired: ClassVar[frozenset[str]] = frozenset(
@@ -64,15 +63,18 @@ class Plan(RunPlan):
     nodes: int
     """The number of initial voters."""
     spares: int
-    """The number of blank nodes that may be added to the group."""
+    """The number of extra nodes, with empty disks, that may join the group during the run."""
     sync: bool
     tcp: bool
-    """Whether packet loss delays a stream, as in TCP. Otherwise single messages are dropped and duplicated."""
+    """Whether the network behaves like TCP, where a lost packet delays all later messages.
+
+    If false, single messages are dropped and duplicated instead.
+    """
     latency: float
     bytes_per_second: float
     """The bandwidth of a connection, or 0 for unlimited."""
     buffer_messages: int
-    """The maximum number of unread messages in a stream."""
+    """The maximum number of sent but unread messages in each direction of a connection."""
     drop: float
     """The probability that a packet is lost, so that its message arrives late (TCP) or never."""
     duplicate: float
@@ -85,7 +87,7 @@ class Plan(RunPlan):
     """Whether a restarted node starts from the commit index recorded in its log, instead of from 0."""
     drift: float
     heal_core: bool
-    """Whether only a random majority is healed at the end, while the other nodes stay down or partitioned."""
+    """Whether the faults end only for a random majority of the nodes. The other nodes stay down or partitioned."""
     clients: int
     proposals_per_second: float
     burst_max: int

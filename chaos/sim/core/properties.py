@@ -33,9 +33,10 @@ class Member(Protocol):
     def applied_index(self) -> int: ...
 
     def has_kept(self, entry: Entry, *, durable: bool) -> bool:
-        """Return whether the entry is in the page cache or, with `durable`, on stable storage.
+        """Return whether this node has stored the log entry: in the page cache or, with `durable`, on stable storage.
 
-        An entry that was lost to an injected wipe or power loss also counts as kept.
+        Also return True if an injected disk wipe or power loss erased the entry, since the node is not to blame for
+        that.
         """
 
 
@@ -65,7 +66,7 @@ class Properties:
         self.committed_index = 0
         self._committed_in: dict[int, int] = {}
         self.members = Members(bootstrap)
-        """The last committed configuration. `config_index` is the index of its entry."""
+        """The group's membership, as of the last committed membership change."""
         self.config_index = 0
 
     def leads(self, node: Member, term: int) -> None:
@@ -110,7 +111,7 @@ class Properties:
             )
 
     def moves_commit(self, node: Member, index: int) -> None:
-        """Check that a leader commits by counting replicas only for entries of its own term (Raft 5.4.2, figure 8)."""
+        """Check that a leader advances its commit index only to an entry of its own term (Raft 5.4.2, figure 8)."""
         raft = node.raft
         if raft is not None and raft.role is Role.LEADER and node.log.term_at(index) != raft.term:
             raise PropertyBroken(
@@ -119,7 +120,10 @@ class Properties:
             )
 
     def commits(self, node: Member, entry: Entry) -> None:
-        """Check state machine safety when a node applies an entry, and that a quorum has stored the entry."""
+        """Check an entry when a node applies it.
+
+        A quorum must have stored the entry, and all nodes must apply the same entry at that index.
+        """
         if node.disk.written < entry.index:
             raise PropertyBroken(
                 f"applied unwritten: {node.name} applies entry {entry.index} before it is written there"
@@ -192,7 +196,7 @@ class Properties:
         self._blank.add(node.name)
 
     def is_confirmed(self, node: Member) -> None:
-        """Record that a node that may have lost entries has had its log confirmed as complete by a leader."""
+        """Record that a leader has confirmed that this node's log is complete again after a possible data loss."""
         self._blank.discard(node.name)
 
     def _note_grant(self, node: Member, message: messages.PreVoteReply | messages.VoteReply) -> None:
@@ -201,7 +205,10 @@ class Properties:
             raise PropertyBroken(f"unsure vote: {node.name} grants as if it had lost nothing")
 
     def sends(self, node: Member, peer: str, message: messages.Message) -> None:
-        """Check an outgoing message: the state that it reports must be on disk, and a node may vote once per term."""
+        """Check a message that `node` sends to `peer`.
+
+        Any state that the message reports must already be on the node's disk, and the node may vote only once per term.
+        """
         disk = node.disk
         saved = disk.saved
         term = message.term

@@ -1,5 +1,7 @@
-"""The entry points of the core engine: `run_scenario` takes a list of faults, and `run_plan` draws them from the
-seed."""
+"""The entry points for simulating the Raft core.
+
+`run_scenario` takes an explicit list of faults, and `run_plan` generates the faults from a seed.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +37,10 @@ TOTALS = (
     "reads",
     "faults",
 )
-"""The names of a run's counters. `repairs` and `installs` are always 0, and are kept for JSON compatibility."""
+"""The names of the counters in a run's result.
+
+`repairs` and `installs` are always 0 in this simulator engine. They are listed to keep the JSON output compatible.
+"""
 SIMPLER: tuple[dict[str, Any], ...] = (
     {"clients": 1},
     {"burst_max": 1},
@@ -62,7 +67,10 @@ SIMPLER: tuple[dict[str, Any], ...] = (
 
 
 def run_plan(plan: Plan, make_raft: MakeRaft = Raft, *, keep_trace: bool = False) -> SeedResult:
-    """Run a plan with the faults drawn from its seed. A violated invariant is reported in the result, not raised."""
+    """Run a simulation with the settings in `plan`, and with faults generated from the plan's seed.
+
+    A violated invariant is reported in the result, not raised.
+    """
     return run_scenario(Scenario(plan, draw_schedule(plan)), make_raft, keep_trace=keep_trace)
 
 

@@ -1,4 +1,4 @@
-"""The virtual clock, event queue and trace of a run of the core engine."""
+"""The virtual clock, event queue and event trace of a simulation of the Raft core."""
 
 from __future__ import annotations
 
@@ -52,13 +52,16 @@ class Timeline:
         return is_done is not None and is_done()
 
     def note(self, name: str, text: str) -> None:
-        """Add a line to the trace and its hash."""
+        """Add a line to the run's trace, and update the hash that is used to check that reruns are identical."""
         self._hash.update(f"{self.now!r} {name} {text}\n".encode())
         if self.trace is not None:
             self.trace.append(f"{self.now:9.4f}  {name:<4}{text}")
 
     def note_turn(self, name: str, raft: Raft) -> None:
-        """Add a node's state after a driver iteration to the trace hash."""
+        """Add a node's Raft state to the hash that is used to check that reruns are identical.
+
+        Called after each iteration of the node's event loop.
+        """
         self._hash.update(
             b"%r %s %d %d %d %d %d"
             % (

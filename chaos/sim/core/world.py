@@ -16,7 +16,7 @@ from dledger.core.types import Role
 
 
 class World:
-    """The complete state of one run of the core engine."""
+    """The complete state of one simulation of the Raft core."""
 
     def __init__(self, plan: Plan, make_raft: MakeRaft = Raft, *, keep_trace: bool = False) -> None:
         self.plan = plan

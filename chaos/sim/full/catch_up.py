@@ -1,4 +1,4 @@
-"""Tests that a follower catches up after a long outage under load, with at most one bulk transfer of segments."""
+"""Tests that a follower catches up after a long outage under load, and copies whole log segments at most once."""
 
 from __future__ import annotations
 
@@ -12,11 +12,14 @@ from chaos.sim.full.world import POLL_SECONDS, RaftNodes, World
 
 INSTALLS_MAX: Final = 1
 ENTRIES_SECONDS: Final = 5.0
-"""The time allowed for replicating entries, in addition to the time for transferring the whole log once."""
+"""The seconds that a follower gets to catch up, on top of the time that copying the whole log once would take."""
 
 
 async def fall_behind(world: World, system: RaftNodes, leader: str, rng: Random) -> None:
-    """Take a follower down, and check that it catches up after its restart. Any other fault cancels the check."""
+    """Take a follower down, and check that it catches up after its restart.
+
+    The check is abandoned if another fault is injected in the meantime.
+    """
     leading = system.groups[leader]
     name = rng.choice([name for name in leading.members.all if name != leader])
     faults_before = _other_faults(world)

@@ -44,12 +44,12 @@ def names_of(plan: FullPlan) -> Names:
 
 
 def _kept_from(group: RaftGroup) -> int:
-    """Return the position at which the Raft log will begin once retention has deleted the expired segments."""
+    """Return the byte position at which the Raft log will begin once retention has deleted the expired segments."""
     return max(group.first_position, group.statistics().trimmed_position)
 
 
 class ClusterSystem(ServerSystem):
-    """The `SystemUnderTest` for plans of kind "cluster": servers, client programs and their checks."""
+    """A simulated cluster: its name server and brokers, the client programs, and the checks of their results."""
 
     def __init__(self, world: World) -> None:
         super().__init__(world, PROGRAMS)
@@ -156,7 +156,10 @@ class ClusterSystem(ServerSystem):
             self._workloads.are_busy(False)
 
     def _read_what_is_new(self) -> None:
-        """Read the message of each new consume queue entry from the log, before retention deletes it."""
+        """Read and check the messages that brokers have added to their queues since the last call.
+
+        The messages are read from the log during the run, because retention may delete them before the final check.
+        """
         waiting, self.oracle.to_read = self.oracle.to_read, []
         groups = [self.nodes[name].group for name in self.running()]
         self._note_lagging_nodes()
@@ -179,7 +182,7 @@ class ClusterSystem(ServerSystem):
                 self._world.fail(wrong)
 
     def _kept_from(self) -> int:
-        """Return the highest log start position among the running brokers."""
+        """Return the log position before which retention has deleted messages on at least one running broker."""
         kept_from = 0
         for name in self.running():
             with suppress(ProcessDead):  # the machine's next process has not opened its log yet
@@ -187,7 +190,10 @@ class ClusterSystem(ServerSystem):
         return kept_from
 
     def _note_lagging_nodes(self) -> None:
-        """Record which nodes lack entries that another node had applied at the previous poll."""
+        """Record the current time for each node that is down, has restarted or is lagging.
+
+        A node is lagging if it lacks entries that another node had already applied at the previous call.
+        """
         now, applied_before = self._world.time.now, self._applied_index
         for name in self._plan.members:
             lives = self._world.machines[name].lives
@@ -203,17 +209,20 @@ class ClusterSystem(ServerSystem):
         return self._behind_at.get(name, -1.0) >= since - POLL_SECONDS
 
     def _wrong_until(self) -> float:
-        """Return a virtual time such that delayed messages sent before it are allowed to arrive early.
+        """Return a cutoff time: delayed messages that were sent before it are allowed to arrive early.
 
-        A node that was lagging when a message was sent must rely on its wall clock to compute the message's age. The
-        age can be wrong if that node becomes leader and its clock was stepped. Returns -1 if no leader's clock was
-        stepped.
+        A node that was lagging when a message was sent computes the message's age from its own wall clock. If that
+        clock has jumped and the node becomes leader, it may deliver the message early. Returns -1 if no leader's clock
+        has jumped.
         """
         leaders = {name for name in self.oracle.leaders.values() if self._world.machines[name].clock.stepped_at >= 0}
         return max((self._behind_at.get(name, -1.0) + POLL_SECONDS for name in leaders), default=-1.0)
 
     async def finish_workload(self) -> None:
-        """Restore the queues that admin changes removed, send some last messages, and wait for all deliveries."""
+        """Finish the clients' work: send a few last messages, and wait until all messages are delivered.
+
+        Queues that the test removed by shrinking a topic are restored first, so that their messages can be consumed.
+        """
         if self._readers.client is not None:
             await self._operators.restore(self._readers.client.admin)
         await self._senders.send_last()
@@ -236,10 +245,11 @@ class ClusterSystem(ServerSystem):
         return self._workloads.awaited()
 
     def _missing(self, leader: str) -> list[int]:
-        """Return the stored or acknowledged messages that the consumer group has not received.
+        """Return the numbers of the stored or acknowledged messages that the consumer group has not received.
 
-        Messages deleted by retention are excluded. After the log has been trimmed, retried and rejected messages are
-        excluded too, because their copies in other topics are not tracked.
+        Messages that retention has deleted do not count as missing. Once retention has deleted anything, messages that
+        a consumer retried or rejected do not count either. They were copied to the retry or dead-letter topic, and the
+        test does not track whether those copies were deleted.
         """
         oracle = self.oracle
         kept_from = _kept_from(self.nodes[leader].group)
@@ -277,8 +287,11 @@ class ClusterSystem(ServerSystem):
         return self._outstanding() or self.why_not_converged()
 
     async def check(self) -> None:
-        """Check on every broker that each acknowledged message is at its offset and nowhere else, and that logs, queues
-        and tables are equal."""
+        """Run the final checks on every broker.
+
+        Each acknowledged message must be at its acknowledged offset, without duplicates. All brokers must have equal
+        logs, queues and metadata tables.
+        """
         await self._find_damage()
         for name in self.members():
             for is_remade in (False, True):
@@ -291,7 +304,10 @@ class ClusterSystem(ServerSystem):
         self._workloads.check()
 
     async def _find_damage(self) -> None:
-        """Read all messages on the corrupted node so that it detects the damage, then wait for the repair."""
+        """If a bit was flipped in a node's log, read all its messages and wait until the node has repaired the log.
+
+        The reads are what makes the node notice the damage.
+        """
         await trio.lowlevel.checkpoint()
         if not self._world.counts["flips"] or self._is_readable(self.victim):
             return
@@ -314,7 +330,7 @@ class ClusterSystem(ServerSystem):
         return True
 
     def _places(self, name: str, topic: str) -> dict[Place, int]:
-        """Return the message number at each (queue id, offset) of a topic, as read from broker `name`."""
+        """Read a topic from the broker `name`, and return the number of the test message at each (queue id, offset)."""
         queues, group = self.nodes[name].state.queues, self.nodes[name].group
         places: dict[Place, int] = {}
         for queue_id in queues.queues_of(topic):
@@ -342,7 +358,7 @@ class ClusterSystem(ServerSystem):
             by_message[number].append(place)
 
         def is_given_up(place: Place) -> bool:
-            """Return whether retention or a full disk has deleted the message at this location."""
+            """Return whether retention has deleted the message at `place`, a (queue id, offset)."""
             return kept_from > 0 and place[1] < queues.min_offset(topic, place[0])
 
         def is_gone(sent: Sent) -> bool:
@@ -378,7 +394,7 @@ class ClusterSystem(ServerSystem):
         return all(is_given_up(place) for place in places.values())
 
     def _check_tables(self) -> None:
-        """Check that all members have the same replicated tables, and the same maximum offset in each queue."""
+        """Check that all brokers have equal metadata (such as topics and consumer offsets) and equal queue lengths."""
         members = self.members()
         tables: dict[str, dict[str, bytes]] = {}
         for name in members:

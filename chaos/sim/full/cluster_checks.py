@@ -15,7 +15,7 @@ FOUND_MAX = 64
 LEADER_ID = 0
 """The broker id with which a leader registers."""
 CONNECTIONS_MAX = 2
-"""The most connections that a node may have to one server port: one in use, and one that is closing."""
+"""The most connections that a node may have to one server port: one in use, and an old one that is closing."""
 LAST_MS = 1 << 50
 
 
@@ -45,7 +45,10 @@ def wrong_route(routes: RouteManager, names: Mapping[str, str], leaders: Mapping
 
 
 def check_connections(network: Network, nodes: Collection[str], ports: Mapping[int, str]) -> None:
-    """Check that no node leaks replaced connections. `ports` maps server ports to their names. Raises Broken."""
+    """Check that no node leaves old connections open after it has reconnected. Raises Broken.
+
+    `ports` maps each server port to check to a name for the error message.
+    """
     opened = Counter((stream.process.machine.name, *stream.peer) for stream in network.unclosed)
     for (name, host, port), count in opened.items():
         if name in nodes and port in ports and count > CONNECTIONS_MAX:

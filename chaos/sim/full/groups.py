@@ -1,7 +1,7 @@
-"""A Raft group without brokers as the system under test. Each member runs a small state machine and a proposer.
+"""Simulates a Raft group without brokers.
 
-The state machine records the log position of each operation. The test oracle checks every applied entry and every
-proposal outcome.
+Each member runs a task that proposes numbered operations, and a small state machine that records the log position of
+each operation. `GroupOracle` checks every applied entry and the outcome of every proposal.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ class Operation:
 
 @define
 class GroupOracle:
-    """Records what members apply and what proposers learn, and fails the run if those contradict each other."""
+    """Records the entries that members apply and the outcomes of proposals, and fails the run on a contradiction."""
 
     world: World
     copies: QuorumChecker
@@ -60,7 +60,7 @@ class GroupOracle:
     """The log offset of each committed operation, by number."""
     leaders: dict[int, str] = field(factory=dict)
     seen: dict[int, int] = field(factory=dict)
-    """The operation that readers saw at each log offset."""
+    """The number of the operation that a reader found at each log offset."""
     acknowledged_to: int = -1
     """The highest log offset that has been acknowledged to a proposer."""
 
@@ -113,7 +113,7 @@ Place = tuple[int, int]
 
 
 class Rows:
-    """The operations of one uncommitted log entry, and the proposers that wait for them."""
+    """The test operations in one uncommitted log entry, kept so that their outcomes can be reported later."""
 
     __slots__ = ("body", "found", "position", "waiters")
 
@@ -228,7 +228,7 @@ class SmallMachine:
         return 1 << 62
 
     def reappend_before(self, position: int) -> None:
-        """Do nothing, since this state machine never holds back retention."""
+        """Do nothing, since this state machine has no old records that it must save from deletion by retention."""
 
     def store_time_ms(self, entry: EntryView) -> int | None:
         if not entry.count:
@@ -240,7 +240,10 @@ class SmallMachine:
         """Do nothing, since a checkpoint is taken every few seconds anyway."""
 
     def put(self, group: RaftGroup, operation: Operation, size: int, wall_ms: int) -> None:
-        """Add an operation's record to the leader's open batch. Raises what `RaftGroup.reserve` raises."""
+        """Propose an operation, as a record of `size` bytes in the log entry that the leader is assembling.
+
+        Exceptions from `RaftGroup.reserve` propagate.
+        """
         record = HEAD.pack(size, operation.number, wall_ms).ljust(size, FILLER)
         operation.offset = group.reserve(size)
         staged = group.staged_of_open_batch()
@@ -257,7 +260,7 @@ class SmallMachine:
 
 
 class GroupSystem(RaftSystem):
-    """The `SystemUnderTest` for plans of kind "groups": the members of a Raft group, with proposers and readers."""
+    """A simulated Raft group without brokers, with tasks that propose operations and read them back."""
 
     port = PEER_PORT
 
@@ -420,7 +423,10 @@ class GroupSystem(RaftSystem):
             self._check_records(self.victim)
 
     def _check_records(self, name: str) -> None:
-        """Check that a node never returns altered records. An unrepaired bit flip may only make a record unreadable."""
+        """Check that node `name` returns every record unchanged.
+
+        A record with a flipped bit that has not been repaired may be unreadable, but must never be returned corrupted.
+        """
         group = self._groups[name]
         for offset, number in self._machines[name].applied.items():
             head = group.read(offset, HEAD.size)

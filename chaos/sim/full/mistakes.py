@@ -23,9 +23,11 @@ WAYS_TO_PUT_BACK: Final = ("cp -a", "cp -a and a reboot", "a volume snapshot")
 
 
 async def make_mistake(world: World, system: RaftNodes, kind: str, seconds: float, rng: Random) -> str | None:
-    """Reformat a follower's directory or replace it with an old copy, as `kind` says, and return the follower's name.
+    """Simulate an operator error that destroys a follower's data, and return that follower's name.
 
-    Returns None if the group could not survive that now. If the leader is killed too, it stays down for `seconds`.
+    `kind` selects the error: the follower's directory is reformatted, or replaced with an old copy. Sometimes the
+    leader is killed too, and then stays down for `seconds`. Returns None without destroying anything if the group could
+    not survive the error now.
     """
     leader = system.leader()
     if leader is None or not system.is_healthy():

@@ -1,4 +1,4 @@
-"""The full engine's nemesis: injects the faults of a schedule, ends each on time, and heals everything at the end."""
+"""Injects scheduled faults into the simulated machines, ends each fault on time, and heals everything at the end."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ WALL_STEPS_MS = (-3_600_000, -2_000, 2_000, 3_600_000)
 
 
 class Nemesis:
-    """Injects faults into the full engine. Each fault has its own random number generator."""
+    """Injects faults into the simulated machines and network. Each fault has its own random number generator."""
 
     def __init__(self, world: World, system: SystemUnderTest, background: trio.Nursery) -> None:
-        """Faults that take several steps run as tasks in `background`."""
+        """`background` is the nursery for faults that take several steps and therefore run as tasks."""
         self._world = world
         self._system = system
         self._background = background
@@ -144,14 +144,14 @@ class Nemesis:
         self._background.start_soon(self._system.fall_behind, rng)
 
     def _wall_clock(self, fault: Fault, name: str, rng: Random) -> None:
-        """Step the wall clock of node `name` or, sometimes, of a random server or client machine."""
+        """Make the wall clock of node `name` jump. Sometimes a random server or client machine is chosen instead."""
         self._step_wall_clocks([name] if rng.random() < 0.7 else [rng.choice(list(self._world.machines))], fault, rng)
 
     def _all_clocks(self, fault: Fault, name: str, rng: Random) -> None:
         self._step_wall_clocks(list(self._world.machines), fault, rng)
 
     def _step_wall_clocks(self, names: list[str], fault: Fault, rng: Random) -> None:
-        """Step the wall clocks of these machines. Half of the time, step them back when the fault ends."""
+        """Make the wall clocks of these machines jump. Half of the time, the jump is reversed when the fault ends."""
         step = rng.choice(WALL_STEPS_MS)
         self._note(f"the wall clock of {', '.join(names)} is stepped by {step} ms")
 
@@ -206,8 +206,10 @@ class Nemesis:
         self._cut([pair for other in self._others(name) for pair in ((host, other), (other, host))], fault.seconds)
 
     def _isolate(self, fault: Fault, name: str, rng: Random) -> None:
-        """Partition a node from its Raft peers but not from clients. An isolated leader gets writes it cannot
-        commit."""
+        """Partition a node from its Raft peers but not from clients.
+
+        If the node is the leader, it keeps receiving writes that it cannot commit.
+        """
         self._note(f"{name} is partitioned from its peers for {fault.seconds} s")
         host = self._machine(name).host
         peers = [self._machine(each).host for each in self._world.plan.members if each != name]
@@ -272,8 +274,10 @@ class Nemesis:
             self._inject(name, "fails the next sync").failing_syncs += 1
 
     def _bit_flip(self, fault: Fault, name: str, rng: Random) -> None:
-        """Kill a node and flip one bit of its log. A run always picks the same node, so the other replicas stay
-        intact."""
+        """Kill a node and flip one bit of its Raft log.
+
+        All bit flips of a run hit the same node, so that the other nodes keep intact copies.
+        """
         world = self._world
         name = self._system.victim
         disk, folder = self._machine(name).disk, self._system.log_folder(name)

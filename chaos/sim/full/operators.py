@@ -16,14 +16,17 @@ from quorate.admin import Admin, SubscriptionGroupConfig
 from quorate.errors import QuorateError
 
 GONE_SECONDS: Final = (0.0, 0.3, 2.0)
-"""A deleted topic is recreated after a random delay, whose upper bound is drawn from these values."""
+"""The possible upper bounds, in seconds, of the random pause between deleting a topic and recreating it."""
 LATE_SECONDS: Final = 5.0
-"""After this time, a request without a response has either taken effect or never will."""
+"""The seconds after which an unanswered admin request is assumed to have taken effect, or to be lost for good."""
 PAUSE_SECONDS: Final = 0.2
 
 
 class Operators:
-    """Changes topics and retry queues through admin requests, one at a time. A failed request may still take effect."""
+    """Changes topics and retry queues through admin requests, one change at a time.
+
+    The outcome of a failed request is uncertain: the change may still take effect.
+    """
 
     def __init__(self, world: World, names: Names) -> None:
         self._world = world
@@ -39,7 +42,10 @@ class Operators:
         }
 
     async def change(self, admin: Admin, kind: str, rng: Random) -> None:
-        """Make the topic change `kind` and wait for its outcome, unless another change is in progress."""
+        """Recreate a topic or change a queue count, as `kind` selects, and wait for the outcome.
+
+        Does nothing while another change is in progress.
+        """
         if self._is_changing:
             return
         was_unsure, self._is_unsure = self._is_unsure, True
@@ -80,7 +86,10 @@ class Operators:
             await admin.create_topic(self._names.retry, queues=queues)
 
     async def restore(self, admin: Admin) -> None:
-        """Give the test and retry topics their maximum queue count, so that all messages can be consumed."""
+        """Grow the test topics and the retry topic back to their maximum number of queues.
+
+        Otherwise, messages in queues that the test has removed could not be consumed.
+        """
         if not self._has_changed:
             return
         if self._is_unsure:

@@ -1,7 +1,8 @@
 """The test oracle of a simulated cluster: cross-checks send results, queue contents and deliveries as they happen.
 
-Each send has a number, and a message's body holds the number of its first send. A deliberate resend of an acknowledged
-message must be stored again, but a retry after a lost response must be deduplicated.
+Sends are numbered, and a message is identified by the number of its first send, which its body holds. If the test
+deliberately sends an acknowledged message again, the broker must store a second copy. If a client retries after a lost
+response, the broker must not.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from dledger.core.types import Role
 DRIFT_SHARE: Final = 0.1
 """The tolerated clock drift, as a fraction of a duration."""
 EARLY_SECONDS_MAX: Final = 0.25
-"""The seconds by which a delayed message may be early, in addition to the drift."""
+"""How many seconds early a delayed message may arrive, on top of the tolerance for clock drift."""
 
 IN_HANDS_SECONDS_MAX: Final = 1.0
 """The longest time that a consumer is assumed to buffer a pulled message before delivering it."""
@@ -59,17 +60,20 @@ class Sent:
     """The delay level, or 0 for no delay."""
     begun_at: float = 0.0
     is_remade: bool = False
-    """Whether the message goes to the topic that is deleted and recreated."""
+    """Whether the message is sent to the topic that the test repeatedly deletes and recreates."""
     message: int = Factory(lambda self: self.number, takes_self=True)
-    """The number in the body. For a message that is sent again, this is the number of its first send."""
+    """The message's number, which its body holds. It is the number of the message's first send."""
     outcome: str = "waiting"
     """One of "waiting", "acknowledged", "refused" (definitely not stored) and "unknown"."""
     queue_id: int = -1
     queue_offset: int = -1
     position: int = -1
-    """The position of a plain message in the log."""
+    """The message's byte position in the Raft log, or -1 if it is unknown."""
     connection: object = None
-    """(term, client connection) if the leader acknowledged the first attempt in time, otherwise None."""
+    """The leader's term and the client's connection to that leader, as a pair.
+
+    It is set only if the leader promptly acknowledged the first attempt of the send, and is None otherwise.
+    """
 
     @property
     def place(self) -> Place:
@@ -78,7 +82,7 @@ class Sent:
 
 @frozen
 class Unread:
-    """A consume queue entry whose message has not been read from the log yet."""
+    """A message that a broker has added to a queue, and that the test has yet to read from the log and check."""
 
     topic: str
     queue_id: int
@@ -99,14 +103,15 @@ def number_in(body: bytes) -> int:
 
 
 class Oracle:
-    """Records the sends, dispatches and deliveries of one run, and fails the run if they contradict each other."""
+    """Records what producers send, brokers store and consumers receive, and fails the run on a contradiction."""
 
     def __init__(
         self, world: World, names: Names, has_missed: Callable[[str, float], bool], others: Collection[str] = ()
     ) -> None:
         """`has_missed(node, time)` returns whether a node was down or lagging at any moment since `time`.
 
-        `others` names the topics of additional workloads. Their new messages are also added to `to_read`.
+        `others` names the topics of additional workloads. New messages in those topics are also queued in
+        `self.to_read`, for the caller to read and check.
         """
         self._world = world
         self._names = names
@@ -114,15 +119,15 @@ class Oracle:
         self._has_missed = has_missed
         self.sent: list[Sent] = []
         self.copies: dict[int, list[Sent]] = defaultdict(list)
-        """All sends of each message."""
+        """The sends of each message, by message number. A message has several if it was deliberately sent again."""
         self.units: dict[tuple[str, int, int], bytes] = {}
-        """The consume queue entry that brokers dispatched at each (topic, queue, offset)."""
+        """The ConsumeQueue entry that brokers have stored at each (topic, queue id, offset). All brokers must agree."""
         self.delivered: dict[int, int] = {}
         """The delivery count of each message."""
         self.read: dict[Place, int] = {}
-        """The message that consumers read at each location of the main topic."""
+        """Maps each (queue id, offset) of the main test topic to the message number that consumers read there."""
         self.consumed: dict[Place, None] = {}
-        """The locations of the main topic that the consumer group has received."""
+        """Each (queue id, offset) of the main test topic whose message the consumer group has received."""
         self.leaders: dict[int, str] = {}
         self._led_from: list[tuple[float, str]] = []
         self.places: dict[int, dict[int, Place]] = defaultdict(dict)
@@ -134,12 +139,13 @@ class Oracle:
         self.dead: dict[int, None] = {}
         """The messages that reached the dead-letter topic."""
         self.cleared: dict[int, int] = {}
-        """Maps the log index of each topic deletion to the position of the last message before it."""
+        """For each deletion of the test topic: {index of the deleting log entry: log position of the last message}."""
         self._cleared_at = 0.0
         self._misled: dict[int, int] = {}
-        """Per queue, the highest offset at which a consumer read a stale message from before the topic's deletion."""
+        """For each queue of the recreated topic, the highest offset at which a consumer read an already deleted
+        message."""
         self._newest = -1
-        """The log position of the newest message that any node has dispatched."""
+        """The log position of the newest message that any broker has added to a queue."""
 
     @property
     def cleared_to(self) -> int:
@@ -163,18 +169,21 @@ class Oracle:
             self._world.fail(f"message {sent.message} is acknowledged at {place}, which is not committed")
 
     def must_be_another(self, sent: Sent) -> None:
-        """Check that a message that was sent again after its acknowledgement was stored at a new location."""
+        """Check that `sent`, a deliberate resend of an acknowledged message, got its own queue offset."""
         for other in self.copies[sent.message]:
             if other is not sent and other.outcome == "acknowledged" and other.place == sent.place:
                 self._world.fail(f"message {sent.message} was sent again on purpose; both sends got {sent.place}")
 
     def offsets_in(self, queue_id: int) -> list[int]:
-        """Return the acknowledged offsets in one queue of the main topic, in the order of their sends."""
+        """Return the offsets of the acknowledged sends to one queue of the main test topic, in send order."""
         return [sent.queue_offset for sent in self.sent if self.is_placed(sent) and sent.queue_id == queue_id]
 
     @staticmethod
     def is_placed(sent: Sent) -> bool:
-        """Return whether `sent` was acknowledged with its final queue and offset in the topic that is never deleted."""
+        """Return whether the send `sent` was acknowledged with a queue and offset that will stay valid.
+
+        That excludes delayed messages, and messages to the topic that the test deletes and recreates.
+        """
         return sent.outcome == "acknowledged" and sent.kind != "delayed" and not sent.is_remade
 
     # Brokers
@@ -217,9 +226,11 @@ class Oracle:
             self._cleared_at = self._world.time.now
 
     def found(self, unit: Unread, body: bytes, *, kept_from: int) -> None:
-        """Check that a stored message is neither a duplicate nor, if delayed, early.
+        """Check a message that a broker has stored: it must not be a duplicate, and a delayed message must not be
+        early.
 
-        Copies before log position `kept_from` are ignored, since brokers cannot deduplicate against deleted messages.
+        `unit` says where and when the message was stored. Retention has deleted the log before position `kept_from`.
+        Copies in that part do not count as duplicates, since a broker cannot compare with deleted messages.
         """
         number = number_in(body)
         if unit.topic == self._names.dead:
@@ -239,18 +250,19 @@ class Oracle:
             self._came(unit, number, copies[0].begun_at, copies[0].level)
 
     def _came(self, unit: Unread, number: int, begun_at: float, level: int) -> None:
-        """Check that the delayed message `number`, stored as `unit`, did not arrive early.
+        """Check that the delayed message `number` was not added to its queue too early.
 
-        `level` is its delay level. The delay began at virtual time `begun_at` or later.
+        `unit.at` is the time at which it was added, and `level` is its delay level. The delay began no earlier than the
+        virtual time `begun_at`.
         """
         if unit.at < earliest(begun_at, level) and not self._may_be_early(begun_at):
             self._world.fail(f"message {number} had delay level {level} but arrived after {unit.at - begun_at:.2f} s")
 
     def _may_be_early(self, begun_at: float) -> bool:
-        """Return whether a wall clock error excuses the early delivery of a delayed message sent at `begun_at`.
+        """Return whether a delayed message sent at time `begun_at` may arrive early because of wrong wall clocks.
 
-        A new leader that was down or lagging at that time computes the message's age from the old leader's timestamp.
-        The age is wrong if their wall clocks disagree.
+        This happens if a node that was down or lagging at that time becomes leader. That node computes the message's
+        age from the old leader's timestamp, so the age is wrong if the two wall clocks disagree.
         """
         before = [node for when, node in self._led_from if when <= begun_at][-1:]
         leaders = before + [node for when, node in self._led_from if when > begun_at]
@@ -274,18 +286,23 @@ class Oracle:
             self._world.fail(f"message {number} was definitely rejected but is delivered at {place}")
 
     def got_remade(self, place: Place, position: int) -> None:
-        """Record a read from the topic that the test deletes and recreates.
+        """Record that a consumer read a message from the topic that the test deletes and recreates.
 
-        `place` is the message's (queue id, offset), and `position` is its log position. A partitioned follower may
-        still serve deleted messages. A consumer that reads them then skips the new messages at the same offsets, which
-        the checks must allow.
+        `place` is the message's (queue id, offset), and `position` is its log position.
+
+        A partitioned follower may still serve messages from before the deletion. A consumer that reads those messages
+        will skip the recreated topic's messages at the same offsets. Such offsets are remembered, so that the skipped
+        messages do not count as lost.
         """
         if position <= self.cleared_to and self._world.time.now > self._cleared_at + IN_HANDS_SECONDS_MAX:
             queue_id, offset = place
             self._misled[queue_id] = max(offset, self._misled.get(queue_id, -1))
 
     def is_passed(self, place: Place) -> bool:
-        """Return whether consumers skip this offset of a recreated topic, because they read a stale message there."""
+        """Return whether consumers may skip the message at `place`, a (queue id, offset) of a recreated topic.
+
+        They may if they have already read up to that offset in the topic's old, deleted messages.
+        """
         return place[1] <= self._misled.get(place[0], -1)
 
     def handed_back(self, number: int, level: int) -> None:

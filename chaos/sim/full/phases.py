@@ -1,4 +1,4 @@
-"""The phases of a run of the full engine.
+"""The phases of a simulation that runs the real servers.
 
 start -> workload under faults -> heal -> settle (no new work) -> check
 """
@@ -47,7 +47,7 @@ async def _play_to_the_end(world: World, system: SystemUnderTest, faults: Sequen
 
 
 async def _check_final_state(world: World, system: SystemUnderTest) -> None:
-    """Wait for the members to converge without faults or new work, then run the final checks."""
+    """Wait until all members have the same committed log, with no new faults or requests. Then run the final checks."""
     try:
         with trio.fail_after(SECONDS_TO_SETTLE):
             await system.finish_workload()

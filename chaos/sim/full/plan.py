@@ -1,4 +1,4 @@
-"""The parameters that the full engine draws from a seed: the system under test, its environment and its faults."""
+"""Derives from a seed the settings of a simulation that runs the real servers: programs, hardware and faults."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from dledger.core.config import RaftConfig
 
 SECONDS_OF_FAULTS: Final = {"groups": 15.0, "cluster": 12.0}
 SECONDS_TO_SETTLE: Final = 60.0
-"""The time limit for all members to converge after the last fault, without any new proposal."""
+"""The seconds that all members get to reach the same committed log, once faults and proposals have stopped."""
 INITIAL_MEMBERS: Final = ("n0", "n1", "n2")
 NAME_SERVER: Final = "ns0"
 
@@ -23,7 +23,10 @@ TOPIC_LENGTH_MAX: Final = 127
 GROUP_LENGTH_MAX: Final = 255
 
 DRAWN: Final = tuple(name for name in WORKLOADS if name != "orders")
-"""The optional workloads of a cluster simulation. "orders" is omitted, since the built-in producers cover it."""
+"""The names of the optional workloads that a cluster simulation picks from at random.
+
+The "orders" workload is left out, because the producers that run in every cluster simulation already test the same.
+"""
 WORKLOAD_SHARE: Final = 0.4
 """The probability that a cluster simulation includes each workload in DRAWN."""
 
@@ -51,12 +54,15 @@ KINDS: Final[Mapping[str, int]] = {
     "resize": 2,
     "retry queues": 2,
 }
-"""The common kinds of fault, with their weights in a schedule. Operator actions count as faults."""
+"""The common kinds of fault, including admin operations, each with its relative probability of being picked."""
 TOPIC_FAULTS: Final = ("remake", "resize", "retry queues")
 """The kinds of fault that change topics, and so apply only to clusters."""
 FORMAT: Final = "format"
 MISTAKES: Final[Mapping[str, int]] = {FORMAT: 2, "old copy": 2}
-"""Faults that simulate operator errors, with their weights. A run enables each with probability MISTAKE_SHARE."""
+"""The faults that simulate operator errors, each with its relative probability of being picked.
+
+A run enables each of these faults with probability MISTAKE_SHARE.
+"""
 MISTAKE_SHARE: Final = 0.3
 ISOLATE: Final = "isolate"
 """The fault that partitions a node from its peers but not from clients. It is never chosen at random."""
@@ -80,7 +86,10 @@ CATCH_UP: Final[Mapping[str, Any]] = {
     "kinds": (FAR_BEHIND,),
     "workloads": (),
 }
-"""The settings for testing follower catch-up: the log grows a little faster than its segments can be copied."""
+"""The simulation settings for testing that a lagging follower catches up.
+
+They make the leader's log grow a little faster than the follower can copy log segments.
+"""
 
 ANY_LENGTH: Final = (0.3, 2.0, 5.0)
 DOWN_LENGTH: Final = (0.05, 0.5, 3.0)
@@ -98,7 +107,7 @@ LENGTHS: Final[Mapping[str, tuple[float, ...]]] = {
 
 @frozen(kw_only=True)
 class FullPlan(RunPlan):
-    """The parameters of one run of the full engine. Times are in seconds, and sizes in bytes."""
+    """The settings of one simulation that runs the real servers. Times are in seconds, and sizes in bytes."""
 
     engine: ClassVar[str] = "full"
 
@@ -176,10 +185,10 @@ class FullPlan(RunPlan):
 
 
 def draw_plan(seed: int) -> FullPlan:
-    """Derive a run's settings from its seed.
+    """Derive a simulation's settings from its seed.
 
-    Every fourth seed has many kinds of fault in a random environment. Most other seeds have a few kinds in quick
-    succession on a good network, which runs faster and finds most bugs.
+    Every fourth seed gets many kinds of fault, and a network and disks of random quality. Most other seeds get a good
+    network and a few kinds of fault in quick succession. Those runs are faster and find most bugs.
     """
     if seed % CATCH_UP_EVERY == CATCH_UP_EVERY - 1:
         limit = stream(seed, "catch-up plan").choice((0, 4 * CATCH_UP["segment_bytes"]))

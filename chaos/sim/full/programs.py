@@ -1,7 +1,7 @@
 """The built-in clients of a simulated cluster: producers on one machine, and consumers on another.
 
-Their machines may be partitioned from the brokers but are never killed, because the checks rely on the responses that
-they saw.
+These two machines may be partitioned from the brokers. They are never killed, because the checks need every response
+that the clients received.
 """
 
 from __future__ import annotations
@@ -27,20 +27,20 @@ from quorate.producer import SendReceipt
 from quorate.pull import PullConsumer
 
 PROGRAMS: Final = ("p0", "c0")
-"""The names of the producers' and the consumers' machine."""
+"""The names of the two client machines: the first runs the producers, and the second the consumers."""
 MARKS: Final = "marks"
 SENDERS: Final = 6
 QUEUES_MAX: Final = 4
 """The maximum number of queues of a topic."""
 SEND_SECONDS: Final = 3.0
 POSITION_DIGITS: Final = 16
-"""The number of trailing hex digits of an offset message id that hold the log position."""
+"""The number of hex digits at the end of RocketMQ's `offsetMsgId` that hold the message's log position."""
 DELAYED_SHARE: Final = 0.04
 BATCH_SHARE: Final = 0.05
 REMADE_SHARE: Final = 0.15
 """The share of sends that go to the topic that the test deletes and recreates."""
 AGAIN_SHARE: Final = 0.05
-"""The share of acknowledged messages that are sent once more."""
+"""The fraction of acknowledged messages that are deliberately sent again, to test that both copies are stored."""
 SENT_ON_SHARE: Final = 0.03
 """The share of received messages that a consumer republishes to the same topic."""
 RETRIED_SHARE: Final = 0.02
@@ -130,7 +130,10 @@ class Sending:
         return None
 
     def _leader_connection(self, client: Client) -> object:
-        """Return the current term and the client's connection to the leader, or None if the client routes elsewhere."""
+        """Return (current term, the client's connection to the leader).
+
+        Return None if the client has no such connection, or if its cached route does not name the current leader.
+        """
         address = self._leader_address()
         route = client.routes.known(self._names.topic)
         if address is None or route is None or address not in [route.leader(name) for name in route.members]:
@@ -140,7 +143,10 @@ class Sending:
 
 
 class Senders:
-    """The producer tasks, which send to the two test topics while `is_busy` is set."""
+    """The producer tasks, which send messages while `is_busy` is true.
+
+    They use two topics: one that is never deleted, and one that the test repeatedly deletes and recreates.
+    """
 
     def __init__(self, world: World, oracle: Oracle, names: Names, sending: Sending) -> None:
         self._world = world
@@ -213,7 +219,7 @@ class Senders:
 
 
 class Readers:
-    """Runs a consumer group with one member, and a pull consumer that commits its own offsets."""
+    """The consumer tasks: a consumer group with one member, and a pull consumer that commits offsets manually."""
 
     def __init__(self, world: World, oracle: Oracle, names: Names, sending: Sending, sender: Senders) -> None:
         self._world = world
@@ -242,9 +248,10 @@ class Readers:
                             nursery.start_soon(self._send_on, client, message.body, dict(message.properties))
 
     def _is_consumed(self, message: ReceivedMessage, rng: Random) -> bool:
-        """Record a delivery, and return whether the message counts as consumed.
+        """Record a delivered message, and return True if it was consumed successfully.
 
-        Some messages are chosen at random to be retried or rejected instead. For those, return False.
+        To test retries and dead letters, this method retries or rejects some messages at random, and then returns
+        False.
         """
         oracle, number = self._oracle, number_in(message.body)
         if message.reconsume_times:
@@ -278,10 +285,10 @@ class Readers:
             await self._sending.send_again(client, message, first, sender)
 
     async def _mark_forever(self, process: Process, marks: PullConsumer, rng: Random) -> None:
-        """Commit and query offsets at random, until cancelled.
+        """Commit and query consumer offsets at random, until cancelled.
 
-        Checks that a committed offset never goes back, and that a queue's maximum offset covers all acknowledged
-        messages.
+        Checks that a committed offset never decreases, and that no acknowledged message lies beyond its queue's maximum
+        offset.
         """
         clock = process.env.clock
         kept = self._marks

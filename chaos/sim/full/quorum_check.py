@@ -17,9 +17,9 @@ from dledger.store.segments import segment_name
 
 
 def proven_on(disk: Disk, folder: str) -> int:
-    """Return the highest log index that the files on this disk record as durable.
+    """Return the highest log index that a restarted node could prove to be durable from the files in `folder`.
 
-    Recovery may discard damaged entries above this index as torn writes.
+    If an entry above this index is damaged, recovery may take it for an incomplete write and discard it.
     """
     last = saved_of(disk, folder).durable_index
     for path in disk.paths_below(folder):
@@ -41,7 +41,7 @@ def proven_on(disk: Disk, folder: str) -> int:
 
 
 class QuorumChecker:
-    """Checks commits against the log files on the members' disks."""
+    """Checks that each committed entry is really in the log files on a majority of the members' disks."""
 
     def __init__(self, world: World, log_folder: Callable[[str], str]) -> None:
         self._world = world
@@ -49,9 +49,10 @@ class QuorumChecker:
         self._voters: tuple[str, ...] = ()
 
     def check(self, node: str, index: int, position: int, body: bytes, voters: tuple[str, ...], born: float) -> None:
-        """Check that a majority of `voters` store an entry that `node` is the first to apply.
+        """Check that a majority of `voters` have stored the log entry at `index`.
 
-        `position` is the log position of `body`, and `born` is the time of the proposal.
+        Called when `node` applies the entry, before any other node has. `body` is the entry's payload, `position` is
+        the payload's byte position in the log, and `born` is the time at which the entry was proposed.
         """
         before, self._voters = self._voters, voters
         if voters != before:

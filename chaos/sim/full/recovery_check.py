@@ -18,7 +18,7 @@ DAMAGE_CUT: Final = "damaged tail of the log truncated; a leader has to confirm 
 
 
 class RecoveryChecker:
-    """Tracks the data that each member of a Raft group may have lost, and checks the member's recovery against it."""
+    """Tracks which members of a Raft group may have lost data, and checks that they know this when they restart."""
 
     def __init__(self, world: World, votes: VoteChecker) -> None:
         self._world = world
@@ -51,7 +51,10 @@ class RecoveryChecker:
         self._replaced.add(name)
 
     def is_replaced(self, name: str) -> bool:
-        """Return whether a node's directory was replaced, and no leader has confirmed its log since."""
+        """Return whether a node's directory was reformatted or replaced by an old copy, and is not yet restored.
+
+        The directory counts as restored once a leader has confirmed that the node's log is complete.
+        """
         return name in self._replaced
 
     def _confirmed(self, name: str, _fields: Mapping[str, Any]) -> None:
@@ -59,9 +62,9 @@ class RecoveryChecker:
         self._replaced.discard(name)
 
     def _begins(self, name: str, fields: Mapping[str, Any]) -> None:
-        """Check that a node that may have lost entries starts in the recovering state, which restricts its vote.
+        """Check that a node that may have lost entries knows this at startup, so that it does not vote as usual.
 
-        `fields` are the fields of the message that node `name` logs at startup.
+        `fields` are the key-value pairs of the diagnostic message that node `name` logs at startup.
         """
         last, applied = fields["last_index"], self._applied.get(name, 0)
         if fields["recovering"]:
@@ -75,9 +78,10 @@ class RecoveryChecker:
         self._votes.check_saved(name)
 
     def _truncates_damage(self, name: str, fields: Mapping[str, Any]) -> None:
-        """Check that a node discards a damaged entry that it had applied only if a peer will supply the entry again.
+        """Check that a node that truncates its Raft log at a damaged entry does not lose an applied entry for good.
 
-        `fields` are the fields of the message that node `name` logs when it truncates its Raft log.
+        Applied entries may be discarded only if a peer will supply them again. `fields` are the key-value pairs of the
+        diagnostic message that node `name` logs about the truncation.
         """
         first = fields["first"]
         if fields["supplier"] is None and first <= self._applied.get(name, 0):

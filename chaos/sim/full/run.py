@@ -1,5 +1,7 @@
-"""The entry points of the full engine: `run_scenario` takes a list of faults, and `run_plan` draws them from the
-seed."""
+"""The entry points for simulations that run the real servers.
+
+`run_scenario` takes an explicit list of faults, and `run_plan` generates the faults from a seed.
+"""
 
 from __future__ import annotations
 
@@ -62,9 +64,10 @@ SIMPLER: Final[tuple[dict[str, Any], ...]] = (
 
 
 def run_plan(plan: FullPlan, *, keep_trace: bool = False) -> SeedResult:
-    """Run a plan with the faults drawn from its seed. A violated invariant is reported in the result, not raised.
+    """Run a simulation with the settings in `plan`, and with faults generated from the plan's seed.
 
-    Raises NotDeterministic if the installed trio cannot schedule reproducibly.
+    A violated invariant is reported in the result, not raised. Raises NotDeterministic if the installed version of trio
+    cannot schedule tasks reproducibly.
     """
     return run_scenario(Scenario(plan, draw_schedule(plan)), keep_trace=keep_trace)
 

@@ -73,7 +73,7 @@ class ServerSystem(RaftSystem):
         await self.name_server.run()
 
     async def run_program(self, process: Process) -> None:
-        """Run the client program of this process's machine, until cancelled."""
+        """Run the client program that belongs on the simulated machine of `process`, until cancelled."""
         await trio.sleep_forever()
 
     def built(self, process: Process, node: BrokerNode) -> None:

@@ -62,7 +62,7 @@ class RaftSystem(ABC):
     @property
     @abstractmethod
     def groups(self) -> Mapping[str, RaftGroup]:
-        """The `RaftGroup` of each node's most recent process."""
+        """Maps each node's name to its `RaftGroup` object. After a restart, this is the object of the new process."""
 
     @abstractmethod
     def folder(self, name: str) -> str:
@@ -100,7 +100,8 @@ class RaftSystem(ABC):
         )
 
     async def run_group(self, run: Callable[..., Any], name: str) -> None:
-        """Run `run`, the main function of a Raft group or of its broker, and collect the group's counters."""
+        """Await `run`, the main function of node `name`. When it ends, add the node's Raft counters to the run's
+        totals."""
         try:
             async with trio.open_nursery() as nursery:
                 await nursery.start(run)
@@ -128,7 +129,10 @@ class RaftSystem(ABC):
         return [name for name in self._plan.members if self.is_usable(name)]
 
     def leader(self) -> str | None:
-        """Return the running, ready leader with the highest term, if there is one."""
+        """Return the name of the running leader that serves requests, or None.
+
+        If several nodes believe that they lead, the one with the highest term is returned.
+        """
         leaders = [name for name in self.running() if self.groups[name].is_ready_leader]
         return max(leaders, key=lambda name: self.groups[name].term, default=None)
 
@@ -140,7 +144,8 @@ class RaftSystem(ABC):
         return self._members
 
     def is_healthy(self) -> bool:
-        """Return whether every member is running, has an intact disk, and has written every applied entry."""
+        """Return whether every member is running, has an undamaged disk, and has all entries that any node has
+        applied."""
         members = self.members()
         if not all(self.is_usable(name) for name in members):
             return False
@@ -166,7 +171,10 @@ class RaftSystem(ABC):
         return True
 
     def may_lose_power(self, name: str) -> bool:
-        """Return whether a power loss here is tolerable. With async flush, that requires a fully healthy group."""
+        """Return whether node `name` may lose power now without the group losing acknowledged data.
+
+        With sync flush, that is always true. With async flush, all members must be running, undamaged and caught up.
+        """
         return self._plan.flush == "sync" or name not in self._plan.members or self.is_healthy()
 
     def describe(self, name: str) -> str:
@@ -310,8 +318,10 @@ class RaftSystem(ABC):
     # Final check
 
     def why_not_converged(self) -> str | None:
-        """Describe why the members have not converged. Return None if there is a leader and all logs are equally
-        committed."""
+        """Describe why the members are not yet in sync, or return None if they are.
+
+        They are in sync when there is a leader, and all logs have the same length and are fully committed.
+        """
         members = self.members()
         for name in members:
             if not self.is_usable(name):
@@ -326,7 +336,10 @@ class RaftSystem(ABC):
         return f"{recovering[0]} is recovering" if recovering else None
 
     def waiting_records(self) -> str | None:
-        """Describe a node that still counts proposed records as waiting for their Raft commit, or return None."""
+        """Describe a node that still counts some records as uncommitted, or return None.
+
+        Once all work has finished, such a count indicates a leak.
+        """
         for name in self.running():
             if self.groups[name].statistics().waiting_records:
                 return f"{name} still counts waiting records"
@@ -362,6 +375,6 @@ class RaftSystem(ABC):
 
 
 def excuses(process: Process, error: BaseException) -> bool:
-    """Return whether a full or failing disk justifies a node's exit with this error."""
+    """Return whether an injected disk fault (a full or failing disk) explains why `process` exited with `error`."""
     disk = process.machine.disk
     return isinstance(error, OSError) and (disk.was_full_until > 0 or disk.has_failed)

@@ -25,7 +25,10 @@ from quorate.runtime.simulated import seeded_random, simulated_env
 PROGRAM: Final = "test"
 KINDS: Final = ("kill", "power", "pause", "partition", "one-way", "reset", "transfer")
 SUBNET: Final = "127.9.0"
-"""The subnet of the simulated machines. It is loopback, so an accidental real connection stays on this host."""
+"""The subnet of the simulated machines.
+
+These are loopback addresses, so a program that accidentally opens a real socket cannot reach another host.
+"""
 NAMESRV: Final = f"{SUBNET}.{len(INITIAL_MEMBERS) + 1}:{NAMESRV_PORT}"
 FIRST_FAULT_SECONDS: Final = 1.0
 """The first fault comes at most this long after the program starts."""
@@ -40,7 +43,10 @@ class SimulationFailed(AssertionError):
 
 
 def plan_for_program(seed: int) -> FullPlan:
-    """Return a plan with three brokers and no built-in workload. The seed determines the network and disk quality."""
+    """Return the simulation settings for a user's program: three brokers, and no built-in workload.
+
+    The seed determines the quality of the network and the disks.
+    """
     return evolve(
         draw_plan(seed),
         kind="cluster",
@@ -166,7 +172,10 @@ class SimulatedCluster:
             world.end()
 
     def _faults_from(self, begin: float) -> list[Fault]:
-        """Return the seed's faults, shifted to start soon after `begin` so that even a short program meets one."""
+        """Return the fault schedule for this cluster's seed, shifted to start soon after the time `begin`.
+
+        The shift ensures that even a short program experiences a fault.
+        """
         faults = draw_schedule(plan_for_program(self.seed))
         first = begin + stream(self.seed, "first fault").random() * FIRST_FAULT_SECONDS
         return [evolve(fault, at=fault.at - faults[0].at + first) for fault in faults]

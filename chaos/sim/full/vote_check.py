@@ -1,7 +1,7 @@
 """Observes the vote messages between members, and checks them against the members' disks (Raft 5.2).
 
-It detects a node that votes twice in a term, or before its vote is durable. These bugs rarely lead to two leaders in
-one term, so checking only for that would miss them.
+It detects a node that votes twice in a term, or that sends a vote before saving it durably. These bugs rarely lead to
+two leaders in one term, so a check for two leaders would usually miss them.
 """
 
 from __future__ import annotations
@@ -31,7 +31,8 @@ class VoteChecker:
         self._terms: dict[str, int] = {}
         """The term that was last seen on each node's disk."""
         self.unsure: dict[str, None] = {}
-        """Nodes that may have lost acknowledged entries, and whose logs no leader has confirmed since."""
+        """The nodes that may have lost acknowledged entries. A node is removed once a leader confirms its log as
+        complete."""
         self._readers: WeakKeyDictionary[SimStream, MessageReader] = WeakKeyDictionary()
 
     def sent(self, stream: SimStream, data: bytes) -> None:

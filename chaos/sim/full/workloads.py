@@ -25,18 +25,22 @@ from quorate.client import Client
 from quorate.runtime.delay_levels import parse_levels
 
 DELAY_LEVELS: Final = "1s 5s 2s 3s"
-"""The brokers' delay levels. Two match RocketMQ's defaults and two do not, to cover both code paths."""
+"""The delay of each delay level on the simulated brokers.
+
+Two levels match RocketMQ's defaults and two do not, because default and custom levels take different code paths.
+"""
 
 
 class Workloads:
-    """The workloads that a plan names, with their history and checkers."""
+    """Runs the optional workloads that the simulation's settings select, and passes their events to the checkers."""
 
     def __init__(
         self, world: World, namesrv: str, wrong_until: Callable[[], float], first_position: Callable[[], int]
     ) -> None:
-        """`wrong_until()` returns a time such that delayed messages sent before it are allowed to arrive early.
+        """`wrong_until` and `first_position` are callbacks that report what clients cannot observe.
 
-        `first_position()` returns the position at which the Raft log now begins.
+        `wrong_until()` returns a cutoff time: delayed messages sent before it may arrive early, because a wall clock
+        has jumped. `first_position()` returns the log position before which retention has deleted all messages.
         """
         self._world = world
         self._namesrv = namesrv
@@ -123,14 +127,15 @@ class Workloads:
                 self._world.fail(f"{checker.name}: {checker.violations[0].sentence}")
 
     def ahead(self, seconds: float) -> None:
-        """Let the checkers accept deliveries up to `seconds` earlier, because a node's clock is that far ahead."""
+        """Let the checkers accept deliveries that are early by `seconds`, because a node's clock runs that far
+        ahead."""
         if seconds > self._ahead:
             self._ahead = seconds
             for checker in self._checkers:
                 checker.early_seconds = EARLY_SECONDS_MAX + seconds
 
     def stored(self, position: int, body: bytes) -> None:
-        """Record that a message was dispatched to its topic from this log position."""
+        """Remember the log position of a stored message, so that its deletion by retention can be detected later."""
         self._stored.append((position, number_in(body)))
 
     def _record_deletions(self) -> None:
@@ -146,7 +151,7 @@ class Workloads:
     # Final check
 
     def awaited(self) -> str | None:
-        """Describe what must still happen before the final check, or return None."""
+        """Describe an event that a checker is still waiting for, such as a delivery, or return None."""
         self._record_deletions()
         return next((f"{each.name}: {what}" for each in self._checkers if (what := each.awaited())), None)
 

@@ -38,14 +38,17 @@ class Broken(AssertionError):
 
 
 class RaftNodes(Protocol):
-    """The interface through which multi-step faults inspect the members of the simulated Raft group."""
+    """The interface through which faults inspect the members of the simulated Raft group."""
 
     @property
     def groups(self) -> Mapping[str, RaftGroup]:
-        """The `RaftGroup` of each node's most recent process."""
+        """Maps each node's name to its `RaftGroup` object. After a restart, this is the object of the new process."""
 
     def leader(self) -> str | None:
-        """Return the running, ready leader with the highest term, if there is one."""
+        """Return the name of the running leader that serves requests, or None.
+
+        If several nodes believe that they lead, the one with the highest term is returned.
+        """
 
     def is_usable(self, name: str) -> bool:
         """Return whether a node is running and not paused."""
@@ -67,10 +70,11 @@ class SystemUnderTest(RaftNodes, Protocol):
         """Return the directory of a node's log segments."""
 
     def may_damage_victim(self, *, with_power_cut: bool) -> bool:
-        """Return whether a fault may corrupt the Raft log of node `self.victim` now. The group must be fully healthy.
+        """Return whether a fault may corrupt the Raft log of node `self.victim` now, which needs all members healthy.
 
-        If so, also record the node's applied index, to check later that no applied entry is silently lost. Set
-        `with_power_cut` if the node also loses power, in which case only its durable entries are expected to survive.
+        When it returns True, it also records the node's applied index. A later check uses that index to verify that the
+        node has not silently lost an applied entry. Set `with_power_cut` if the node will also lose power: only its
+        durable entries are then expected to survive.
         """
 
     async def run_node(self, process: Process, task_status: trio.TaskStatus[Any]) -> None:
@@ -110,7 +114,7 @@ class SystemUnderTest(RaftNodes, Protocol):
         """Return whether the injected disk faults justify a node's exit with this error."""
 
     def unsettled(self) -> str | None:
-        """Describe why the system has not settled yet, or return None once it has."""
+        """Describe what is still unfinished after the faults have ended, such as a lagging member, or return None."""
 
     async def check(self) -> None:
         """Run the final checks. Raises Broken on a violation."""
@@ -166,7 +170,10 @@ class World:
         self.logged: Counter[str] = Counter()
         """The number of times that the nodes logged each event."""
         self.log_listeners: dict[str, Callable[[str, Mapping[str, Any]], object]] = {}
-        """Callbacks by log event. Each receives the node's name and the event's fields."""
+        """Callbacks to run when a node logs a message, keyed by the message's event name.
+
+        Each callback receives the node's name and the key-value pairs of the message.
+        """
         self.violation: str | None = None
         self.at_seconds = 0.0
         self.standing: tuple[str, ...] = ()
@@ -204,14 +211,18 @@ class World:
     # The trace
 
     def note(self, who: str, what: str) -> None:
-        """Add a line to the trace and its hash. Every run of the same seed must produce the same lines."""
+        """Add a line to the run's trace, and update the hash that is used to check that reruns are identical.
+
+        Every run of the same seed must therefore produce the same lines.
+        """
         line = f"{self.time.now:10.6f} {who:4} {what}"
         self._hash.update(line.encode())
         if self.keeps_trace:
             self.trace.append(line)
 
     def remark(self, who: str, what: str) -> None:
-        """Add a line to the trace without affecting its hash."""
+        """Add a line to the run's trace, but leave it out of the hash that is used to check that reruns are
+        identical."""
         self.trace.append(f"{self.time.now:10.6f} {who:4}   {what}")
 
     def _observe(self, name: str, data: bytes) -> None:
@@ -233,7 +244,10 @@ class World:
             self.end()
 
     async def watch(self, part: Callable[..., Awaitable[None]], *arguments: Any) -> None:
-        """Run a simulator task, and report any exception as a violation, since a product bug may have caused it."""
+        """Run the async function `part` as a task of the simulator, and fail the run if it raises an exception.
+
+        The exception counts as a violation, because a bug in the code under test may have caused it.
+        """
         try:
             await part(*arguments)
         except* Exception as raised:  # a bug in the product may cause any exception
@@ -291,7 +305,10 @@ class World:
             await self._wait_for_restart(machine)
 
     async def _wait_for_restart(self, machine: Machine) -> None:
-        """Wait until the machine may start a process. This polls, because healing can move the restart earlier."""
+        """Wait until it is time to restart the machine's process.
+
+        This polls instead of sleeping once, because ending all faults can bring the restart forward.
+        """
         while machine.is_spare or machine.restart_at > self.time.now:
             left = POLL_SECONDS if machine.is_spare else machine.restart_at - self.time.now
             await trio.sleep(min(POLL_SECONDS, left))
