@@ -52,18 +52,23 @@ SECONDS = (0.005, 0.01, 0.025, 0.05, 0.075, 0.1, 0.25, 0.5, 0.75, 1, 2.5, 5, 7.5
 """Histogram bucket boundaries, as recommended by the semantic conventions."""
 
 ROOM_BYTES = 256
-"""Space reserved for the properties that the client itself adds to a message."""
+"""Bytes reserved for the properties that the client itself adds to a message.
+
+The trace context is omitted if adding it would leave less than this below the size limit for properties.
+"""
 
 
 class OpenTelemetryHooks(Hooks):
     """Hooks that record OpenTelemetry spans and metrics. Pass an instance to `connect(hooks=[...])`.
 
-    - A span `send <topic>` for each send. Its context travels with the message, unless `properties` already has one.
-    - A span `process <topic>` for each delivered message or handler batch. It is the current span in handlers; in the
-      body of a loop, use `context_of`. It links to the sender's span, and is its child if no other span is current.
-    - The metrics `messaging.client.operation.duration`, `messaging.client.sent.messages`,
-      `messaging.client.consumed.messages`, `messaging.process.duration`, and `quorate.client.returned.messages`, which
-      counts the messages sent back for redelivery.
+    - Each send gets a span `send <topic>`. The span's trace context is added to the message, unless the message's
+      `properties` already contain a trace context.
+    - Each delivered message, or batch passed to a handler, gets a span `process <topic>`. This span links to the send
+      span. If no other span is current, it is also a child of the send span.
+    - Inside a handler, the `process` span is the current span. In a loop over messages, get it with `context_of`.
+    - The standard metrics are `messaging.client.operation.duration`, `messaging.client.sent.messages`,
+      `messaging.client.consumed.messages` and `messaging.process.duration`.
+    - The metric `quorate.client.returned.messages` counts the messages sent back for redelivery.
     """
 
     def __init__(
@@ -163,7 +168,8 @@ class OpenTelemetryHooks(Hooks):
             self._process_seconds.record(handling.elapsed, measured)
 
     def sent_back(self, group: str, message: MessageExt, *, is_dead_letter: bool) -> None:
-        """Count the message in `quorate.client.returned.messages`."""
+        """Count a message that the consumer returned to the broker, in the metric
+        `quorate.client.returned.messages`."""
         attributes: Attributes = {
             "messaging.consumer.group.name": group,
             "messaging.destination.name": message.topic,
@@ -209,14 +215,16 @@ def _described(messages: Sequence[Message]) -> Attributes:
 
 
 def _created_in(message: Message) -> SpanContext:
-    """Return the span context in the message's properties, or an invalid one if there is none."""
+    """Return the span context that the producer put into the message's properties, or an invalid context if there is
+    none."""
     if message.properties.keys().isdisjoint(propagate.get_global_textmap().fields):
         return trace.INVALID_SPAN_CONTEXT
     return trace.get_current_span(propagate.extract(message.properties, Context())).get_span_context()
 
 
 def _add_context(message: Message, inside: Context) -> None:
-    """Inject the trace context `inside` into the message's properties, unless they would become too large."""
+    """Add the trace context `inside` to the message's properties, unless the properties would exceed their size
+    limit."""
     added: dict[str, str] = {}
     propagate.inject(added, inside)
     together = message.properties | added
@@ -226,9 +234,10 @@ def _add_context(message: Message, inside: Context) -> None:
 
 @contextmanager
 def _current(span: Span, inside: Context, measured: Attributes) -> Iterator[None]:
-    """Make `inside`, the trace context that holds `span`, current for a `with` block.
+    """Make `span` the current span for a `with` block. `inside` is the trace context that contains the span.
 
-    An exception from the block is recorded on the span, and as `error.type` in the metric attributes `measured`.
+    If the block raises, the exception is recorded on the span. Its type is also added as `error.type` to `measured`,
+    the attributes for the operation's metrics.
     """
     token = context.attach(inside)
     try:
@@ -245,7 +254,10 @@ def _current(span: Span, inside: Context, measured: Attributes) -> Iterator[None
 
 
 def _kind_of(error: BaseException) -> str:
-    """Return the `error.type` attribute: the name of the response code, or else of the exception class."""
+    """Return the value of the `error.type` attribute for an exception.
+
+    This is the name of the response code if a server refused the request, and otherwise the exception's class name.
+    """
     if isinstance(error, RequestRefused):
         try:
             return ResponseCode(error.code).name

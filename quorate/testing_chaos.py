@@ -1,8 +1,10 @@
 """Pytest fixtures that inject faults into a cluster, for testing programs that use Quorate.
 
-pytest loads this plugin automatically wherever Quorate is installed, so it imports no other Quorate module until a
-fixture is used. It lives in `quorate` because a project may have its own `chaos` package. docs/guides/chaos.md has an
-example of each fixture.
+pytest loads this plugin automatically wherever Quorate is installed. To keep that cheap, it imports no other Quorate
+module until a fixture is used.
+
+The plugin is in the `quorate` package rather than in `chaos`, because a user's project may have its own package named
+`chaos`. docs/guides/chaos.md has an example of each fixture.
 """
 
 from __future__ import annotations
@@ -34,7 +36,8 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
-    """Generate one test per seed, so that a failure can be replayed by its test id."""
+    """Run each test that uses `quorate_simulation` once per seed. The seed is in the test id, so a failure can be
+    rerun."""
     if SIMULATION not in metafunc.fixturenames:
         return
     mark = metafunc.definition.get_closest_marker("chaos")
@@ -58,7 +61,10 @@ def quorate_simulation(request: pytest.FixtureRequest) -> SimulatedCluster:
 
 
 def _check_not_shadowed() -> None:
-    """Fail if a user's module shadows one of the server packages, which the simulator imports into this process."""
+    """Fail if a module in the user's project has the same name as one of Quorate's server packages, such as `broker`.
+
+    The simulator must import those packages into this process.
+    """
     from quorate.runtime.system.search_path import hiding_module
 
     for name in SIMULATOR_PACKAGES:
@@ -104,7 +110,8 @@ def _what_happened(run: SimulatedCluster, name: str) -> str:
 
 @pytest.fixture
 def quorate_own_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[OwnCluster]:
-    """A real cluster for a single test, which may disrupt it with `kill()`, `pause()`, `resume(node)`, `restart()`."""
+    """A real cluster for a single test. The test may disrupt it with `kill()`, `pause()`, `resume(node)` and
+    `restart()`."""
     if sys.platform == "win32":
         pytest.fail("quorate does not run on Windows; use WSL", pytrace=False)
     from quorate.cluster.own_cluster import OwnCluster

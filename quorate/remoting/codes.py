@@ -15,10 +15,13 @@ FLAG_RESPONSE: Final = 1
 FLAG_ONEWAY: Final = 2
 
 VERSION: Final = 479
-"""The protocol version that Quorate sends: the ordinal of RocketMQ 5.3.3 (V5_3_3)."""
+"""The protocol version that Quorate sends. It is the position of release 5.3.3 in RocketMQ's enum of versions."""
 
 VERSION_REGISTER_BODY: Final = 37
-"""Brokers before this version send a bare TopicConfigSerializeWrapper as the body of REGISTER_BROKER."""
+"""The first protocol version in which REGISTER_BROKER has its current body format.
+
+Older brokers send only their topic table (Java's TopicConfigSerializeWrapper) as the body.
+"""
 VERSION_MAX_RECONSUME_IN_REQUEST: Final = 121
 VERSION_STANDARD_JSON_ROUTE: Final = 401
 VERSION_STATIC_TOPIC_TAIL: Final = 413
@@ -48,7 +51,8 @@ _VERSION_NAMES: Final = {
 
 
 def version_name(version: int) -> str:
-    """Return the RocketMQ release name for a version ordinal, or the number as a string if it is unknown."""
+    """Return the name of the RocketMQ release with this protocol version number, or the number as text if it is
+    unknown."""
     if version > VERSION:
         return "HIGHER_VERSION"
     return _VERSION_NAMES.get(version, str(version))
@@ -324,7 +328,7 @@ TOPIC_UNIT: Final = 1
 TOPIC_UNIT_SUBSCRIPTION: Final = 2
 
 MASTER_ID: Final = 0
-"""The brokerId under which the leader of a group is registered."""
+"""The brokerId with which the leader of a Raft group registers at the name servers."""
 
 SYSTEM_TOPIC_TEMPLATE: Final = "TBW102"
 RETRY_TOPIC_PREFIX: Final = "%RETRY%"

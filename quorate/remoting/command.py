@@ -1,6 +1,6 @@
-"""`Command`, a decoded request or response, and its JSON and ROCKETMQ (binary) serializations.
+"""Defines `Command`, a decoded request or response, and converts it to and from the wire format.
 
-docs/internals/remoting.md describes both.
+A header is serialized either as JSON or in RocketMQ's binary format. docs/internals/remoting.md describes both.
 """
 
 from __future__ import annotations
@@ -37,7 +37,11 @@ Int32 = Annotated[int, msgspec.Meta(ge=-(2**31), le=2**31 - 1)]
 
 
 class Command(msgspec.Struct):
-    """A request or response. `ext` holds the header fields as strings; `serialize` is 0 for JSON, 1 for ROCKETMQ."""
+    """A decoded request or response.
+
+    `opaque` is the request id, and `ext` holds the header fields as strings. `serialize` is the header's wire format: 0
+    for JSON, or 1 for RocketMQ's binary format.
+    """
 
     code: int
     opaque: int
@@ -59,7 +63,10 @@ class Command(msgspec.Struct):
 
 
 class _JsonHeader(msgspec.Struct, omit_defaults=True):
-    """An outgoing JSON header, in fastjson's field order. Numeric fields have no default, so they are never omitted."""
+    """The JSON header of an outgoing command, with its fields in the order in which Java's fastjson writes them.
+
+    The numeric fields have no default value, because the encoder would omit a field that equals its default.
+    """
 
     code: int
     flag: int
@@ -84,7 +91,10 @@ class _PlainJsonHeader(msgspec.Struct):
 
 
 class _LooseJsonHeader(msgspec.Struct):
-    """An incoming JSON header with non-string field values (Node client), null members or quoted numbers."""
+    """An incoming JSON header in an unusual form, such as one with null members or quoted numbers.
+
+    The values of extFields need not be strings either, because the Node.js client sends other types.
+    """
 
     code: Annotated[int, JAVA_INT]
     opaque: Annotated[int, JAVA_INT] = 0
@@ -177,8 +187,11 @@ def encode_response(
 ) -> bytes:
     """Encode a response frame.
 
-    `request` is a `Command`, whose serialization the response uses, or just a request id, for a JSON response. The
-    values of `ext` are converted to strings: None is omitted, and booleans become `true` and `false`.
+    If `request` is a `Command`, the response uses the same header format (JSON or binary) by default. If `request` is
+    just a request id, the default is JSON.
+
+    `ext` holds the header fields. Their values are converted to strings: None is omitted, and booleans become `true`
+    and `false`.
     """
     if isinstance(request, Command):
         opaque = request.opaque

@@ -28,7 +28,7 @@ from quorate.runtime.net import TcpStream, send_by
 
 _JOIN_BELOW_BYTES: Final = 65_536
 _STEP_BYTES: Final = 262_144
-"""The writer task sends at most this many bytes at a time, so that it notices a slow peer's progress."""
+"""Maximum bytes per write of the background task. Small writes show whether a slow peer is still reading."""
 _OPAQUE_MASK: Final = 0x7FFFFFFF
 
 
@@ -46,14 +46,19 @@ class Limits:
 
     frame_bytes: int = FRAME_LIMIT_BYTES
     outbox_bytes: int = 4 * 1024 * 1024
-    """Reading from a connection pauses while it has more unsent bytes than this. The limit is lowered when the server
-    has much unsent data overall."""
+    """Reading from a connection pauses while it has more unsent bytes than this.
+
+    A lower limit applies while the server's connections together hold a lot of unsent data.
+    """
     outbox_close_bytes: int = 64 * 1024 * 1024
     """A connection is closed if it has more unsent bytes than this, because its peer reads too slowly."""
     backlog_bytes: int = 128 * 1024 * 1024
-    """Maximum bytes buffered for all slow peers together. Above it, the longest-stalled connections are closed."""
+    """Maximum unsent bytes for all connections together.
+
+    Above this limit, the server closes connections, starting with the one whose peer has gone longest without reading.
+    """
     unsent_bytes: int = 65_536
-    """Maximum unsent bytes in the kernel's socket buffer, in addition to the outbox."""
+    """Maximum unsent bytes in the kernel's socket buffer. Bytes still buffered in this process are not counted."""
     read_bytes: int = 1_048_576
     idle_s: float = 120.0
     connections: int = 10_000
@@ -62,7 +67,10 @@ class Limits:
 
 
 class Asked:
-    """An outgoing request that awaits its response. Several requests may share one event."""
+    """A handle for a request that has been sent and awaits its response.
+
+    The caller waits on `event`. It can wait for several requests at once by giving them the same event.
+    """
 
     __slots__ = ("_connection", "_opaque", "event", "response")
 
@@ -91,9 +99,10 @@ def peer_text(peer: tuple[str, int]) -> str:
 
 
 class Connection:
-    """A connection with a bounded send buffer, the outbox. Created by `serve` and `Client`, and tied to one event loop.
+    """One connection of the remoting protocol, on the client or server side. Use it from one event loop only.
 
-    `write` only buffers. `flush` sends what the socket accepts without blocking, and the writer task sends the rest.
+    `write` appends to a bounded send buffer, called the outbox. `flush` sends as much of the outbox as the socket
+    accepts without blocking. A background task (`run_writer`) sends the rest.
     """
 
     __slots__ = (
@@ -144,16 +153,21 @@ class Connection:
         self._backlog = backlog if backlog is not None else Backlog(limits.backlog_bytes)
         self._slices = slices
         self.is_scheduled = False
-        """True while this connection takes the turn it has waited for, during which it may run expensive requests."""
+        """True while the server is retrying this connection's postponed requests.
+
+        The connection has already waited for other clients, so even expensive requests (pulls) are served now.
+        """
         self.paused_until = 0.0
-        """Monotonic time until which deferred requests stay on hold. Set by `pause`."""
+        """Monotonic time before which the server does not retry this connection's postponed requests. Set by
+        `pause`."""
         self._outbox: Outbox = []
         self.outbox_bytes = 0
-        """Bytes written to the outbox and not yet accepted by the socket."""
+        """Number of bytes in the send buffer that the socket has not accepted yet."""
         self._stored_bytes = 0
-        """The part of `outbox_bytes` that has not been read from the log into memory yet."""
+        """Number of unsent bytes that are still in the commit log rather than in memory. Included in `outbox_bytes`."""
         self._mapped: Mapped | None = None
-        """A memory-mapped part of the outbox that `flush` can send without copying."""
+        """An object that sends queued log data straight from a memory-mapped file, or None if the data is not
+        mapped."""
         self._sending = False
         self._wake = trio.Event()
         self._drained = trio.Event()
@@ -162,13 +176,13 @@ class Connection:
         self.peer = stream.peer
         self.peer_text = peer_text(stream.peer)
         self.attributes: dict[str, Any] = {}
-        """Per-connection state of the layer above, such as the client id and group."""
+        """Free-form state that request handlers keep about this connection, such as the client id and group."""
         self.closed_reason: str | None = None
         self.has_sent_request = False
-        """Whether this side has ever sent a request. If not, incoming frames need no check for responses."""
+        """Whether this side has ever sent a request. Until it has, no incoming frame can be a response."""
         self.last_activity = env.clock.monotonic()
         self.heard_at = self.last_activity
-        """Monotonic time of the last bytes received. Updated only on client connections."""
+        """Monotonic time at which bytes last arrived. Only the client side of a connection updates this."""
 
     def __repr__(self) -> str:
         return f"<Connection {self.peer_text}{' closed' if self.closed_reason else ''}>"
@@ -184,13 +198,13 @@ class Connection:
     # --------------------------------------------------------------------------------------------------------- writing
 
     def write(self, data: Buffer) -> None:
-        """Append a frame, or part of one, to the outbox without a system call. Does nothing once closed."""
+        """Append a frame, or part of one, to the send buffer. Does nothing if the connection is closed."""
         if self.closed_reason is None:
             self._outbox.append(data)
             self.outbox_bytes += len(data)
 
     def write_stored(self, part: Stored) -> None:
-        """Append `part`, a range of the commit log, to the outbox. It is read only when the socket can accept it."""
+        """Queue `part`, a range of the commit log, for sending. The range is not read until the socket is writable."""
         if self.closed_reason is None:
             size = len(part)  # `__len__` is a Python call, so call it once
             self._outbox.append(part)
@@ -199,7 +213,8 @@ class Connection:
             self._mapped = part.mapped
 
     def flush(self) -> None:
-        """Send what the socket accepts right now, leaving the rest to the writer task. Never blocks or raises."""
+        """Send as much buffered data as the socket accepts now. A background task sends the rest. Never blocks or
+        raises."""
         outbox = self._outbox
         if not outbox or self.closed_reason is not None:
             return
@@ -254,8 +269,10 @@ class Connection:
         self._track_backlog(made_progress=taken > 0)
 
     def _flush_stored(self) -> bool:
-        """Send buffered output, reading parts from the log as needed. Return False if the next part needs a disk
-        read."""
+        """Send buffered output that includes ranges of the commit log, reading those ranges from the page cache.
+
+        Return False if the next range is not cached and must be read from the disk.
+        """
         made_progress = False
         is_read = True
         while self._outbox:
@@ -295,8 +312,10 @@ class Connection:
             self._stored_bytes = stored_bytes(self._outbox)
 
     async def run_writer(self) -> None:
-        """Send the bytes that `flush` could not, until the connection closes. Run exactly one such task per
-        connection."""
+        """Send, in the background, whatever `flush` left in the send buffer. Runs until the connection closes.
+
+        Run exactly one such task per connection.
+        """
         while self.closed_reason is None:
             await self._wake.wait()
             self._wake = trio.Event()
@@ -351,27 +370,34 @@ class Connection:
 
     @property
     def has_time_slice(self) -> bool:
-        """Whether an expensive request may be served now. If not, other clients must be served first."""
+        """Whether an expensive request, such as a pull, may be served now.
+
+        False if the request must be postponed so that other clients and tasks get to run first.
+        """
         return self.is_scheduled or self._slices is None or self._slices.has_budget
 
     @property
     def has_memory(self) -> bool:
-        """Whether a large response may be buffered in memory. If not, send it with `write_stored`."""
+        """Whether the server has enough buffer space to load a large response into memory.
+
+        If not, the caller should stream the response from the commit log with `write_stored`.
+        """
         return self._backlog.is_small
 
     @property
     def is_behind(self) -> bool:
-        """Whether the outbox is so full that the peer's next requests must wait (backpressure)."""
+        """Whether so many bytes are unsent that the server must stop reading this peer's requests (backpressure)."""
         return self.outbox_bytes > min(self._limits.outbox_bytes, self._backlog.share)
 
     async def wait_writable(self) -> None:
-        """Wait until `is_behind` is false or the connection has closed. Cancel-safe."""
+        """Wait until the send buffer has drained below its backpressure limit, or the connection has closed.
+        Cancel-safe."""
         await trio.lowlevel.checkpoint()
         while self.is_behind and self.closed_reason is None:
             await self._drained.wait()
 
     async def wait_flushed(self) -> None:
-        """Wait until the outbox is empty or the connection has closed. Cancel-safe."""
+        """Wait until the send buffer is empty or the connection has closed. Cancel-safe."""
         await trio.lowlevel.checkpoint()
         while self.outbox_bytes and self.closed_reason is None:
             await self._drained.wait()
@@ -379,15 +405,19 @@ class Connection:
     # -------------------------------------------------------------------------------------------------------- requests
 
     def enable_fast_path(self, known: Any) -> None:
-        """Let the server's C fast path serve this connection's repeated requests, until the connection is throttled.
+        """Let the C extension serve this connection's repeated pull requests, bypassing the Python handler.
 
-        `known` is the cache of requests that the fast path can serve.
+        `known` is the cache of earlier pulls that the C extension uses. The fast path is switched off again when
+        backpressure pauses the connection.
         """
         if isinstance(self._stream, TcpStream) and self._stream.watched_by is not None:
             self._stream.watched_by.known[self._stream.descriptor] = self, known
 
     def pause(self, seconds: float) -> None:
-        """Apply backpressure: for `seconds`, neither read new requests nor retry the deferred ones."""
+        """Apply backpressure by delaying, for `seconds`, the retry of the requests that the handler has postponed.
+
+        The server reads no new requests from a connection while it has postponed ones.
+        """
         self.paused_until = self._clock.monotonic() + seconds
 
     def next_opaque(self) -> int:
@@ -409,10 +439,12 @@ class Connection:
         self.flush()
 
     async def request(self, command: Command, timeout: float) -> Command:
-        """Send a request and wait up to `timeout` seconds for its response, whatever its code. Sets `opaque`.
+        """Send a request, wait up to `timeout` seconds, and return the response, even if it has an error code.
 
-        Raises RequestTimeout or ConnectionLost. Cancel-safe (a late response is discarded), but a cancelled request may
-        still be executed.
+        This method assigns the command's request id (`opaque`). Raises RequestTimeout or ConnectionLost.
+
+        Cancel-safe: a response that arrives after the cancellation is discarded. The peer may still execute the
+        request.
         """
         if self.closed_reason is not None:
             await trio.lowlevel.checkpoint()
@@ -431,9 +463,11 @@ class Connection:
     def ask(self, command: Command, event: trio.Event) -> Asked:
         """Send a request without waiting for the response, and return a handle for the pending request.
 
-        `event` is set when the response arrives or the connection closes. The caller must call `drop` on the handle.
-        Sets the command's `opaque` (request id). Raises ConnectionLost if the connection is closed, in which case
-        nothing was sent, and RemoteProtocolError if the command cannot be encoded.
+        `event` is set when the response arrives or the connection closes. The caller must call `drop` on the handle
+        when it stops waiting. This method assigns the command's request id (`opaque`).
+
+        Raises ConnectionLost if the connection is closed, in which case nothing was sent. Raises RemoteProtocolError if
+        the command cannot be encoded.
         """
         if self.closed_reason is not None:
             raise ConnectionLost(f"connection to {self.peer_text} is closed: {self.closed_reason}")
@@ -447,7 +481,7 @@ class Connection:
         return pending
 
     def forget(self, opaque: int) -> None:
-        """Stop waiting for the response to request `opaque`."""
+        """Stop waiting for the response to the request whose id is `opaque`."""
         self._waiters.pop(opaque, None)
 
     def deliver_responses(self, frames: list[Frame]) -> list[Frame]:
@@ -478,7 +512,7 @@ class Connection:
     # --------------------------------------------------------------------------------------------------------- closing
 
     def close(self, reason: str) -> None:
-        """Close the connection immediately, discarding the outbox. Idempotent."""
+        """Close the connection immediately, discarding any unsent data. Idempotent."""
         if self.closed_reason is not None:
             return
         self.closed_reason = reason

@@ -14,11 +14,12 @@ class RemoteProtocolError(RemotingError):
 
 
 class HeaderError(RemotingError):
-    """A header field is missing or invalid. Servers respond with SYSTEM_ERROR and this message."""
+    """A header field is missing or invalid. A server responds with SYSTEM_ERROR and the exception's text."""
 
 
 class BodyError(RemotingError):
-    """A body cannot be decoded. Servers respond with SYSTEM_ERROR and this message."""
+    """The body of a request or response cannot be decoded. A server responds with SYSTEM_ERROR and the exception's
+    text."""
 
 
 class ConnectFailed(RemotingError):

@@ -1,7 +1,7 @@
 """Fast decoders for the headers of send and pull requests, which are on the hot path.
 
-msgspec decodes a typical JSON header directly into a struct. Any other header is first decoded as a `Command`, by more
-lenient rules.
+A typical JSON header is decoded in one step, by msgspec. Any other header takes a slow path, which accepts more
+variants: it is decoded as a generic `Command` and then converted.
 """
 
 from __future__ import annotations
@@ -70,7 +70,10 @@ _OWN_MEMBERS: Final = ("code", "opaque", "flag", "version")
 
 
 def _short_send_header() -> type[SendHeader]:
-    """Build the compact SendHeader variant of request codes 310, 320 and 325, whose fields are named a to n."""
+    """Create a subclass of `SendHeader` whose fields have the one-letter names `a` to `n` on the wire.
+
+    Clients use these short names in the compact send requests (codes 310, 320 and 325).
+    """
     letters = iter("abcdefghijklmn")
     fields: list[tuple[str, Any, Any]] = []
     for field in msgspec.structs.fields(SendHeader):
@@ -85,7 +88,7 @@ ShortSendHeader: Final = _short_send_header()
 
 
 def _decoder(kind: type[_Header]) -> Any:
-    """Build a decoder for a JSON header that decodes its extFields into the struct type `kind`."""
+    """Return a function that decodes a JSON header. The header's extFields object becomes a struct of type `kind`."""
     members: list[Any] = [("code", Int32), ("extFields", kind)]
     members += [(name, Int32, 0) for name in ("opaque", "flag", "version")]
     envelope = msgspec.defstruct(f"{kind.__name__}Envelope", members, gc=False)
@@ -154,7 +157,7 @@ _KINDS: Final[dict[Any, dict[str, Any]]] = {
     Int32 | None: {"kind": int, "bits": 32},
     Int64: {"kind": int, "bits": 64},
 }
-"""Maps a field's type to the keyword arguments with which `require` and `optional` parse it."""
+"""Maps the type of a header field to the keyword arguments for parsing it with `headers.require` or `optional`."""
 _FIELDS: Final = {
     kind: [
         (field.name, field.encode_name, field.required, field.default, _KINDS[field.type])
@@ -181,7 +184,10 @@ def _header_of(command: Command, kind: type[_Header]) -> _Header:
 
 
 def _header_by_field(ext: dict[str, str], kind: type[_Header]) -> _Header:
-    """Slow path that parses each field by Java's more lenient rules. A HeaderError names the invalid field."""
+    """Convert the header fields `ext` to a struct of type `kind`, one field at a time.
+
+    This slow path accepts everything that Java accepts. Raises HeaderError with the name of the invalid field.
+    """
     values: dict[str, Any] = {
         name: _require(ext, wire_name, **how) if is_required else _optional(ext, wire_name, default=default, **how)
         for name, wire_name, is_required, default, how in _FIELDS[kind]

@@ -10,21 +10,24 @@ from quorate.remoting.codes import DEFAULT_REGION, VERSION
 
 _PREFIX = struct.Struct(">II")
 _RESPONSE_TAIL = f'"serializeTypeCurrentRPC":"JSON","version":{VERSION},"opaque":'
-"""Header members that Apache's brokers always write. Some clients reject a response without them."""
+"""The last JSON members of a response header. Apache RocketMQ always writes them, and some clients require them."""
 SEND_RESPONSE_END = f'"TRACE_ON":"true","MSG_REGION":"{DEFAULT_REGION}"}},"flag":1,"language":"JAVA",{_RESPONSE_TAIL}'
-"""The constant part of a send response's header, between the per-message fields and the opaque."""
+"""The end of a send response's JSON header, which is the same for every message. Only the request id follows it."""
 PULL_FOUND_END = (
     f'"topicSysFlag":"0","groupSysFlag":"0"}},"flag":1,"language":"JAVA","remark":"FOUND",{_RESPONSE_TAIL}'.encode()
 )
-"""The constant part of a successful pull response's header, between the offsets and the opaque."""
+"""The constant end of the JSON header of a pull response that has messages. Only the request id follows it."""
 _pack_prefix = _PREFIX.pack
 _PREFIXES = tuple(_PREFIX.pack(length + 4, length) for length in range(1024))
-"""Precomputed 8-byte prefixes of frames without a body, indexed by header length."""
+"""The precomputed first 8 bytes (frame length and header length) of a frame without a body, by header length."""
 _encode_json = msgspec.json.Encoder().encode
 
 
 def format_send_response(opaque: int, msg_id: str, queue_id: int, queue_offset: int, transaction_id: str = "") -> bytes:
-    """Return the frame that acknowledges a send. `transaction_id` is the message's UNIQ_KEY; "" omits the field."""
+    """Return the response frame for a successful send.
+
+    `transaction_id` is the id that the producer gave the message (UNIQ_KEY). If it is empty, the field is omitted.
+    """
     if transaction_id.isalnum() and transaction_id.isascii():
         transaction = f'"transactionId":"{transaction_id}",'
     else:
@@ -47,7 +50,7 @@ def format_pull_response_head(
     body_length: int,
     suggest_which_broker_id: int = 0,
 ) -> bytes:
-    """Encode a pull response up to its body. The caller sends the body from the log. `remark` must be plain ASCII."""
+    """Encode a pull response without its body, which the caller sends separately. `remark` must be plain ASCII."""
     header = (
         f'{{"code":{code},"extFields":{{"suggestWhichBrokerId":"{suggest_which_broker_id}","nextBeginOffset":'
         f'"{next_begin_offset}","minOffset":"{min_offset}","maxOffset":"{max_offset}",'

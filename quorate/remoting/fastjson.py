@@ -1,7 +1,8 @@
-"""Codec for the JSON dialect of Java's fastjson 1.2, whose map keys may be bare numbers or objects.
+"""Codec for the JSON dialect of Java's fastjson 1.2, whose map keys may be unquoted numbers or objects.
 
-`loads` accepts raw keys (`{0:"a"}`, `{{"queueId":0}:42}`), quoted keys, and whatever else fastjson tolerates: single
-quotes, comments, extra commas and control characters in strings. `dumps` writes either kind of key.
+Examples of such keys are `{0:"a"}` and `{{"queueId":0}:42}`. `dumps` can write keys with or without quotes, and `loads`
+accepts both. Like fastjson, `loads` also tolerates single quotes, comments, extra commas and control characters in
+strings.
 """
 
 from __future__ import annotations
@@ -191,8 +192,9 @@ def _escaped(match: re.Match[str]) -> str:
 def dumps(value: Any, *, raw_keys: bool, ascii_only: bool = False) -> bytes:
     """Encode a value as JSON without whitespace.
 
-    With `raw_keys`, map keys that are numbers or MessageQueues are left unquoted, as in Java. Otherwise each key's JSON
-    is wrapped in a string, which Java also reads. `ascii_only` escapes all non-ASCII characters.
+    With `raw_keys`, map keys that are numbers or MessageQueues are left unquoted, as Java writes them. Otherwise such
+    keys are written as strings that contain their JSON, a form that Java also reads. `ascii_only` escapes all non-ASCII
+    characters.
     """
     parts: list[str] = []
     _write(value, raw_keys, parts.append, 0)
@@ -208,7 +210,7 @@ def _escape(character: str) -> str:
 
 
 def queue_object(queue: MessageQueue) -> dict[str, Any]:
-    """Return a queue's JSON members, sorted by name as Java writes them."""
+    """Return a queue as a dict for JSON encoding, with the keys in alphabetical order as Java writes them."""
     return {"brokerName": queue.broker_name, "queueId": queue.queue_id, "topic": queue.topic}
 
 

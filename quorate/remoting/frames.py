@@ -20,8 +20,10 @@ Frame: TypeAlias = tuple[int, bytes, bytes]
 """An undecoded frame: (serialization type, header, body)."""
 Buffer: TypeAlias = bytes | bytearray | memoryview
 CutFrames: TypeAlias = Callable[[Buffer, int], tuple[list[Frame], int]]
-"""A function f(data, limit) that parses some or all of the complete frames at the start of `data`. It returns (frames,
-bytes consumed)."""
+"""The type of a frame parser, `f(data, limit)`, which returns (frames, number of bytes consumed).
+
+It parses some or all of the complete frames at the start of `data`. `limit` is the maximum frame size in bytes.
+"""
 
 _PREFIX = struct.Struct(">II")
 _PREFIX_BYTES = 8
@@ -30,7 +32,7 @@ _HTTP_WORDS = (b"GET ", b"POST", b"PUT ", b"HEAD", b"DELE", b"OPTI", b"PATC", b"
 
 
 def describe_protocol(first_bytes: bytes) -> str:
-    """Name the protocol that a connection seems to speak, for the log when its first bytes are not a frame."""
+    """Guess from a connection's first bytes which wrong protocol it speaks, such as TLS or HTTP. Return text to log."""
     if first_bytes[:1] == b"\x16":
         return "TLS hello on a plain-text port"
     if first_bytes[:4] in _HTTP_WORDS:
@@ -66,7 +68,7 @@ class FrameReader:
         return len(self._pending)
 
     def feed(self, data: bytes) -> None:
-        """Like `parse`, but keep the completed frames until `take` is called."""
+        """Parse `data` and store the frames that are now complete. `take` returns them."""
         self._ready += self.parse(data)
 
     def take(self) -> list[Frame]:
@@ -99,7 +101,8 @@ class FrameReader:
         return self._parse_after(frames, rest)
 
     def _parse_after(self, frames: list[Frame], data: Buffer) -> list[Frame]:
-        """Return `frames` plus the complete frames in `data`, and buffer the remainder."""
+        """Parse the complete frames in `data`, and return them appended to `frames`. Buffer any incomplete last
+        frame."""
         limit = self._limit
         position = 0
         if self._cut_frames is not None:
@@ -133,7 +136,10 @@ class FrameReader:
         return frames
 
     def _validate_start(self, start: bytes, frames: list[Frame]) -> None:
-        """Raise RefusedFrame if the first bytes of a length prefix already show that the frame is too long."""
+        """Raise RefusedFrame if `start`, the first few bytes of a frame, already shows that the frame is too long.
+
+        `frames` are the valid frames before it, which are attached to the error.
+        """
         if int.from_bytes(start[:4].ljust(4, b"\0")) > self._limit:
             raise self._error(start, int.from_bytes(start[:4].ljust(4, b"\0")), 0, frames)
 
@@ -166,12 +172,16 @@ class _CodeOnly(msgspec.Struct):
 
 _decode_code = msgspec.json.Decoder(_CodeOnly).decode
 _KNOWN_STARTS = {f'{{"code":{code},"'.encode()[:12]: int(code) for code in RequestCode if code < 1000}
-"""Maps the first twelve bytes of a typical JSON header to its request code. Only codes below 1000 fit."""
+"""Maps the first twelve bytes of a typical JSON header to its request code, so that no JSON has to be parsed.
+
+Only codes below 1000 fit into twelve bytes.
+"""
 _unpack_code = struct.Struct(">h").unpack_from
 
 
 def peek_code(frame: Frame) -> int:
-    """Return a frame's code without decoding the rest. Raises RemoteProtocolError on a malformed header."""
+    """Return a frame's request or response code without a full decode. Raises RemoteProtocolError on a malformed
+    header."""
     header = frame[1]
     serialize = frame[0]
     if serialize == SERIALIZE_JSON:

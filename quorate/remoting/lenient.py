@@ -1,7 +1,13 @@
 """Converts parsed JSON to typed values as leniently as Java's fastjson does.
 
-Clients differ in how they write a member: an enum by name or by ordinal, a number as a string, a string as a number,
-`null` for an empty list, a name in different case. Unknown members are ignored, and null selects the default.
+Clients write the same value in different ways, so this module accepts:
+
+- an enum by name or by ordinal;
+- a number written as a string, or a string written as a number;
+- `null` for an empty list;
+- a member name in different letter case.
+
+Unknown members are ignored, and a null member gets the field's default value.
 """
 
 from __future__ import annotations
@@ -16,7 +22,10 @@ from quorate.remoting.errors import BodyError
 from quorate.remoting.fastjson import dumps
 
 Reader: TypeAlias = Callable[[Any], Any]
-"""Converts a JSON value to a typed value, or to None if it counts as absent. Raises BodyError."""
+"""The type of a function that converts a JSON value to a typed value, or raises BodyError.
+
+It returns None if the value should be treated as missing.
+"""
 
 _TRUE: Final = frozenset({"true", "1", "y", "t"})
 _FALSE: Final = frozenset({"false", "0", "n", "f"})
@@ -29,7 +38,8 @@ def names_of(*names: str) -> msgspec.Meta:
 
 
 JAVA_INT: Final = msgspec.Meta(extra={"bits": 32})
-"""Marks a field as a 32-bit Java int. Only this module checks the range; msgspec's own decoders ignore it."""
+"""An annotation that marks a field as a 32-bit Java int. This module checks the range, but msgspec's decoders do
+not."""
 
 
 def text_of(value: object) -> str:

@@ -192,7 +192,10 @@ def java_hash(text: str) -> int:
 
 @lru_cache(maxsize=4096)
 def tags_code(tag: str | None) -> int:
-    """Return the tag hash stored in a consume queue: the Java hash of the whole TAGS value, or 0 without a tag."""
+    """Return the hash of a message's tag, as stored in its ConsumeQueue entry for filtering.
+
+    This is Java's string hash of the whole TAGS property, or 0 if there is no tag.
+    """
     return java_hash(tag) if tag else 0
 
 
@@ -237,10 +240,12 @@ _UNIQ_TAIL: Final = struct.Struct(">iH")
 
 
 class UniqKeyGenerator:
-    """Generates message ids (UNIQ_KEY) from IP address, pid, salt, milliseconds into the month, and a counter.
+    """Generates the ids that a producer gives its messages (the UNIQ_KEY property).
 
-    The salt replaces Java's class loader hash and distinguishes clients within one process. The counter has 16 bits, so
-    the timestamp is advanced if more than 65,536 ids are requested within a millisecond.
+    An id consists of the IP address, the pid, a salt, the milliseconds since the start of the month, and a 16-bit
+    counter. The salt distinguishes clients within one process; the Java client uses its class loader's hash there.
+
+    If more than 65,536 ids are requested within a millisecond, the timestamp is advanced to keep them unique.
     """
 
     __slots__ = ("_counter", "_head", "_last_ms", "_month_start_ms", "_next_month_ms", "_wrapped_ms")
@@ -272,7 +277,7 @@ class UniqKeyGenerator:
         return f"{self._head}{elapsed:08X}{counter:04X}"
 
     def next_many(self, wall_ms: int, count: int) -> list[str]:
-        """Return `count` new ids, which share a timestamp until the counter wraps."""
+        """Return `count` new ids, faster than repeated calls to `next`. `wall_ms` is the time in epoch milliseconds."""
         ids: list[str] = []
         while len(ids) < count:
             first = self.next(wall_ms)
@@ -303,8 +308,11 @@ def month_bounds_ms(wall_ms: int) -> tuple[int, int]:
 
 
 def unique_key_time_ms(unique_key: str, wall_ms: int) -> int | None:
-    """Return the creation time encoded in a Java-style message id, or None for other formats. The id must be less than
-    a month older than `wall_ms`."""
+    """Return the creation time encoded in a message id, or None if the id is not in the Java client's format.
+
+    The id holds only the time within a month, so the month is inferred from `wall_ms`, the current time. The result is
+    correct only for ids less than a month old.
+    """
     try:
         raw = bytes.fromhex(unique_key)
     except ValueError:

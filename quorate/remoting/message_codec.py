@@ -1,6 +1,8 @@
-"""Codecs for stored message records (V1 and V2, IPv4 and IPv6) and batch bodies. See docs/internals/formats.md.
+"""Encodes and decodes stored message records and the bodies of batch sends. See docs/internals/formats.md.
 
-Field offsets are exported so that log readers can access single fields. They assume an IPv4 producer address.
+Both record versions (V1 and V2) are supported, with IPv4 or IPv6 addresses. The module also exports the byte offsets of
+a record's fields, so that a reader can get one field without decoding the record. Those offsets are valid only if the
+producer's address is IPv4.
 """
 
 from __future__ import annotations
@@ -28,7 +30,7 @@ MAGIC_V2: Final = -626_843_477
 BORN_HOST_POSITION: Final = 48
 
 FIXED_BYTES_V4: Final = 91
-"""Size of a V1 record with two IPv4 hosts, excluding body, topic and properties."""
+"""Size of the fixed fields of a version 1 record with IPv4 addresses: everything but body, topic and properties."""
 BODY_POSITION_V4: Final = 88
 TOPIC_LIMIT_V1: Final = 127
 _ANY_V6: Final = SYSFLAG_BORN_HOST_V6 | SYSFLAG_STORE_HOST_V6
@@ -39,7 +41,7 @@ _LONG = struct.Struct(">q")
 _SHORT = struct.Struct(">h")
 _BATCH_HEAD = struct.Struct(">iiiii")
 _unpack_batch_head = struct.Struct(">i8xii").unpack_from
-"""Unpacks size, flag and body length of a batch item, skipping magic and CRC, which are zero."""
+"""Unpacks (size, flag, body length) of one message in a batch. It skips the magic and CRC fields, which are zero."""
 _unpack_short = _SHORT.unpack_from
 _pack_batch_head = _BATCH_HEAD.pack
 _pack_short = _SHORT.pack
@@ -56,7 +58,7 @@ _LENGTH_BYTES: Final = tuple(n.to_bytes(1) for n in range(256))
 
 
 def body_crc(body: bytes | memoryview) -> int:
-    """Return the CRC-32 of a body with the top bit cleared, as Java stores it in a signed int."""
+    """Return the CRC-32 of a message body with the top bit cleared, because Java stores the CRC in a signed int."""
     return _crc32(body) & 0x7FFFFFFF
 
 
@@ -104,10 +106,11 @@ def encode_record(
     topic: bytes,
     properties: bytes,
 ) -> bytes:
-    """Encode one message as a stored record.
+    """Encode one message in the format in which it is stored in the log.
 
-    A host is an address and an int32 port: 8 bytes for IPv4, 20 for IPv6. The IPv6 bits of `sys_flag` are set to match.
-    Topics over 127 bytes use the V2 layout. Raises struct.error if a number does not fit its field.
+    `born_host` (the producer) and `store_host` (the broker) are each a packed IP address and int32 port: 8 bytes for
+    IPv4, or 20 for IPv6. The IPv6 bits of `sys_flag` are set accordingly. A topic name over 127 bytes selects version 2
+    of the format. Raises struct.error if a number does not fit its field.
     """
     topic_length = len(topic)
     body_length = len(body)
@@ -293,7 +296,8 @@ def decode_stored_many(buffer: bytes | memoryview, *, check_crc: bool = False) -
 
 
 def _decode_common(data: bytes, offset: int) -> MessageExt | None:
-    """Fast path of `decode_stored` for a complete V1 record with IPv4 hosts. Returns None for anything else."""
+    """Fast path of `decode_stored` for the usual record: complete, version 1, IPv4 addresses. Otherwise returns
+    None."""
     if len(data) < offset + FIXED_BYTES_V4:
         return None
     (

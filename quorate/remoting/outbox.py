@@ -1,6 +1,8 @@
-"""Unsent data: the outbox of one connection, and the backlog of all connections of a server.
+"""Buffers for unsent data, and the server-wide limit on their memory.
 
-An outbox holds bytes in memory and `Stored` parts, which stay in the log until the socket can accept them.
+An outbox is the send buffer of one connection. It is a list of byte buffers and `Stored` objects. A `Stored` object
+refers to a range of the commit log, which is read only when the socket can accept it. `Backlog` tracks the total size
+of a server's outboxes.
 """
 
 from __future__ import annotations
@@ -13,25 +15,33 @@ from quorate.runtime.env import Buffer
 STORED_STEP_BYTES: Final = 131_072
 """Number of bytes to read at a time when a response is streamed from the log."""
 SHARES: Final = 32
-"""A client is throttled once its unsent responses exceed 1/SHARES of the server's free buffer capacity."""
+"""A client is throttled when its unsent responses exceed 1/SHARES of the server's free buffer space."""
 EAGER_BYTES: Final = 16 * 1024 * 1024
-"""While a server has fewer unsent bytes than this, it reads large responses into memory whole, which is cheaper."""
+"""While a server has fewer unsent bytes than this in total, it loads large responses into memory in one piece.
+
+That costs less than streaming them from the log.
+"""
 
 
 class Mapped(Protocol):
     """Memory-mapped bytes that the kernel can send without a copy in this process."""
 
     def send(self, descriptor: int, items: list[Any], /) -> int:
-        """Send `items` to the socket, stopping at the first that is neither in memory nor mapped. Return the number of
-        bytes sent. Raises OSError."""
+        """Write `items`, the queued parts of responses, to the socket `descriptor`. Return the number of bytes sent.
+
+        Sending stops at the first item that is neither a byte buffer nor memory-mapped. Raises OSError.
+        """
 
 
 class Stored(Protocol):
-    """A part of a response that is read only when the socket can accept it, so it uses no memory until then."""
+    """A part of a response that stays in the commit log until the socket can accept it, so that it needs no buffer."""
 
     @property
     def mapped(self) -> Mapped | None:
-        """The memory-mapped form of this part, or None. It is available only until the first byte is sent."""
+        """An object that can send this part from a memory map, without a copy.
+
+        None if the part is not mapped, or if some of it has already been sent.
+        """
 
     def __len__(self) -> int:
         """Return the number of bytes left to send."""
@@ -50,9 +60,10 @@ Outbox = list[Buffer | Stored]
 
 
 def first_parts(outbox: Outbox, most: int) -> tuple[list[Buffer], int]:
-    """Return the next buffers to send from `outbox`, up to `most` bytes, and their total size.
+    """Return (buffers, total size) for the next write from the send buffer `outbox`, with at most `most` bytes.
 
-    At most one part is read from the log. The list is empty if the first part needs a disk read.
+    Collection stops after the first `Stored` part (a range of the commit log). The list is empty if `outbox` starts
+    with such a part and it is not in the page cache.
     """
     parts: list[Buffer] = []
     size = 0
@@ -73,7 +84,7 @@ def first_parts(outbox: Outbox, most: int) -> tuple[list[Buffer], int]:
 
 
 def without_sent(outbox: Sequence[Buffer | Stored], taken: int) -> Outbox:
-    """Return the outbox without its first `taken` bytes."""
+    """Return what remains of the send buffer `outbox` after the socket has accepted its first `taken` bytes."""
     index = 0
     while taken and taken >= len(outbox[index]):
         taken -= len(outbox[index])
@@ -89,7 +100,10 @@ def without_sent(outbox: Sequence[Buffer | Stored], taken: int) -> Outbox:
 
 
 def read_all(outbox: Outbox) -> Outbox:
-    """Return the outbox with its `Stored` parts loaded into memory, except those that need a disk read."""
+    """Return the send buffer `outbox` with its references to the commit log replaced by the data itself.
+
+    Data that is not in the page cache stays a reference, because reading it would block.
+    """
     found: Outbox = []
     for part in outbox:
         if isinstance(part, bytes | bytearray | memoryview):
@@ -104,7 +118,7 @@ def read_all(outbox: Outbox) -> Outbox:
 
 
 def stored_bytes(outbox: Outbox) -> int:
-    """Return the number of bytes in the outbox that are not in memory."""
+    """Return how many bytes of the send buffer `outbox` are still in the commit log rather than in memory."""
     return sum(len(part) for part in outbox if not isinstance(part, bytes | bytearray | memoryview))
 
 
@@ -116,10 +130,11 @@ class SlowConnection(Protocol):
 
 
 class Backlog:
-    """Limits the memory that a server's unsent responses use to `bytes_max`.
+    """Limits the total memory of a server's unsent responses to `bytes_max`.
 
-    Only connections with a full socket buffer are tracked. Above the limit, the connections that have stalled longest
-    are closed. A slow client that keeps reading stays connected.
+    Only connections whose kernel socket buffer is full are tracked. Above the limit, connections are closed, starting
+    with the one whose peer has gone longest without reading. A slow client that keeps reading therefore stays
+    connected.
     """
 
     __slots__ = ("_bytes_max", "_held", "nbytes")
@@ -127,21 +142,24 @@ class Backlog:
     def __init__(self, bytes_max: int) -> None:
         self._bytes_max = bytes_max
         self._held: dict[SlowConnection, tuple[int, float]] = {}
-        """Each connection's buffered bytes and the time of its last progress, longest stalled first."""
+        """Maps each connection to (unsent bytes, time when its peer last read), with the oldest time first."""
         self.nbytes = 0
 
     @property
     def share(self) -> int:
-        """Number of bytes that one client may currently have buffered before its next requests have to wait."""
+        """How many unsent bytes one client may have now before the server stops reading its requests."""
         return max(0, self._bytes_max - self.nbytes) // SHARES
 
     @property
     def is_small(self) -> bool:
-        """Whether the backlog has room for large responses. If not, they should be streamed from the log."""
+        """Whether the server has so little unsent data that it can afford to load large responses into memory."""
         return self.nbytes < EAGER_BYTES
 
     def hold(self, connection: SlowConnection, nbytes: int, now: float, *, made_progress: bool) -> None:
-        """Record that `nbytes` are buffered for a connection. `made_progress` means its peer has just read some."""
+        """Record that a connection has `nbytes` unsent, and close stalled connections if the total exceeds the limit.
+
+        `made_progress` means that the connection's peer has just read some data.
+        """
         before, since = self._held.get(connection, (0, now))
         if made_progress:
             self._held.pop(connection, None)
@@ -152,12 +170,12 @@ class Backlog:
             next(iter(self._held)).close(f"peer does not read, and {self.nbytes} bytes wait for such peers")
 
     def release(self, connection: SlowConnection) -> None:
-        """Stop tracking a connection that has drained or closed."""
+        """Stop tracking a connection that has sent all its data or has closed."""
         nbytes, _since = self._held.pop(connection, (0, 0.0))
         self.nbytes -= nbytes
 
     def stalled_since(self, moment: float) -> list[SlowConnection]:
-        """Return the connections that have made no progress since `moment`."""
+        """Return the connections whose peers have read nothing since the monotonic time `moment`."""
         found = []
         for connection, (_nbytes, since) in self._held.items():
             if since >= moment:

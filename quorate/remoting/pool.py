@@ -1,4 +1,7 @@
-"""The remoting client: a pool of outgoing connections with reconnect backoff and handling of inbound requests."""
+"""The remoting client: a pool of outgoing connections, which reconnect with backoff.
+
+It also handles the requests that brokers send to the client over these connections.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,10 @@ from quorate.runtime.env import Env, Stream
 from quorate.runtime.hosts import is_host
 
 InboundHandler = Callable[[Connection, Command], bytes | None]
-"""Handles a request from a broker. Returns the encoded response, or None if there is none or it is deferred."""
+"""The type of a callback that handles a request sent by a broker to this client.
+
+It returns the encoded response, or None if no response is to be sent now.
+"""
 
 
 def parse_address(address: str) -> tuple[str, int]:
@@ -42,7 +48,7 @@ class Failure:
 
 
 class _Slot:
-    """The pool's state for one address: its connection, dial in progress, or last failure."""
+    """The pool's state for one address: the open connection, a connection attempt in progress, or the last failure."""
 
     __slots__ = ("connection", "dialling", "failure", "pause_s")
 
@@ -142,7 +148,7 @@ class Client:
             raise ConnectFailed(f"cannot connect to {address} in time")
 
     def dial_in_background(self, address: str) -> None:
-        """Redial an unreachable address in the background. `failure` reports the result."""
+        """Try to reconnect to an unreachable address in a background task. Call `failure` later to see the outcome."""
         if self._nursery is not None and address not in self._background_dials:
             self._background_dials.add(address)
             self._nursery.start_soon(self._dial_in_background, address)
@@ -198,10 +204,11 @@ class Client:
         return connection
 
     async def invoke(self, address: str, command: Command, timeout: float) -> Command:
-        """Send a request to "host:port" and return its response, whatever its code. `timeout` includes connecting.
+        """Send a request to "host:port" and return the response, even if it has an error code.
 
-        Raises ConnectFailed (certainly not executed), or ConnectionLost or RequestTimeout (possibly executed).
-        Cancel-safe, but a cancelled request may still be executed.
+        `timeout` includes the time to connect. Raises ConnectFailed if the request was certainly not executed. Raises
+        ConnectionLost or RequestTimeout if it may have been executed. Cancel-safe, but the server may still execute a
+        cancelled request.
         """
         slot = self._slots.get(address)
         connection = slot.connection if slot is not None else None
@@ -212,11 +219,13 @@ class Client:
         return await connection.request(command, timeout)
 
     async def ask(self, address: str, command: Command, timeout: float, event: trio.Event) -> Asked:
-        """Connect within `timeout` seconds and send a request without waiting for its response.
+        """Send a request without waiting for its response, and return a handle for the pending request.
 
-        `event` is set when the response arrives or the connection closes. The caller must call `drop` on the result.
-        Raises ConnectFailed or ConnectionLost, in which case nothing was sent. Other tasks run only if this has to
-        dial. Cancel-safe.
+        `event` is set when the response arrives or the connection closes. The caller must call `drop` on the handle
+        when it stops waiting.
+
+        If there is no open connection, this connects first, within `timeout` seconds. Only then does it yield to other
+        tasks. Raises ConnectFailed or ConnectionLost, in which case nothing was sent. Cancel-safe.
         """
         slot = self._slots.get(address)
         connection = slot.connection if slot is not None else None
@@ -252,7 +261,8 @@ class Client:
         timeout: float = 3.0,
         accept: tuple[int, ...] = (ResponseCode.SUCCESS,),
     ) -> Command:
-        """Build and `invoke` a request. Raises ResponseError if the response code is not in `accept`."""
+        """Build a request, send it and return the response. Raises ResponseError if the response code is not in
+        `accept`."""
         response = await self.invoke(address, self.request(code, ext, body), timeout)
         if response.code not in accept:
             raise ResponseError(response.code, response.remark, address)

@@ -1,4 +1,7 @@
-"""String formats of POP consumption: receipt handles (extraInfo, or POP_CK) and the offset lists in responses."""
+"""Formats and parses the strings used in POP consumption: receipt handles, and the offset lists in responses.
+
+On the wire, a receipt handle is the header field extraInfo or the message property POP_CK.
+"""
 
 from __future__ import annotations
 
@@ -13,13 +16,13 @@ from quorate.remoting.headers import parse_int
 
 NORMAL: Final = "0"
 RETRY: Final = "1"
-"""Topic kind for a retry topic named %RETRY%<group>_<topic>."""
+"""In a receipt handle, this value means that the message is stored in the retry topic %RETRY%<group>_<topic>."""
 RETRY_V2: Final = "2"
-"""Topic kind for a retry topic named %RETRY%<group>+<topic>."""
+"""In a receipt handle, this value means that the message is stored in the retry topic %RETRY%<group>+<topic>."""
 _SEPARATORS: Final = {RETRY: "_", RETRY_V2: "+"}
 
 ORDERED: Final = 999
-"""The value of a receipt handle's revive queue id field that marks the message as popped in ordered mode."""
+"""The special value of `PopInfo.revive_queue` which means that the message was delivered by an ordered POP."""
 PROPERTIES_MAX: Final = 32_767
 """Maximum size of a message's properties that clients can decode, in bytes."""
 
@@ -62,7 +65,7 @@ class PopInfo:
     """The receipt handle of a popped message, which the client sends back to acknowledge the message."""
 
     start: int
-    """The first queue offset of the batch in which the message was popped."""
+    """The queue offset of the first message that the same POP response delivered from this queue."""
     pop_ms: int
     invisible_ms: int
     revive_queue: int
@@ -98,7 +101,8 @@ class PopInfo:
 def start_offset_info(rows: Iterable[tuple[str, int, int]]) -> str:
     """Format the startOffsetInfo field of a POP response.
 
-    `rows` has one (topic kind, queue id, first offset) tuple per queue. The kind tells normal and retry topics apart.
+    `rows` has one (kind, queue id, offset of the first delivered message) tuple per queue. `kind` is NORMAL for a queue
+    of the topic itself, and RETRY or RETRY_V2 for a queue of its retry topic.
     """
     return ";".join(f"{kind} {queue_id} {start}" for kind, queue_id, start in rows)
 
@@ -106,7 +110,7 @@ def start_offset_info(rows: Iterable[tuple[str, int, int]]) -> str:
 def message_offset_info(rows: Iterable[tuple[str, int, Iterable[int]]]) -> str:
     """Format the msgOffsetInfo field of a POP response.
 
-    `rows` has one (topic kind, queue id, message offsets) tuple per queue. The kind tells normal and retry topics
-    apart.
+    `rows` has one (kind, queue id, offsets of the delivered messages) tuple per queue. `kind` is NORMAL for a queue of
+    the topic itself, and RETRY or RETRY_V2 for a queue of its retry topic.
     """
     return ";".join(f"{kind} {queue_id} {','.join(map(str, offsets))}" for kind, queue_id, offsets in rows)

@@ -9,7 +9,8 @@ _VERSION: Final = "v1"
 
 
 def recall_handle(topic: bytes, broker_name: str, due_ms: int, unique: bytes) -> str:
-    """Encode a recall handle. `unique` is the message's UNIQ_KEY."""
+    """Encode the token with which a producer can cancel a scheduled message. `unique` is the message's id
+    (UNIQ_KEY)."""
     text = b" ".join((_VERSION.encode(), topic, broker_name.encode(), b"%d" % due_ms, unique))
     return base64.urlsafe_b64encode(text).decode()
 

@@ -17,28 +17,36 @@ AT_ONCE: Final = 1024
 class FrameHandler(Protocol):
     """The callbacks through which a server handles requests. All are synchronous and must not block.
 
-    `on_frames` is called for each read from a connection, and `on_read_done` once after one or more such calls. The
-    server flushes whatever `on_frames` has written to its connection.
+    The server calls `on_frames` for each read from a socket, and then flushes that connection. After one or more such
+    reads, possibly from different connections, it calls `on_read_done` once.
     """
 
     def on_open(self, connection: Connection) -> None: ...
 
     def on_frames(self, connection: Connection, frames: list[Frame]) -> list[Frame] | None:
-        """Handle the requests of one read, in order, writing responses with `connection.write`.
+        """Handle the requests from one socket read, in order. Write the responses with `connection.write`.
 
-        Returns the requests to defer. The server passes them in again after the client has read its pending responses
-        and other clients have had a turn. Raising RemoteProtocolError closes the connection with one log line.
+        Return any requests that must be postponed. The server passes them to this method again after the client has
+        read its pending responses and other clients have been served.
+
+        If this raises RemoteProtocolError, the server logs the error and closes the connection.
         """
 
     def on_read_done(self) -> None:
-        """Submit the work that `on_frames` has batched, and flush any connections to which that writes responses."""
+        """Process the work that the preceding `on_frames` calls have collected into a batch.
+
+        If this method writes responses, it must flush their connections itself.
+        """
 
     def on_close(self, connection: Connection) -> None:
         """Called exactly once when a connection closes. `connection.closed_reason` gives the cause."""
 
 
 class Requests:
-    """Parses and dispatches the incoming requests of one connection, and holds those that are deferred."""
+    """Parses one connection's incoming requests and passes them to the handler.
+
+    Requests that the handler postpones are kept here until `catch_up` retries them.
+    """
 
     __slots__ = ("_clock", "_error", "_handler", "_log", "_reader", "_rest", "_slices", "connection")
 
@@ -58,15 +66,16 @@ class Requests:
         self._clock = clock
         self._log = log
         self._rest: list[Frame] = []
-        """Frames that the handler deferred or that exceeded `AT_ONCE`."""
+        """Frames still to be handled: those that the handler postponed, and those beyond the per-call limit
+        `AT_ONCE`."""
         self._error: RemoteProtocolError | None = None
         """The protocol error for which the connection must be closed."""
 
     def take(self, data: Buffer) -> bool:
         """Parse `data` and pass the complete frames to the handler. Empty `data` means end of stream.
 
-        Returns True if the handler got any frames, in which case the caller must call `on_read_done`. The caller must
-        always flush the connection.
+        Returns True if the handler got any frames. The caller must then call the handler's `on_read_done`. Whatever the
+        result, the caller must flush the connection.
         """
         if not data:
             self.connection.close("closed by peer")
@@ -95,20 +104,20 @@ class Requests:
 
     @property
     def has_partial_frame(self) -> bool:
-        """Whether the next read continues an incomplete frame."""
+        """Whether only part of a frame has been received so far."""
         return self._reader.pending_bytes > 0
 
     @property
     def must_wait(self) -> bool:
-        """Whether reading must pause because of deferred requests, malformed input or too many unsent responses.
+        """Whether the server must stop reading from this connection until it has awaited `catch_up`.
 
-        If so, the caller must await `catch_up` before the next read.
+        This is the case if requests were postponed, the input is malformed, or too many responses are unsent.
         """
         connection = self.connection
         return bool(self._rest or self._error or (connection.outbox_bytes and connection.is_behind))
 
     async def catch_up(self) -> None:
-        """Dispatch the deferred frames, then wait until the client has read enough of its responses.
+        """Retry the postponed requests, then wait until the client has read enough responses for reading to resume.
 
         Closes the connection if the client has sent malformed bytes. Cancel-safe.
         """

@@ -1,4 +1,4 @@
-"""The remoting server: accepts connections and passes the frames of each read to a handler as one batch."""
+"""The remoting server. It accepts connections, and passes all frames from one socket read to a handler as a batch."""
 
 from __future__ import annotations
 
@@ -33,11 +33,15 @@ async def serve(
     fast_path: ShortCut | None = None,
     task_status: Any = trio.TASK_STATUS_IGNORED,
 ) -> None:
-    """Serve `listener` until cancelled, then close all connections. Passes the address to `task_status.started`.
+    """Accept connections on `listener` and serve them until cancelled, then close them all.
 
-    `further` listeners share the handler and the connection limit. `cut_frames` is a fast path for parsing frames (see
-    `FrameReader`), and `fast_path` serves requests of TCP clients in C (see `shared_reader.ShortCut`). Any exception
-    from `handler` other than RemoteProtocolError is a bug and stops the server.
+    The listener's address is passed to `task_status.started`. `further` lists additional listeners, which share the
+    handler and the connection limit.
+
+    Two optional functions from the C extension speed the server up. `cut_frames` parses frames (see `FrameReader`).
+    `fast_path` serves repeated requests without calling `handler` (see `shared_reader.ShortCut`).
+
+    Any exception from `handler` other than RemoteProtocolError is a bug and stops the server.
     """
     server = _Server(env, handler, log, limits or Limits(), cut_frames, fast_path)
     async with trio.open_nursery() as nursery:
@@ -156,8 +160,10 @@ class _Server:
                 await requests.catch_up()
 
     async def close_idle(self) -> None:
-        """Periodically close idle and stalled connections, yielding after each so that the event loop is not
-        blocked."""
+        """Periodically close the connections that are idle, or whose peer has stopped reading.
+
+        This yields after each close, so that closing many connections does not block the event loop.
+        """
         idle_s = self._limits.idle_s
         while True:
             await self._env.clock.sleep(min(5.0, idle_s / 4))

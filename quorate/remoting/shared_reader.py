@@ -1,7 +1,8 @@
 """A single task that reads from all TCP connections of a server.
 
-With one task per connection, sleeping and waking would cost more than handling a small request. This task instead polls
-for readable connections and serves them in sequence. A connection gets its own task only while it is blocked.
+With one task per connection, switching tasks would cost more than handling a small request. The single task instead
+polls for readable connections and serves them in sequence. A connection gets a task of its own only while backpressure
+pauses it.
 """
 
 from __future__ import annotations
@@ -20,17 +21,19 @@ from quorate.runtime.poller import read_while
 from quorate.runtime.readable import ReadableStreams
 
 AGAIN_S: Final = 0.001
-"""Poll again without yielding to trio while less than this many seconds have been spent serving clients."""
+"""How many seconds the reading task may keep polling for new requests before it yields to other tasks."""
 
 ShortCut: TypeAlias = Callable[[int, dict[int, Any]], tuple[list[int], tuple[int, Buffer | None] | None] | None]
-"""A function f(epoll, known) that serves repeated requests from a cache, in C.
+"""The type of the C function `f(epoll, known)` that reads repeated requests and serves them from a cache.
 
-`epoll` watches all clients. `known` maps a descriptor to its connection and the cache that was passed to
-`Connection.enable_fast_path`.
+`epoll` is the epoll descriptor that watches all client sockets. `known` maps a socket descriptor to its connection and
+its request cache (see `Connection.enable_fast_path`).
 
-Returns None if it served nothing, and otherwise (readable, rest). `readable` lists the descriptors left for Python to
-read. `rest` is None, or a partly served descriptor with its unhandled bytes (b"" at end of stream, None if only a flush
-is left).
+The function returns None if it served nothing. Otherwise it returns `(readable, rest)`:
+
+- `readable` lists the socket descriptors that Python still has to read.
+- `rest` is None, or `(descriptor, data)` for a socket that was served only in part. `data` holds the bytes that were
+  read but not handled. It is b"" at end of stream, and None if the connection only needs a flush.
 """
 
 
@@ -54,8 +57,7 @@ class SharedReader:
         self._ready: list[tuple[TcpStream, Requests]] = []
         """Readable connections, which are served next."""
         self._blocked: list[tuple[TcpStream, Requests]] = []
-        """Connections that must not be read until `Requests.catch_up` has handled their deferred requests and unsent
-        responses."""
+        """Connections paused by backpressure. Each is read again only after its `Requests.catch_up` has finished."""
 
     def add(self, stream: TcpStream, requests: Requests) -> None:
         """Start reading from `stream`."""
@@ -73,7 +75,8 @@ class SharedReader:
                 await trio.lowlevel.checkpoint()  # otherwise clients could get two time slices in one pass
 
     def _read(self, nursery: trio.Nursery) -> bool:
-        """Serve the readable connections. Return False if the time slice ended before all were served."""
+        """Serve the readable connections. Return False if the time budget for this event loop iteration ran out
+        first."""
         self._slices.reset()
         self._ready = self._ready or self._poll()
         while self._ready or self._blocked:
@@ -89,7 +92,8 @@ class SharedReader:
         return True
 
     def _poll(self) -> list[tuple[TcpStream, Requests]]:
-        """Run the fast path, and return the readable connections that it did not serve."""
+        """Let the C extension serve the requests that it can, and return the readable connections that are left for
+        Python."""
         streams, slices, monotonic = self._streams, self._slices, self._clock.monotonic
         if self._fast_path is None or not streams.known or not slices.has_budget:
             return streams.ready()
@@ -107,7 +111,10 @@ class SharedReader:
         return ready
 
     def _serve(self, ready: list[tuple[TcpStream, Requests]]) -> None:
-        """Pop connections from `ready` and read once from each, until the time slice ends."""
+        """Remove connections from the list `ready` and handle one read from each.
+
+        Stops early if the time budget for this event loop iteration runs out.
+        """
         slices, monotonic = self._slices, self._clock.monotonic
         is_taken = False
         now = monotonic()
@@ -128,7 +135,10 @@ class SharedReader:
             slices.spent += monotonic() - now
 
     def _take(self, stream: TcpStream, requests: Requests, data: Buffer | None) -> bool:
-        """Dispatch the bytes read from a connection. Return whether `on_read_done` must be called."""
+        """Pass `data`, just read from a connection, to the request handler, and flush the responses.
+
+        Return True if the handler got any requests, in which case the caller must call `on_read_done`.
+        """
         is_taken = data is not None and requests.take(data)
         requests.connection.flush()
         if requests.must_wait:

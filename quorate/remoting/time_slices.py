@@ -1,8 +1,10 @@
-"""Limits how long a server works for its clients in one pass of the event loop, so other tasks are not starved.
+"""Limits the time that a server spends on client requests in one event loop iteration, so other tasks are not starved.
 
-The loop runs every ready task before it polls sockets and timers again. A thousand simultaneous expensive requests
-would take a second, during which the broker's Raft peers get no heartbeat. So once a time slice is used up, clients
-with expensive requests are queued, and a few of them are resumed in each pass.
+The loop runs every ready task before it polls sockets and timers again. A thousand simultaneous expensive requests,
+such as pulls, would take a second. The broker would send no Raft heartbeats during that time.
+
+Client work therefore has a time budget, called a time slice. Once it is used up, clients with expensive requests are
+queued, and a few of them are resumed in each iteration.
 """
 
 from __future__ import annotations
@@ -12,42 +14,50 @@ from typing import Final
 import trio
 
 SOFT_LIMIT_S: Final = 0.02
-"""After this many seconds of client work in one time slice, expensive requests have to wait."""
+"""After this many seconds of serving clients without a break, expensive requests (pulls) are postponed."""
 HARD_LIMIT_S: Final = 0.05
-"""After this many seconds of client work in one time slice, all requests have to wait for the next pass."""
+"""After this many seconds of serving clients without a break, all requests wait for the next event loop iteration."""
 RESET_AFTER_S: Final = 0.005
-"""A new time slice begins once the loop has spent this many seconds idle or on other tasks."""
+"""The time budget for serving clients is renewed once the event loop has spent this many seconds idle or on other
+tasks."""
 WAKEUPS_PER_PASS: Final = 4
 
 
 class TimeSlices:
-    """Tracks the event loop time spent on clients, and queues clients once the time slice is used up. Start `run` as a
-    task."""
+    """Limits how long the server handles client requests before it lets other tasks run.
+
+    One such period is a time slice. When it is used up, clients wait in a queue. Start `run` as a task to resume them.
+    """
 
     def __init__(self) -> None:
         self.spent = 0.0
-        """Seconds of client work in the current time slice."""
+        """Seconds spent on client requests since the time budget was last renewed."""
         self._since = 0.0
         self._waiting = trio.lowlevel.ParkingLot()
         self._has_waiters = trio.Event()
 
     def begin(self, now: float) -> None:
-        """Note that work for a client starts at monotonic time `now`, which may begin a new time slice."""
+        """Record that the server starts handling a client's requests at the monotonic time `now`.
+
+        The time budget is renewed if the event loop has meanwhile spent long enough idle or on other tasks.
+        """
         if now - self._since - self.spent > RESET_AFTER_S:
             self._since, self.spent = now, 0.0
 
     @property
     def has_budget(self) -> bool:
-        """Whether an expensive request can be served now."""
+        """Whether an expensive request (a pull) can be served now: time is left in the budget, and no client is
+        queued."""
         return self.spent < SOFT_LIMIT_S and not self._waiting
 
     async def wait(self) -> None:
-        """Wait until this client's turn comes, which takes at least one pass of the event loop. Cancel-safe."""
+        """Queue the calling client's task until `run` resumes it, at least one event loop iteration later.
+        Cancel-safe."""
         self._has_waiters.set()
         await self._waiting.park()
 
     def reset(self) -> None:
-        """Begin a new time slice. Call this after all other tasks have had a chance to run."""
+        """Renew the time budget for client requests. Call this after all other tasks have had a chance to run."""
         self.spent = 0.0
 
     async def run(self) -> None:

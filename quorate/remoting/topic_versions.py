@@ -1,8 +1,10 @@
 """Header fields for incremental broker registration, a Quorate extension of REGISTER_BROKER.
 
 A broker sends the version of its topic table, and the name server responds with the version that it now holds. From
-then on the broker sends only the topics that changed since that version. A name server that holds a different version
-rejects the request and returns its own. Apache's name servers return no version, so they always get all topics.
+then on the broker sends only the topics that changed since that version.
+
+If the name server holds a different version than the broker assumes, it rejects the request and reports the version
+that it holds. Apache RocketMQ's name servers report no version, so brokers always send them all topics.
 """
 
 from __future__ import annotations
@@ -12,10 +14,16 @@ from typing import Final
 from quorate.remoting.bodies import DataVersion
 
 TOPICS_VERSION: Final = "topicsVersion"
-"""Header field for the topic table's version: the broker's in a request, the name server's copy (or "") in a
-response."""
+"""The header field that holds the version of a broker's topic table.
+
+In a request, it is the broker's current version. In a response, it is the version that the name server holds, or "" if
+it holds none.
+"""
 TOPICS_SINCE: Final = "topicsSince"
-"""Header field of an incremental registration. The body has only the topics that changed after this version."""
+"""The header field that makes a broker registration incremental.
+
+Its value is an earlier version of the broker's topic table. The body lists only the topics changed since then.
+"""
 TOPICS_GONE: Final = "topicsGone"
 """Header field of an incremental registration that lists the deleted topics, separated by commas."""
 

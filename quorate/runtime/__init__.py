@@ -1,4 +1,4 @@
-"""The platform layer under every node: clock, randomness, process identity, files, network and logging.
+"""A node's access to the operating system: clock, randomness, process identity, files, network and logging.
 
-`env` defines the interfaces, and `real` implements them on the operating system.
+The module `env` defines the interfaces, and the module `real` implements them for real processes.
 """

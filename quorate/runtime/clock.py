@@ -10,9 +10,10 @@ import trio
 
 
 class PlainTime(trio.abc.Clock):
-    """A trio clock that omits trio's random offset, so that reading it is a single C call.
+    """A trio clock that is cheap to read, because a broker reads the time about a dozen times per message.
 
-    This matters because a broker reads the time about a dozen times per message.
+    trio's default clock adds a random offset in Python code. This clock has no offset, so reading it is a single C
+    call.
     """
 
     current_time = staticmethod(time.perf_counter)
@@ -33,7 +34,10 @@ class RealClock:
     __slots__ = ("monotonic",)
 
     def __init__(self, monotonic: Callable[[], float] = trio.current_time) -> None:
-        """`monotonic` returns trio's time. Pass the faster `PlainTime.current_time` if trio runs on `PlainTime`."""
+        """Create a clock that reads trio's time by calling `monotonic`.
+
+        If trio was started with the `PlainTime` clock, pass `PlainTime.current_time`, which is faster than the default.
+        """
         # Bound once, so that hot paths call it without another Python frame in between.
         self.monotonic = monotonic
 
@@ -76,7 +80,10 @@ class MisdatedClock(RealClock):
 
 
 class Stopwatch:
-    """Measures the time since its creation, for reports only. Timeouts must use a `Clock`. Thread-safe."""
+    """Measures the time since its creation. Thread-safe.
+
+    Use it only to report durations. Timeouts must use a `Clock`, which the simulator can replace.
+    """
 
     __slots__ = ("_began",)
 

@@ -1,7 +1,8 @@
 """The interfaces through which a node uses the outside world: clock, randomness, ids, files and network.
 
-Every node receives an `Env` and passes it down. Code outside `runtime` never uses the operating system's time, random
-numbers, files, sockets or threads directly, so the simulator can run whole nodes on virtual time from one seed.
+Every node receives an `Env` and passes it to its components. Code outside `runtime` never uses the operating system's
+time, random numbers, files, sockets or threads directly. This lets the simulator run whole nodes deterministically, on
+virtual time.
 """
 
 from __future__ import annotations
@@ -80,9 +81,10 @@ class File(Protocol):
         """Read in a worker thread, for data that has to come from the disk."""
 
     def pread_parts(self, parts: Sequence[tuple[int, int]], base: int, nbytes: int) -> bytes:
-        """Read many small (offset, size) parts with few system calls, and return them concatenated.
+        """Read many small ranges of the file with few system calls, and return them concatenated.
 
-        `base` is subtracted from each offset to get the position in the file. `nbytes` is the total size of the parts.
+        `parts` lists the ranges as (offset, size). Each range starts at file position `offset - base`. `nbytes` is the
+        sum of the sizes.
         """
 
     def pwrite(self, data: Buffer, offset: int) -> None:
@@ -92,8 +94,11 @@ class File(Protocol):
         """Write all `parts` contiguously at `offset`, or raise OSError."""
 
     async def sync(self) -> None:
-        """Run fdatasync in a worker thread. Do not retry after an OSError: a later success would not prove
-        durability."""
+        """Run fdatasync in a worker thread.
+
+        Do not retry after an OSError. The kernel may have discarded the unwritten data, so a retry can succeed although
+        the data is lost.
+        """
 
     def sync_now(self) -> None:
         """Run fdatasync on the calling thread, for startup and shutdown."""
@@ -164,21 +169,25 @@ class Files(Protocol):
         """Return (free bytes, total bytes) of the file system that holds `path`."""
 
     def lock(self, path: str) -> AbstractContextManager[None]:
-        """Take an exclusive inter-process lock. Raises quorate.runtime.files.Locked, with the holder's pid, if it is
-        held."""
+        """Take an exclusive inter-process lock. If another process has it, raise `files.Locked` with that process's
+        pid."""
 
 
 class WriteMarker(Protocol):
-    """A small record of a data directory's latest writes, kept outside the directory to detect that writes were lost.
+    """A small record of how far a node has written to its data directory, stored outside that directory.
 
-    The record survives a process restart and the replacement of the directory's volume, but not a reboot.
+    By comparing the record with the directory, a restarted node can detect that writes were lost. The record survives a
+    process restart and the replacement of the directory's volume, but not a reboot.
     """
 
     def read(self) -> bytes:
         """Return the last record written, padded with zeros, or b"" if no record is available."""
 
     def write(self, record: bytes) -> None:
-        """Replace the record with up to 64 bytes, effective immediately. A kill may leave it partly written."""
+        """Replace the stored record with `record`, which has at most 64 bytes. No sync is needed.
+
+        If the process is killed during the call, the record may be only partly written.
+        """
 
     def close(self) -> None: ...
 
@@ -242,15 +251,17 @@ class Env:
 
     clock: Clock
     rng: Callable[[str], random.Random]
-    """Returns a random number generator for a stream name. In a simulation, the same name gives the same sequence."""
+    """`env.rng(name)` returns a random number generator. In a simulation, the same name gives the same sequence."""
     ids: Ids
     files: Files
     net: Net
     run_in_thread: Callable[..., Any]
     """`await env.run_in_thread(f, *args)` runs a slow computation in a worker thread."""
     write_marker: Callable[[str, str], WriteMarker] | None = None
-    """`env.write_marker(folder, owner)` opens a directory's `WriteMarker`. None if the environment has no such
-    storage."""
+    """`env.write_marker(folder, owner)` opens the `WriteMarker` with which a node detects lost writes in `folder`.
+
+    `owner` identifies the node. The attribute is None if the environment cannot store such markers.
+    """
     wait_in_thread: Callable[..., Any] = Factory(lambda env: env.run_in_thread, takes_self=True)
     """Like `run_in_thread`, but uses threads reserved for the Raft log's disk I/O, so that other work cannot delay
     it."""

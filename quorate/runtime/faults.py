@@ -6,20 +6,23 @@ through the layer and logs a warning. Without the variable, this module is not i
     {"boot_id": "second-boot",
      "folders": {"/data/n0": {"lose_unsynced": true, "sync_delay_ms": 5}}}
 
-`boot_id` is read at startup and replaces the machine's. A changed boot id tells a node that the page cache was lost. If
-any directory loses unsynced data, every process gets a new boot id, because its exit is a power failure for that
-directory.
+`boot_id` is read at startup and replaces the machine's boot id. A node that sees a changed boot id assumes that the
+page cache was lost. If any directory has the `lose_unsynced` fault, each process start gets a new boot id, because each
+exit simulates a power failure.
 
-`folders` maps data directories to their `Faults`. The innermost directory applies to a file, and files outside them are
-unaffected. The set of directories is fixed at startup, but their faults may change at any time: write a new plan and
-rename it over the old one. The plan is reloaded when one of the directories is used, at most every 20 ms.
+`folders` maps data directories to their `Faults`. A file gets the faults of the innermost listed directory that
+contains it, and other files are unaffected. The set of directories is fixed at startup, but their faults may change at
+any time: write a new plan and rename it over the old one. The plan is reloaded when one of the directories is used, at
+most every 20 ms.
 
 **Power failure.** With `lose_unsynced`, unsynced changes (data, sizes, new names, renames and removals) exist only in
-this process, so `kill -9` loses exactly what a power failure could. Each file is modified in private memory, where
-memory maps also see it, and a sync copies the dirty ranges to the real file. A new file stays in `DIRECTORY/.unsynced`
-until its directory is synced. Leftovers of a dead process are removed when the directory is next locked. Creating,
-renaming and removing whole directories takes effect on disk immediately, as it may on a real file system. Open files
-are held in memory in full, so keep segments small.
+this process, so `kill -9` loses exactly what a power failure could.
+
+- Writes go to an in-memory copy of the file, which memory maps also see. A sync copies the changes to the real file.
+- A new file stays in `DIRECTORY/.unsynced` until its directory is synced. If the process dies first, the next process
+  that locks the directory deletes the file.
+- Creating, renaming and removing whole directories takes effect on disk immediately, as it may on a real file system.
+- Open files are held in memory in full, so keep log segments small.
 
 **Evidence.** The first time a fault triggers after a plan change, a JSON line with the directory, the fault's name and
 the pid is appended to `PLAN.effects`. Until that line appears, the fault has had no effect.
@@ -80,8 +83,10 @@ class Faults:
     """Keep unsynced changes in this process only, so that killing it simulates a power failure. Read only at
     startup."""
     early_write_back: float = 0.0
-    """With `lose_unsynced`, the probability that one page of a write reaches the disk without a sync. This simulates
-    page cache writeback, and produces torn and reordered writes."""
+    """The probability that one page of a write reaches the disk without a sync. Applies only with `lose_unsynced`.
+
+    This simulates page cache writeback, and produces torn and reordered writes.
+    """
     seed: int = 0
     """The random seed that selects the pages for `early_write_back`."""
     sync_delay_ms: float = 0.0
@@ -96,9 +101,11 @@ class Faults:
     read_fails: str | None = field(default=None, validator=_errno_name)
     """The name of an errno with which every read fails."""
     unreadable: Mapping[str, Sequence[Sequence[int]]] = field(factory=dict)
-    """Byte ranges [from, to) whose reads fail with EIO, keyed by path relative to the directory. They apply to the
-    files that exist when the plan first lists them. Overwriting a range or replacing the file makes it readable
-    again."""
+    """Maps a file's path, relative to the directory, to the byte ranges [from, to) whose reads fail with EIO.
+
+    Only a file that exists when the entry is added to the fault plan is affected. Overwriting a range, or replacing the
+    file, makes the range readable again.
+    """
     stall_writes: bool = False
     """Block all writes while this is true."""
     stall_syncs: bool = False
@@ -109,8 +116,11 @@ class Faults:
     wall_clock_ms: int = 0
     """Wall-clock skew for the process that has locked the directory."""
     total_bytes: int | None = None
-    """Simulated size of the file system. If set, `free_space` reports this and the remaining `free_bytes`. If None,
-    `free_space` reports the real disk even while writes fail, as under a quota."""
+    """Simulated total size of the file system.
+
+    If this is set, `free_space` reports the simulated size and free space. If it is None, `free_space` reports the real
+    disk, even while `free_bytes` makes writes fail. A disk quota behaves the same way.
+    """
 
 
 @frozen
@@ -156,7 +166,8 @@ class _Control:
         self.plan = parse_plan(data, self._path)
 
     def record_effect(self, folder: str, fault: str) -> None:
-        """Append a line to the effects file, to show that a fault has triggered."""
+        """Record that `fault` has triggered in `folder`, by appending a line to the file `PLAN.effects` for tests to
+        read."""
         line = json.dumps({"folder": folder, "fault": fault, "pid": os.getpid()}) + "\n"
         descriptor = os.open(self._path + EFFECTS_SUFFIX, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o644)
         try:
@@ -165,8 +176,11 @@ class _Control:
             os.close(descriptor)
 
     def poll(self) -> None:
-        """Reload the plan if its file has changed. An unreadable plan fails the current file operation, because a test
-        must not continue without its faults."""
+        """Reload the fault plan if its file has changed.
+
+        If the plan cannot be read, the file operation that called this fails, because a test must not continue without
+        its faults.
+        """
         now = time.monotonic()
         if now < self._next_poll:
             return
@@ -202,7 +216,8 @@ class _Directory:
         """The faults that have triggered since the plan last changed."""
         self.names_lock = threading.RLock()
         self.names: dict[str, _Inode | None] = {}
-        """The in-memory file for each path whose state may differ from the disk. None marks a removed file."""
+        """Maps a path to the in-memory copy of its file, if the file may differ from the disk. None means it was
+        removed."""
         self.pending: set[str] = set()
         """The paths whose creation, rename or removal has not been synced yet."""
         control.on_change.append(self._change)
@@ -253,7 +268,8 @@ class _Directory:
             raise _os_error(faults.write_fails, path)
 
     def before_sync(self) -> str | None:
-        """Apply sync stalls and delays. Return the name of the errno with which the sync must fail, if any."""
+        """Delay or stall a sync as the fault plan demands. Return the errno name with which the sync must fail, or
+        None."""
         faults = self.faults
         if faults.stall_syncs:
             self._trigger("stall_syncs")
@@ -312,18 +328,20 @@ class _Directory:
             self._free -= nbytes
 
     def space(self, free: int, total: int) -> tuple[int, int]:
-        """Return the simulated (free, total) bytes if the fault plan sets `total_bytes`, otherwise the arguments
-        unchanged."""
+        """Return the (free, total) bytes to report for the disk, given the real values `free` and `total`.
+
+        The result is simulated if the fault plan sets `total_bytes`.
+        """
         faults = self.faults
         if faults.total_bytes is None:
             return free, total
         return min(self._free if self._free is not None else free, faults.total_bytes), faults.total_bytes
 
     def page_written_back(self, start: int, end: int) -> tuple[int, int] | None:
-        """Simulate kernel writeback for a write to the bytes from `start` to `end`.
+        """Decide whether part of a write reaches the disk before any sync, as with the kernel's background writeback.
 
-        With the probability set in the fault plan, return a random (start, end) range of the write, within one page,
-        that reaches the disk before a sync. Otherwise return None.
+        The write covers the bytes from `start` to `end`. Return a random (start, end) range of it that lies within one
+        page, or None. The fault plan sets the probability.
         """
         probability = self._faults.early_write_back
         if not probability or self._chance.random() >= probability:
@@ -338,7 +356,10 @@ class _Directory:
         return f"{staging}/{os.getpid()}-{self._staged}"
 
     def forget_dead_process(self) -> None:
-        """Delete the unsynced new files of an earlier process. Called once this process has locked the directory."""
+        """Delete the files that an earlier process created but never synced, as a power failure would.
+
+        Called once this process has locked the directory.
+        """
         if self.loses_unsynced and not self._is_clean:
             self._is_clean = True
             shutil.rmtree(f"{self.path}/{STAGING}", ignore_errors=True)
@@ -396,7 +417,8 @@ class _Inode:
         return bool(self._dirty) or self._shrunk_to is not None or size != real_size
 
     def written(self, start: int, end: int) -> None:
-        """Mark a byte range as dirty, and possibly write one of its pages back early."""
+        """Mark a byte range as written but not synced. The fault plan may have one of its pages copied to disk right
+        away."""
         with self._lock:
             if self._dirty and self._dirty[-1][0] <= start <= self._dirty[-1][1]:
                 self._dirty[-1] = (self._dirty[-1][0], max(end, self._dirty[-1][1]))
@@ -427,14 +449,18 @@ class _Inode:
             os.fsync(self._real)
 
     def lose_dirty(self) -> None:
-        """Mark all data as clean without writing it, as the kernel does after a failed sync. It can still be read."""
+        """Mark all unsynced data as clean without writing it, as the kernel does after a failed sync.
+
+        The data can still be read, but a later sync does not save it.
+        """
         with self._lock:
             self._dirty = []
             self._shrunk_to = None
 
     @property
     def is_nameless(self) -> bool:
-        """True if the file is new and its directory has not been synced yet."""
+        """True if the file is new and its directory has not been synced yet, so that a power failure would lose the
+        file."""
         return _directory_of(self.real_path) == f"{self.folder.path}/{STAGING}"
 
     def drop(self) -> None:

@@ -26,7 +26,10 @@ _TOO_MANY = frozenset({errno.EMFILE, errno.ENFILE})
 
 
 class OpenFiles(Generic[Key]):
-    """A thread-safe LRU cache of at most `limit` open files. An evicted file closes when its last reference is gone."""
+    """A thread-safe LRU cache of at most `limit` open files.
+
+    Eviction does not close a file at once. The file closes when no caller holds a reference to it any more.
+    """
 
     def __init__(self, limit: int) -> None:
         self._limit = max(1, limit)
@@ -94,10 +97,13 @@ class Replaced(OSError):
 
 
 class SharingFile:
-    """A `quorate.runtime.env.File` whose descriptor lives in an `OpenFiles` cache and is reopened by path on demand.
+    """A `quorate.runtime.env.File` that does not keep its descriptor open permanently.
 
-    If the file was removed or replaced, calls raise OSError (ENOENT, ESTALE). Do not use this class for files that are
-    written, because a writeback error could go unreported while the descriptor is closed.
+    The descriptor is in an LRU cache (`OpenFiles`). After an eviction, the next use reopens the file by path. If the
+    file was removed or replaced meanwhile, that call raises OSError (ENOENT or ESTALE).
+
+    Do not use this class for files that are written, because a writeback error could go unreported while the descriptor
+    is closed.
     """
 
     __slots__ = ("_files", "_identity", "_is_closed", "_open", "_path")
@@ -133,7 +139,10 @@ class SharingFile:
 
     @contextmanager
     def _borrowed(self) -> Iterator[File]:
-        """Yield the cached file. If it is not cached, open it just for the block, without adding it to the cache."""
+        """Provide the open file for a `with` block, without changing the descriptor cache.
+
+        If the file is not cached, it is opened for the block and closed afterwards.
+        """
         file = self._open.peek(self)
         if file is not None:
             yield file
@@ -222,7 +231,8 @@ _VIEWED: Final = (RealFile, SharingFile)
 
 
 def view_of(file: File) -> memoryview | None:
-    """Return a memory map of `file` for use in system calls (see `RealFile.view`), or None if it has none."""
+    """Return a memory map of `file`, or None if it cannot be mapped. Pass it only to system calls (see
+    `RealFile.view`)."""
     return file.view() if isinstance(file, _VIEWED) else None
 
 

@@ -1,7 +1,7 @@
 """The real file system: positional I/O, background syncs, atomic replacement, and the data directory lock.
 
-Synchronous calls normally touch only the page cache. Syncs and cold reads are async and run in small dedicated thread
-pools, so slow work elsewhere never delays a sync.
+Synchronous calls normally touch only the page cache. Syncs, and reads of uncached data, are async. They run in small
+dedicated thread pools, so slow work elsewhere never delays a sync.
 """
 
 from __future__ import annotations
@@ -78,10 +78,10 @@ def identity_of(descriptor: int) -> FileIdentity:
 
 
 def data_extents(descriptor: int, offset: int = 0) -> list[tuple[int, int]]:
-    """Return the (start, end) ranges of written data at or after `offset`, skipping holes and unwritten preallocation.
+    """Return the (start, end) ranges of written data at or after `offset`, skipping holes and preallocated space.
 
-    The result is a list, not a generator: once reading starts, readahead can make the kernel report unwritten space as
-    data.
+    All ranges are collected before any is returned. Once the caller starts reading the file, readahead can make the
+    kernel report unwritten space as data.
     """
     end = os.fstat(descriptor).st_size
     found: list[tuple[int, int]] = []
@@ -100,21 +100,24 @@ def data_extents(descriptor: int, offset: int = 0) -> list[tuple[int, int]]:
 
 
 def join_parts(file: File, parts: Sequence[tuple[int, int]], base: int) -> bytes:
-    """Implement `File.pread_parts` for any `File`, with one `pread` per part."""
+    """Read the (offset, size) ranges in `parts` with one `pread` each, and concatenate them.
+
+    Each range starts at file position `offset - base`.
+    """
     return b"".join([file.pread(size, offset - base) for offset, size in parts])
 
 
 class _Gatherer:
-    """Copies many small parts of a memory-mapped file into one buffer, with a single system call.
+    """Copies many small ranges of a memory-mapped file into one buffer, with a single system call.
 
-    Only the kernel reads the mapping. An unreadable or truncated page then fails the call with EFAULT, whereas touching
-    the page from Python would kill the process with SIGBUS.
+    The kernel does the copying, because that is safe if a page is unreadable or the file was truncated: the call just
+    fails with EFAULT. Reading such a page from Python would kill the process with SIGBUS.
     """
 
     def __init__(self) -> None:
         self._scratch = -1
         self._memory: mmap.mmap | None = None
-        """The mapping of the scratch buffer, which is an in-memory file (memfd)."""
+        """A memory map of the in-memory scratch file (memfd) into which the kernel copies the ranges."""
         self._lock = threading.Lock()
 
     def gather(self, wanted: list[memoryview], nbytes: int) -> bytes | None:
@@ -218,8 +221,10 @@ class RealFile:
         return await trio.to_thread.run_sync(self.pread, nbytes, offset, limiter=self._readers)
 
     def pread_parts(self, parts: Sequence[tuple[int, int]], base: int, nbytes: int) -> bytes:
-        """Read many (offset, size) parts and concatenate them. This may memory-map the file, so its length must not
-        change."""
+        """Read the (offset, size) ranges in `parts` and concatenate them. Each starts at file position `offset - base`.
+
+        `nbytes` is the sum of the sizes. This may memory-map the file, so the file's length must not change afterwards.
+        """
         if len(parts) > _PARTS_WORTH_A_MAP:
             view = self.view()
             if view is not None and self._gatherer is not None:
@@ -230,10 +235,10 @@ class RealFile:
         return join_parts(self, parts, base)
 
     def view(self) -> memoryview | None:
-        """Return a read-only memory map of the whole file, whose length must stay fixed.
+        """Return a read-only memory map of the whole file. The file's length must not change afterwards.
 
-        Pass the map only to system calls: touching an unreadable page would kill the process. Return None if the file
-        is empty, or no descriptor is available for the map.
+        Pass the map only to system calls. Reading it from Python would kill the process if a page is unreadable.
+        Returns None if the file is empty, or if the process is out of descriptors.
         """
         if self._view is not None or self._gatherer is None:
             return self._view
@@ -434,17 +439,18 @@ class RealFiles:
             os.close(descriptor)
 
     def free_space(self, path: str) -> tuple[int, int]:
-        """Return (free bytes, usable bytes) of the file system that holds `path`."""
+        """Return (free bytes, total bytes) of the file system that holds `path`, excluding space reserved for root."""
         stats = os.statvfs(path)
         # Like `df`, count space that is reserved for root neither as free nor as used: only the rest can fill up.
         usable = stats.f_blocks - stats.f_bfree + stats.f_bavail
         return stats.f_bavail * stats.f_frsize, usable * stats.f_frsize
 
     def lock(self, path: str) -> AbstractContextManager[None]:
-        """Take an exclusive lock on the file `path`, or on `path`/lock if `path` is a directory, creating it if needed.
+        """Take an exclusive lock on the file `path`, or on `path`/lock if `path` is a directory. Creates the file if
+        needed.
 
-        This call takes the lock immediately, or raises `Locked`. The lock is released when the returned context manager
-        or the process exits.
+        The lock is taken by this call, not on entering the returned context manager. Raises `Locked` if another process
+        has the lock. It is released when the context manager exits or the process ends.
         """
         file = os.path.join(path, "lock") if os.path.isdir(path) else path  # noqa: PTH112, PTH118
         descriptor = os.open(file, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
@@ -465,7 +471,7 @@ def _truncate_in_steps(path: str) -> None:
     """Truncate a large file in steps before it is unlinked.
 
     Otherwise the last `close` frees all blocks at once, which can take 100 ms or more. A process that is killed during
-    that call keeps its connections open until it returns, which delays failover.
+    that `close` cannot exit until the call returns. Its connections stay open meanwhile, which delays failover.
     """
     try:
         found = os.lstat(path)

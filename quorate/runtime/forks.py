@@ -1,7 +1,7 @@
 """Closes the client library's descriptors in a forked child, without affecting the parent.
 
-A connection stays open as long as any process holds it. If a child kept the connection, the broker would not notice the
-parent's death and would keep it in its consumer group.
+A connection stays open as long as any process holds it. If a child kept the connection, the broker would not notice
+that the parent has died, and the parent would remain a member of its consumer group.
 """
 
 from __future__ import annotations
@@ -27,9 +27,9 @@ def close_in_children(resource: Closable) -> None:
 
 
 class LoopDescriptors:
-    """The epoll descriptor and wakeup sockets of the running trio loop, as one closable object.
+    """Wraps the epoll descriptor and wakeup sockets of the running trio loop, so that a forked child can close them.
 
-    They are found through trio's private attributes. Any that cannot be found are left open.
+    The descriptors are found through trio's private attributes. Any that cannot be found are left open.
     """
 
     def __init__(self) -> None:

@@ -9,7 +9,7 @@ _NAME_OR_IPV4 = re.compile(r"[\w.-]+")
 
 
 def is_host(text: str) -> bool:
-    """Return whether `text` has the syntax of a host name or IP address. Address lists and URL fragments do not."""
+    """Return whether `text` has the syntax of a single host name or IP address, unlike a list or a part of a URL."""
     if _NAME_OR_IPV4.fullmatch(text):
         return True
     try:

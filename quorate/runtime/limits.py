@@ -1,6 +1,7 @@
 """Process resource limits and memory tuning: open files, locked memory, malloc, the garbage collector and cgroups.
 
-Login shells and systemd allow 1,024 open files by default, and any process may raise that up to its hard limit.
+Login shells and systemd set a soft limit of 1,024 open files by default. A process may raise its own soft limit up to
+the hard limit.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ CLIENTS_SHARE_MIN: Final = 4
 
 
 def open_files_max() -> int:
-    """Return the open file limit that this process has after `raise_open_files_limit`."""
+    """Return the limit on open files that this process will have once `raise_open_files_limit` has run."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     return OPEN_FILES_TARGET if hard == resource.RLIM_INFINITY else max(soft, min(hard, OPEN_FILES_TARGET))
 
@@ -94,11 +95,11 @@ _IN_MEMORY: Final = frozenset({"tmpfs", "ramfs"})
 
 
 def keep_freed_memory() -> bool:
-    """Configure malloc to allocate large buffers on the heap and to keep freed memory. Return False if unsupported.
+    """Configure malloc to reuse freed memory instead of returning it to the kernel. Return False if unsupported.
 
-    By default glibc uses a separate mmap for every block of 128 KiB or more, and trims the heap eagerly, so every log
-    entry would pay for fresh zeroed pages several times. `return_freed_memory` releases what a load spike leaves
-    behind.
+    By default glibc maps fresh pages for every block of 128 KiB or more, and shrinks the heap eagerly. The kernel would
+    then have to zero new pages several times for each log entry. After a load spike, call `return_freed_memory` to
+    release the unused memory.
     """
     try:
         mallopt = ctypes.CDLL(None).mallopt
@@ -126,13 +127,18 @@ def raise_gc_threshold() -> None:
 
 
 def freeze_gc() -> None:
-    """Exclude all existing objects from garbage collection. With thousands of topics, scanning them would stall a
-    broker."""
+    """Exclude all existing objects from garbage collection.
+
+    A broker with thousands of topics has so many objects that a full collection would stall it.
+    """
     gc.freeze()
 
 
 def can_lock_memory(nbytes: int) -> bool:
-    """Raise the locked memory limit, and return whether this process can lock `nbytes`. Return True if unknown."""
+    """Raise the limit on locked memory, and return whether this process may now lock `nbytes` (mlock).
+
+    Returns True if that cannot be determined.
+    """
     hard = resource.getrlimit(resource.RLIMIT_MEMLOCK)[1]
     resource.setrlimit(resource.RLIMIT_MEMLOCK, (hard, hard))
     mlock2 = getattr(ctypes.CDLL(None, use_errno=True), "mlock2", None)

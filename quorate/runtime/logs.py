@@ -16,14 +16,17 @@ from typing import Any
 _LEVELS = {"debug": 10, "info": 20, "warning": 30, "error": 40, "critical": 50}
 
 _STDLIB_STACKLEVEL = 4
-"""The stack depth of the code that called a `Logger` method, so that log records name that code as their source."""
+"""The `stacklevel` for Python's `logging`, chosen so that a record names the caller of `Logger` as its source."""
 
 ROTATE_BYTES = 10 * 1024 * 1024
 ROTATE_KEEP = 5
 
 
 class RotatingFile:
-    """A thread-safe, append-only log file. At `max_bytes` it is rotated to `path.1`, and so on up to `path.<keep>`."""
+    """A thread-safe, append-only log file.
+
+    When it reaches `max_bytes`, it is renamed to `path.1`, the old `path.1` to `path.2`, and so on up to `path.<keep>`.
+    """
 
     def __init__(self, path: str, *, max_bytes: int = ROTATE_BYTES, keep: int = ROTATE_KEEP) -> None:
         self._path = path
@@ -108,9 +111,10 @@ def _emit_to_stdlib(level: str, name: str, event: str, fields: dict[str, Any], t
 
 
 class Logger:
-    """A logger with bound fields: `log.bind(term=3).info("leader elected", leader="n1")`.
+    """A structured logger, which attaches key-value fields to each event.
 
-    Events are short phrases in the past tense. Everything that varies is a field.
+    Example: `log.bind(term=3).info("leader elected", leader="n1")`. The event text is a short, constant phrase in the
+    past tense. Put everything that varies into fields.
     """
 
     __slots__ = ("_fields", "_name")
@@ -154,7 +158,7 @@ def get_logger(name: str, **fields: Any) -> Logger:
 
 
 def _import_structlog() -> Any:
-    """Import structlog while hiding its optional dependency rich. This saves 5 MB and 0.2 s."""
+    """Import structlog, but keep it from importing its optional dependency `rich`. This saves 5 MB and 0.2 s."""
     if "rich" in sys.modules or "structlog" in sys.modules:
         import structlog
     else:

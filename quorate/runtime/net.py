@@ -27,19 +27,23 @@ _PARTS_PER_CALL = 1024  # IOV_MAX on Linux and macOS
 _BACKLOG = 1024
 _RECEIVE_BUFFER = 1_048_576
 _AWAITED_BYTES_MAX = 524_288
-"""The most bytes that `receive_into` waits for at once, so that callers can see progress on a slow network."""
+"""`receive_into` waits for at most this many bytes before it returns, so that callers see progress on a slow
+network."""
 _MORE_FOLLOWS: int = getattr(socket, "MSG_MORE", 0)
 _SMALL_READ = 4096
-"""A read of at most this many bytes is assumed to have drained the socket."""
+"""If a read returns at most this many bytes, the socket is assumed to have no more data."""
 _ABORTED_IN_BACKLOG = frozenset({errno.ECONNABORTED, errno.EPROTO, errno.EINTR})
-"""The errno values with which `accept` reports a connection that was closed while in the backlog."""
+"""The errno values with which `accept` reports that a client closed its connection before it was accepted."""
 _OVERLOAD_PAUSE_S = 0.1
 SILENT_S_MAX = 6.0
 """An outgoing connection is dropped when the remote host has been unresponsive for this long."""
 _ACCEPTED_AT_ONCE = 64
 
 SendItems: TypeAlias = Callable[[int, list[Any]], int]
-"""A function f(descriptor, items) that sends without blocking and returns the number of bytes sent. Raises OSError."""
+"""The type of a function `f(descriptor, items)` that writes `items` to a socket without blocking.
+
+It returns the number of bytes sent, or raises OSError.
+"""
 
 SocketAddress: TypeAlias = tuple[Any, ...]
 """A (host, port) tuple. For IPv6 it may also carry the scope id, which link-local addresses need."""
@@ -53,10 +57,14 @@ _wait_writable = trio.lowlevel.wait_writable
 
 
 class Watcher(Protocol):
-    """The interface of a multiplexer that polls streams (`ReadableStreams`). A `TcpStream` uses it to unregister."""
+    """The interface of an object that polls many streams for readability. `ReadableStreams` implements it.
+
+    A `TcpStream` needs it to unregister itself before it closes.
+    """
 
     known: dict[int, Any]
-    """A cache of per-stream data for callers, keyed by descriptor. An entry is dropped when its stream is removed."""
+    """Maps a stream's descriptor to the request cache of the server's C fast path. Removing a stream drops its
+    entry."""
 
     def remove(self, stream: TcpStream) -> None:
         """Stop polling a stream. This must happen before it closes, because the kernel may reuse its descriptor."""
@@ -189,7 +197,8 @@ class TcpStream:
     def receive_nowait(self, max_bytes: int) -> memoryview | None:
         """Return received data without blocking, or None if there is none. An empty result means end of stream.
 
-        The result is a view of a shared buffer, which the next receive on any stream of this event loop overwrites.
+        The result is a view of a buffer that all streams of this event loop share. Use or copy it before the next
+        receive on any of them.
         """
         try:
             taken = self._socket.recv_into(self._buffer, min(max_bytes, _RECEIVE_BUFFER))
@@ -204,8 +213,8 @@ class TcpStream:
     async def receive_while(self, take: Callable[[bytes], bool], max_bytes: int) -> None:
         """Call `take` with each chunk of received data, until `take` returns False or the stream ends.
 
-        The shared poller task calls `take` directly, which saves an event loop iteration per read. Cancel-safe. Raises
-        trio.BrokenResourceError, or any exception from `take`.
+        `take` may run in the task that polls all sockets (see `poller`) rather than in the calling task. That saves an
+        event loop iteration per read. Cancel-safe. Raises trio.BrokenResourceError, or any exception from `take`.
         """
 
         def read() -> bool:
@@ -235,7 +244,7 @@ class TcpStream:
                 return 0
 
     async def _wait_for(self, nbytes: int) -> bool:
-        """Wait until about `nbytes` are available, rather than only the first packet. Return False after `abort`."""
+        """Wait until the socket has received about `nbytes`. Return False if the stream was closed meanwhile."""
         with suppress(OSError):  # a closed connection is reported by the next read
             self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, nbytes)
         try:
@@ -296,10 +305,11 @@ def send_by(stream: Stream, send: SendItems, items: list[Any]) -> int:
 
 
 def send_written(stream: Stream, head: Buffer, body: Buffer, file: File, offset: int) -> int:
-    """Send `head` and `body` without blocking, where `body` was just written to `file` at `offset`.
+    """Send `head` followed by `body` without blocking, and return the number of bytes sent.
 
-    Where possible the body is sent from the file with sendfile, which takes half the time of copying. That range of the
-    file must therefore stay unchanged while the data is in flight. Returns the number of bytes sent.
+    The caller must have just written `body` to `file` at `offset`. Where possible the body is sent from that file with
+    sendfile, which takes half the time of sending it from memory. That range of the file must stay unchanged while the
+    data is in flight.
     """
     if _MORE_FOLLOWS and isinstance(stream, TcpStream) and isinstance(file, RealFile):
         return stream.send_file(head, file, offset, len(body))
@@ -307,7 +317,10 @@ def send_written(stream: Stream, head: Buffer, body: Buffer, file: File, offset:
 
 
 async def receive_while(stream: Stream, take: Callable[[bytes], bool], max_bytes: int) -> None:
-    """Call `TcpStream.receive_while` if `stream` is a TCP stream. Otherwise return immediately."""
+    """Pass each chunk of received data to `take`, until `take` returns False or the stream ends.
+
+    This works only on a `TcpStream`. For any other stream, it returns immediately.
+    """
     if isinstance(stream, TcpStream):
         await stream.receive_while(take, max_bytes)
 
@@ -349,11 +362,11 @@ class TcpListener:
     async def accept(self) -> Stream:
         """Return the next incoming connection. Cancel-safe. Raises trio.ClosedResourceError after `aclose`.
 
-        While connections are pending, this yields to other tasks only once in _ACCEPTED_AT_ONCE calls. Yielding on
-        every call would make a burst of a thousand clients wait for seconds.
+        While more connections are waiting, this yields to other tasks only once every `_ACCEPTED_AT_ONCE` calls.
+        Yielding on every call would make a burst of a thousand clients wait for seconds.
 
-        Connections that were closed in the backlog are skipped. Other errors, such as running out of descriptors or
-        memory, are logged once and retried.
+        Connections that closed before they were accepted are skipped. After other errors, such as running out of
+        descriptors or memory, this logs once and keeps retrying.
         """
         self._accepted += 1
         if self._accepted % _ACCEPTED_AT_ONCE:
@@ -399,10 +412,10 @@ class TcpNet:
         self._buffer = memoryview(bytearray(_RECEIVE_BUFFER))
 
     async def dial(self, host: str, port: int, *, timeout: float = 3.0) -> Stream:
-        """Connect to `host`, trying each of its addresses in turn. Cancel-safe.
+        """Connect to `host`, trying each of its IP addresses in turn. Cancel-safe.
 
-        `timeout` covers all attempts and is split among them, so one unresponsive address cannot use it up. Raises
-        trio.TooSlowError or an OSError, such as ConnectionRefusedError, whose strerror names host:port.
+        `timeout` is divided among the addresses, so that one unresponsive address cannot use all the time. Raises
+        trio.TooSlowError, or an OSError such as ConnectionRefusedError. The OSError's message includes host:port.
         """
         problem: OSError | None = None
         with trio.fail_after(timeout) as scope:
@@ -471,7 +484,10 @@ class TcpNet:
 
 
 async def _resolve(host: str, port: int) -> list[tuple[int, SocketAddress]]:
-    """Resolve a host to (family, socket address) pairs, IPv4 first. Only names need a worker thread. Raises OSError."""
+    """Resolve a host to (family, socket address) pairs, IPv4 first. Raises OSError.
+
+    A host name is looked up in a worker thread. An IP address needs no lookup.
+    """
     for family in (socket.AF_INET, socket.AF_INET6):
         try:
             socket.inet_pton(family, host)

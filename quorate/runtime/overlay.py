@@ -26,8 +26,10 @@ class OverlayFile:
         self._below = below
         self._size = below.size() if below is not None else 0
         self._kept = self._size
-        """How many bytes of the underlying file are still visible. Truncating lowers this, and growing does not raise
-        it."""
+        """How many leading bytes of the underlying file are still visible through the overlay.
+
+        Truncating the file lowers this number. Extending the file afterwards does not raise it again.
+        """
         self._pages: dict[int, bytearray] = {}
         self._on_read = on_read
 
@@ -207,7 +209,8 @@ class OverlayFiles:
         return self._below.free_space(path)
 
     def lock(self, path: str) -> AbstractContextManager[None]:
-        """Take the real lock, so that no other process modifies the underlying files."""
+        """Take the lock on the underlying file system, so that no other process modifies the files while they are
+        read."""
         return self._below.lock(path)
 
     def close(self) -> None:

@@ -1,9 +1,11 @@
 """Polls all of a node's busy sockets from one task, to avoid a trio event loop iteration per read.
 
-Replicating one message takes three socket reads: the request, the append on a follower, and its acknowledgement. One
-task therefore polls client and peer sockets together and runs their read callbacks. It keeps polling while trio is
-idle, and yields as soon as another task is runnable, a timer is due, or trio has I/O of its own. See
-docs/decisions/0014-single-poller-task.md.
+Replicating one message takes three socket reads: the client's request, the append on a follower, and the follower's
+acknowledgement. To make these reads cheap, one task polls the sockets of clients and Raft peers together, and runs
+their read callbacks.
+
+That task keeps polling while trio has nothing else to do. It yields as soon as another task is runnable, a timer is
+due, or one of trio's own descriptors is ready. See docs/decisions/0014-single-poller-task.md.
 """
 
 from __future__ import annotations
@@ -18,11 +20,13 @@ from attrs import define
 from quorate.runtime.clock import PlainTime
 
 TIME_SLICE_S: Final = 0.010
-"""The poller yields to trio at least this often. Otherwise the watchdog would report a long poll as a stall."""
+"""The polling task yields to trio at least this often, so that a long poll is not reported as an event loop stall."""
 
 Read: TypeAlias = Callable[[], bool]
-"""A callback that reads the available data without blocking. It returns True to be called again, and must return False
-if it has closed its descriptor."""
+"""The type of a callback that reads a descriptor's available data without blocking.
+
+It returns True to be called again when more data arrives. It must return False if it has closed the descriptor.
+"""
 
 
 @define
@@ -44,7 +48,8 @@ class _LoopState(trio.abc.Instrument):
         # trio has no public names for these two.
         runner: Any = trio.lowlevel.current_task()._runner
         self.descriptor: int = runner.io_manager._epoll.fileno()
-        """trio's epoll descriptor. It becomes readable when a socket, thread or signal has an event for a task."""
+        """trio's own epoll descriptor. It becomes readable when trio needs to wake a task for a socket, thread or
+        signal."""
         self.next_deadline: Callable[[], float] = runner.deadlines.next_deadline
         self.ready: set[trio.lowlevel.Task] = set()
 
@@ -61,7 +66,7 @@ class _Poller:
         self._loop = loop
         self._readers: dict[int, _Reader] = {}
         self._epoll = select.epoll()
-        """The epoll set of all readers' descriptors. trio waits on it to wake the poller."""
+        """An epoll object that watches all registered sockets. The polling task sleeps until it becomes readable."""
         self._all_descriptors = select.poll()
         self._all_descriptors.register(loop.descriptor, select.POLLIN)
 
@@ -96,7 +101,7 @@ class _Poller:
                 self._call_readers()
 
     def _call_readers(self) -> None:
-        """Poll and run read callbacks until trio has other work or the time slice ends."""
+        """Poll the sockets and run their read callbacks, until trio has other work or `TIME_SLICE_S` has passed."""
         loop, readers, poll, now = self._loop, self._readers, self._all_descriptors.poll, PlainTime.current_time
         until = now() + TIME_SLICE_S
         readable = poll(0)
@@ -124,10 +129,13 @@ _current_poller = trio.lowlevel.RunVar[_Poller | None]("poller", None)
 
 
 def start_poller(on_round: Callable[[], None]) -> bool:
-    """Start the task that polls all sockets for this trio run. trio's clock must be `PlainTime`.
+    """Start the task that polls all sockets of this event loop. trio must be running with the `PlainTime` clock.
 
-    `on_round` is called for each round of reads. Returns False on macOS, or if trio's internals are not as expected;
-    each reader then waits in its own task.
+    The task calls `on_round` before each further round of reads, so that a watchdog can tell that it is making
+    progress.
+
+    Returns False if the task cannot be started: on macOS, or if this version of trio has different internals.
+    `read_while` then falls back to waiting on each socket separately.
     """
     try:
         loop = _LoopState()
@@ -143,7 +151,8 @@ def start_poller(on_round: Callable[[], None]) -> bool:
 async def read_while(descriptor: int, read: Read) -> None:
     """Call `read` whenever the descriptor is readable, until `read` returns False or `notify_closing` is called.
 
-    `read` may run in another task, but never after this call is cancelled. Its exceptions are raised here.
+    `read` may run in the shared polling task instead of the calling task, but its exceptions are still raised here. It
+    is never called after this call has been cancelled.
     """
     poller = _current_poller.get()
     if poller is not None:
@@ -159,7 +168,7 @@ async def read_while(descriptor: int, read: Read) -> None:
 
 
 def notify_closing(descriptor: int) -> None:
-    """Wake all tasks that wait on a descriptor that is about to be closed, both in trio and in `read_while`."""
+    """Wake all tasks that wait on a descriptor, whether in trio or in `read_while`. Call this before closing it."""
     poller = _current_poller.get()
     if poller is not None:
         poller.stop_reading(descriptor)

@@ -1,6 +1,7 @@
-"""Multiplexes many TCP streams through one epoll descriptor.
+"""Watches many TCP streams with one epoll descriptor.
 
-Waiting on a socket through trio costs more than a small read. With this module, trio waits on one descriptor for all.
+Having trio wait on a socket costs more than a small read does. With this module, trio waits on a single descriptor
+instead of on each socket.
 """
 
 from __future__ import annotations
@@ -19,14 +20,17 @@ _AT_ONCE: Final = 16
 
 
 class ReadableStreams(Generic[T]):
-    """A set of TCP streams, each with an owner object, that can be polled for readability."""
+    """A set of TCP streams that can be polled for readability together.
+
+    Each stream is registered with an arbitrary object, its owner, which `ready` returns along with the stream.
+    """
 
     def __init__(self) -> None:
         self._epoll = select.epoll()
         self._watched: dict[int, tuple[TcpStream, T]] = {}
         self.known: dict[int, Any] = {}
-        """A cache of per-stream data for callers, keyed by descriptor. An entry is dropped when its stream is
-        removed."""
+        """Maps a stream's descriptor to the request cache of the server's C fast path. Removing a stream drops its
+        entry."""
 
     @property
     def descriptor(self) -> int:
@@ -34,7 +38,7 @@ class ReadableStreams(Generic[T]):
         return self._epoll.fileno()
 
     def __getitem__(self, descriptor: int) -> tuple[TcpStream, T]:
-        """Return the registered stream with this descriptor, and its owner."""
+        """Return (stream, owner) for the stream with this descriptor, as they were passed to `add`."""
         return self._watched[descriptor]
 
     def add(self, stream: TcpStream, owner: T) -> None:
@@ -53,6 +57,7 @@ class ReadableStreams(Generic[T]):
             self.known.pop(stream.descriptor, None)
 
     def ready(self) -> list[tuple[TcpStream, T]]:
-        """Return a batch of (stream, owner) pairs whose streams have data, have ended or have failed."""
+        """Return some of the streams that have data, have ended or have failed, as the (stream, owner) pairs given to
+        `add`."""
         watched = self._watched
         return [watched[descriptor] for descriptor, _ in self._epoll.poll(0, _AT_ONCE)]

@@ -26,7 +26,10 @@ FAULTS_VARIABLE = "QUORATE_FAULTS"
 BOOT_ID_FILE = "/proc/sys/kernel/random/boot_id"
 _WORKERS = 2
 _WAITERS = 16
-"""Size of the `wait_in_thread` pool. It exceeds the number of Raft log tasks, so none has to wait for a thread."""
+"""Number of threads reserved for the Raft log's disk I/O (`Env.wait_in_thread`).
+
+There are more threads than tasks that use them, so no task has to wait for a free thread.
+"""
 
 
 class RealIds:
@@ -50,8 +53,8 @@ class RealIds:
 
     @property
     def boot_id(self) -> str:
-        """An id that changes when the machine reboots. Without kernel support, every process start counts as a
-        reboot."""
+        """An id that changes when the machine reboots. If the kernel provides none, each process start gets a new
+        id."""
         return self._boot_id
 
     @property
@@ -91,9 +94,10 @@ def fault_plan() -> str | None:
 def real_env(
     rng: Callable[[str], random.Random] = _fresh_rng, *, monotonic: Callable[[], float] = trio.current_time
 ) -> Env:
-    """Create the environment of a real node. Use one per trio event loop, because its streams share a receive buffer.
+    """Create the `Env` of a real node, as opposed to a simulated one.
 
-    `monotonic` is passed to `RealClock`. Raises OSError if `QUORATE_FAULTS` names an unusable fault plan.
+    Create one per trio event loop, because all its TCP streams share a receive buffer. `monotonic` is the function that
+    reads trio's time. Raises OSError if `QUORATE_FAULTS` names a fault injection file that cannot be used.
     """
     files, boot_id, clock = RealFiles(), None, RealClock(monotonic)
     if (plan := fault_plan()) is not None:

@@ -1,10 +1,11 @@
 """Detects event loop stalls, and logs the code that caused them.
 
-The loop increments a counter once per iteration (2 us), and a thread samples that counter (0.1 ms). An iteration that
-exceeds the stall threshold is reported once, with its duration and stack.
+The loop increments a counter once per iteration, which costs 2 us. A thread samples that counter, which costs 0.1 ms
+per sample. An iteration that takes longer than the stall threshold is reported once, with its duration and stack.
 
-The sampling interval is half the threshold while the loop is busy. To save CPU, it is twice the threshold while the
-loop is idle, so a stall that begins then may be missed if it is shorter than three times the threshold.
+While the loop is busy, the sampling interval is half the threshold. While the loop is idle, the interval is twice the
+threshold, to save CPU. A stall that begins in an idle period may therefore be missed, unless it lasts at least three
+times the threshold.
 """
 
 from __future__ import annotations
@@ -57,8 +58,11 @@ class Watchdog:
         self.last: Stall | None = None
 
     def count_pass(self) -> None:
-        """Count one loop iteration. A task that deliberately runs long without yielding calls this to avoid a stall
-        report."""
+        """Tell the watchdog that the event loop is making progress.
+
+        A task that deliberately runs for long without yielding calls this regularly, so that it is not reported as a
+        stall.
+        """
         self._passes.count += 1
 
     @contextmanager

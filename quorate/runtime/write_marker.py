@@ -1,8 +1,11 @@
 """Write markers: small records in shared memory with which a node detects that its data directory lost writes.
 
-Each data directory has a marker file in /dev/shm, which survives a process restart but not a reboot. The file is named
-after the directory's owner and path, so it still applies if the directory is replaced by a copy. It holds the record
-and the path, and is locked while in use. Opening a marker removes unlocked markers of deleted directories.
+Each data directory has a marker file in /dev/shm, which survives a process restart but not a reboot. The file's name is
+derived from the node's identity and the directory's path. The marker therefore still applies if the directory is
+replaced by a copy.
+
+The file holds the record and the directory's path, and is locked while in use. Opening a marker also cleans up: it
+removes unlocked marker files whose directory no longer exists.
 
 No record is kept if /dev/shm is not a tmpfs, or if the data directory is on that same file system. A container may lose
 /dev/shm at each restart.
@@ -70,7 +73,7 @@ class MemoryWriteMarker:
         self.close()
 
     def close(self) -> None:
-        """Close the marker. The record is kept for the next process."""
+        """Close the marker file. Its content stays in shared memory, so that the node can read it after a restart."""
         if self._map is not None:
             self._map.close()
         if self._descriptor >= 0:
@@ -79,7 +82,7 @@ class MemoryWriteMarker:
 
 
 def marker_path(folder: str, owner: str) -> str:
-    """Return the path of a data directory's marker file in shared memory."""
+    """Return the path in /dev/shm of the marker file for the data directory `folder`. `owner` identifies the node."""
     digest = hashlib.sha256(os.fsencode(os.path.realpath(folder))).hexdigest()
     return f"{MEMORY_FOLDER}/{_PREFIX}{owner}-{digest[:16]}"
 

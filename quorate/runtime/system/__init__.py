@@ -1,1 +1,2 @@
-"""Operating system facilities for the CLI, the supervisor and the chaos kit: processes, signals and ports."""
+"""Operating system facilities for the CLI, the local cluster's supervisor and chaos tests: processes, signals and
+ports."""

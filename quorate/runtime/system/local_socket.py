@@ -1,4 +1,7 @@
-"""The control socket between the supervisor and `quorate` commands: a Unix socket with one JSON line each way."""
+"""The Unix socket through which `quorate` commands control the supervisor process of a local cluster.
+
+Each connection carries one request and one response, each a line of JSON.
+"""
 
 from __future__ import annotations
 
@@ -13,12 +16,12 @@ from typing import Any
 import trio
 
 _SOCKET_PATH_BYTES_MAX = 100
-"""`sun_path` holds 108 bytes on Linux and 104 on macOS."""
+"""Maximum length of a Unix socket's path. The kernel's limit is 108 bytes on Linux and 104 on macOS."""
 _OWN_FOLDER_PREFIX = "quorate-socket-"
 
 
 def socket_path(folder: str, name: str) -> str:
-    """Return a path for a Unix socket: in `folder` if that is short enough, otherwise in a new temporary directory."""
+    """Return a path for a Unix socket in `folder`. If that path would be too long, use a new temporary directory."""
     wanted = str(Path(folder, name))
     if len(wanted.encode()) <= _SOCKET_PATH_BYTES_MAX:
         return wanted
@@ -81,7 +84,8 @@ async def serve_local(
 
 
 class _started_without_value:
-    """Wraps a trio task status to discard the listeners that `serve_listeners` passes to `started`."""
+    """Wraps a trio task status so that `nursery.start` returns None, not the listeners that `serve_listeners`
+    reports."""
 
     def __init__(self, status: trio.TaskStatus[None]) -> None:
         self._status = status

@@ -1,8 +1,10 @@
 """Linux network namespaces, which give programs on one machine separate network stacks for chaos tests.
 
 Each namespace has one TUN device. This process reads the IP packets that the programs send, and decides which to
-deliver. The namespaces are anonymous, so the kernel removes them when their last process exits, and the machine's own
-network is unchanged. Requires root.
+deliver. Requires root.
+
+The machine's own network is not changed. The namespaces have no names, so the kernel removes each one when its last
+process exits.
 """
 
 from __future__ import annotations
@@ -56,9 +58,9 @@ class Namespace:
                 raise
 
     def enter(self) -> None:
-        """Move this thread into the namespace, which then applies to its new sockets and child processes.
+        """Move this thread into the namespace. Sockets and child processes that the thread then creates belong to it.
 
-        Call this only inside a `returning` block.
+        Call this only inside `with returning():`, which moves the thread back afterwards.
         """
         _call("setns", self._namespace, _NEW_NETWORK)
 
@@ -116,7 +118,7 @@ def returning() -> Iterator[None]:
 
 
 def _call(name: str, *arguments: int) -> None:
-    """Call a libc function (`unshare` or `setns`) that `os` has only from Python 3.12 on. Raises OSError."""
+    """Call the libc function `unshare` or `setns`, which the `os` module lacks before Python 3.12. Raises OSError."""
     if getattr(ctypes.CDLL(None, use_errno=True), name)(*arguments):
         code = ctypes.get_errno()
         raise OSError(code, f"{name}: {os.strerror(code)}")

@@ -24,14 +24,17 @@ class NoFreePorts(OSError):
 
 @frozen
 class PortRange:
-    """A reservation of `PORTS` loopback ports starting at `first`, which other callers of `take_ports` respect.
+    """A reserved range of `PORTS` loopback ports, starting at `first`. `take_ports` gives it to no other caller.
 
     As a context manager it yields `first`, and releases the range on exit.
     """
 
     first: int
     _guard: socket.socket
-    """A UDP socket bound to `first`, which acts as the lock. Nodes use only TCP, so it does not conflict with them."""
+    """A UDP socket bound to the range's first port, which marks the range as reserved.
+
+    Nodes listen only on TCP, so they can still use that port.
+    """
 
     def release(self) -> None:
         self._guard.close()

@@ -1,4 +1,4 @@
-"""Simulates power failures for third-party programs, which lose whatever they have not synced.
+"""Simulates power failures for third-party programs, so that they lose whatever data they have not synced.
 
 Each program gets an ext4 image, mounted in its own mount namespace. Shutting that file system down discards everything
 that is only in the page cache, including memory-mapped data. The mount disappears when the program exits. Requires root

@@ -1,7 +1,7 @@
-"""Starts, finds, inspects and signals local processes, for the supervisor and the `quorate` commands.
+"""Starts, finds, inspects and signals local processes, for the local cluster's supervisor and the `quorate` commands.
 
-This is not part of `Env`, because nodes never start processes. It is in `runtime` because no other package may use `os`
-or `subprocess` (`tests/policy/test_seams.py`).
+These functions are not part of `Env`, the interface that the simulator replaces, because nodes never start processes.
+They are in `runtime` because no other package may use `os` or `subprocess` (`tests/policy/test_seams.py`).
 """
 
 from __future__ import annotations
@@ -65,7 +65,10 @@ def _stat_fields(pid: int) -> list[str]:
 
 
 def started_ticks(pid: int) -> int:
-    """Return a process's start time in clock ticks since boot: -1 if it has exited, and 0 on systems without /proc."""
+    """Return a process's start time, in clock ticks since boot.
+
+    Returns -1 if the process has exited, and 0 if it is running but the system has no /proc.
+    """
     fields = _stat_fields(pid)
     if fields:
         return int(fields[19])
@@ -150,7 +153,7 @@ def describe_exit(code: int) -> str:
 
 @define
 class EventWriter:
-    """Writes a node's events as JSON lines to the supervisor's pipe.
+    """Reports a node's events, as JSON lines on a pipe, to the supervisor process that started the node.
 
     If the pipe is full or broken the event is dropped, because a node must not depend on its supervisor.
     """
@@ -177,7 +180,10 @@ class EventWriter:
 
 @define
 class Daemon:
-    """One end of the pipe between the foreground and background processes that `detach` creates."""
+    """The pipe through which a background process, forked by `detach`, reports to the foreground process.
+
+    Each of the two processes has its own instance.
+    """
 
     is_background: bool
     _fd: int
@@ -190,8 +196,7 @@ class Daemon:
             self._write(text)
 
     def report(self, document: dict[str, Any]) -> None:
-        """Send the final JSON document from the background process to the foreground process. Later calls are
-        ignored."""
+        """Send the background process's result, a JSON document, to the foreground process. Later calls are ignored."""
         if self._done:
             return
         self._done = True
@@ -206,11 +211,10 @@ class Daemon:
             pass  # the foreground process has exited; keep running
 
     def wait(self, on_progress: Callable[[str], None]) -> dict[str, Any] | None:
-        """Wait in the foreground process for the background process's final document. Return None if it exits without
-        one.
+        """Wait, in the foreground process, for the JSON result that the background process sends with `report`.
 
-        `on_progress` is called with each progress message. Ctrl-C stops the background process and raises
-        KeyboardInterrupt.
+        Returns None if the background process exits without a result. `on_progress` is called with each progress
+        message. Ctrl-C stops the background process and raises KeyboardInterrupt.
         """
         try:
             with os.fdopen(self._fd, "rb") as pipe:
@@ -331,7 +335,8 @@ class Child:
     id: ProcessId
     events: trio.lowlevel.FdStream
     _pidfd: int | None = None
-    """A pidfd to wait on. If the kernel or Python does not support pidfds, this is None and `wait` polls."""
+    """A descriptor that becomes readable when the process exits. None without pidfd support, in which case `wait`
+    polls."""
 
     @property
     def pid(self) -> int:
@@ -369,14 +374,17 @@ def spawn(
     bytecode: str,
     environment: Mapping[str, str] | None = None,
 ) -> Child:
-    """Start `argv + [event_fd_option, FD]` as a child process that writes its event lines to FD.
+    """Start a child process that reports events to this process through a pipe.
 
-    The child has no stdin, and its output is appended to `stderr_path`. It gets its own process group, so that Ctrl-C
-    does not reach it and the supervisor controls the shutdown order. It is forked on the calling thread, because Linux
-    ties the parent-death signal to that thread.
+    The command line is `argv + [event_fd_option, FD]`, where FD is the pipe's descriptor. The child has no stdin, and
+    its output is appended to `stderr_path`. `environment` holds additional environment variables.
 
-    `bytecode` is the directory for the child's bytecode cache if PYTHONDONTWRITEBYTECODE is set. Without a cache,
-    compiling takes half of a node's startup time. `environment` holds additional environment variables.
+    The child gets its own process group. Ctrl-C therefore does not reach it, and the caller controls the shutdown
+    order. The fork happens on the calling thread, because Linux sends the parent-death signal when the forking thread
+    exits.
+
+    If PYTHONDONTWRITEBYTECODE is set, the child caches its bytecode in the directory `bytecode`. Without a cache,
+    compiling takes half of a node's startup time.
     """
     reading, writing = os.pipe()
     try:

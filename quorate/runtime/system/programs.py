@@ -1,5 +1,4 @@
-"""Runs work outside the calling thread, for the chaos kit and test fixtures: helper programs, process pools and
-threads.
+"""Runs helper programs, process pools and threads for chaos tests and test fixtures.
 
 All child processes die when this process does.
 """

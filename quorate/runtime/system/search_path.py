@@ -11,7 +11,8 @@ from pathlib import Path
 def leave_out_user_modules() -> None:
     """Remove the current directory and PYTHONPATH entries from the import path, also for child processes.
 
-    Otherwise a user's `broker.py` would shadow Quorate's `broker` package. The directory that contains `quorate` stays.
+    Otherwise a user's `broker.py` would shadow Quorate's `broker` package. The directory that contains the `quorate`
+    package is never removed.
     """
     home = str(Path(__file__).parents[3])
     named = {str(Path(folder).absolute()) for folder in os.environ.get("PYTHONPATH", "").split(os.pathsep) if folder}

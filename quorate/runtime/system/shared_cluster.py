@@ -1,7 +1,7 @@
-"""A test cluster that several processes share. It stops when the last process exits or is killed.
+"""A test cluster that several processes share. It stops when the last of them exits or is killed.
 
-Each process holds a shared lock on a file, which the kernel releases when the process exits. The cluster's supervisor
-waits for an exclusive lock on that file and then shuts down.
+Each process holds a shared lock on a file, and the kernel releases that lock when the process exits. The cluster's
+supervisor process waits for an exclusive lock on the same file. Once it gets the lock, it stops the cluster.
 """
 
 from __future__ import annotations
@@ -31,11 +31,14 @@ from quorate.runtime.system.shared_cluster import stop_when_unused
 stop_when_unused(sys.argv.pop(1))
 main()
 """
-"""A Python program that runs the `quorate` command, taking the lock file's path as an extra first argument."""
+"""Python source that runs the `quorate` command, and stops it once no process uses the cluster any more.
+
+Its first argument is the path of the cluster's lock file. The remaining arguments go to `quorate`.
+"""
 _TRIES = 5
-"""The number of attempts to start the cluster. One can fail if another program takes a port at the same moment."""
+"""Maximum attempts to start the cluster. An attempt can fail if another program takes a port at the same moment."""
 _STOP_S = 20.0
-"""The time allowed for a graceful shutdown. After it, the supervisor exits immediately and its nodes die with it."""
+"""Seconds allowed for a graceful shutdown. After that, the supervisor process exits at once, which kills its nodes."""
 
 
 class NotStarted(Exception):
@@ -147,8 +150,10 @@ def _start(folder: Path) -> SharedCluster:
 
 
 def _up(folder: Path, lock: str, base: int) -> tuple[subprocess.Popen[bytes], dict[str, Any]]:
-    """Start `quorate up` with port base `base`, and wait until it is ready or fails. Return the process and its JSON
-    output."""
+    """Run `quorate up` with ports starting at `base`, and wait until the cluster is ready or has failed to start.
+
+    Return the `quorate up` process and its parsed JSON output.
+    """
     arguments = ["up", "--ephemeral", "--json", "--port-base", str(base)]
     with open(f"{lock}.log", "w+b") as errors:
         process = subprocess.Popen(

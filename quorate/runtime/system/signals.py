@@ -13,7 +13,7 @@ from typing import Any
 SIGNALS = (signal.SIGTERM, signal.SIGINT)
 
 _stops: dict[object, Callable[[], object]] = {}
-"""The callbacks for the next signal, one per active `stopping_on_signals` block."""
+"""The functions to call on the next SIGTERM or SIGINT, one for each active `stopping_on_signals` block."""
 _masks: dict[int, set[int | signal.Signals]] = {}
 """The saved signal mask of each thread that is currently forking."""
 
@@ -21,14 +21,17 @@ _masks: dict[int, set[int | signal.Signals]] = {}
 def ending_signals() -> tuple[signal.Signals, ...]:
     """Return the signals on which a command must stop its child processes and exit.
 
-    SIGHUP is included unless it is ignored, as under `nohup`. SIGINT is always included, although shells start
-    background commands with it ignored.
+    These are SIGTERM, SIGINT and SIGHUP. SIGHUP is left out if it is currently ignored, as under `nohup`. SIGINT is
+    included even if it is ignored, which is how shells start background commands.
     """
     return SIGNALS if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN else (*SIGNALS, signal.SIGHUP)
 
 
 class _Handler:
-    """The signal handler that runs the stop callbacks. It remembers the handler that it replaced, to restore it."""
+    """A signal handler that runs the `stop` callbacks of all active `stopping_on_signals` blocks.
+
+    It remembers the previous handler, so that the previous handler can be restored.
+    """
 
     def __init__(self, before: Any) -> None:
         self.before = signal.SIG_DFL if before is None else before
@@ -43,11 +46,13 @@ class _Handler:
 
 @contextmanager
 def stopping_on_signals(stop: Callable[[], object] | None) -> Iterator[None]:
-    """Call `stop` on the first SIGTERM or SIGINT during the block. A second signal goes to the previous handler.
+    """Call `stop` on the first SIGTERM or SIGINT during the `with` block.
 
-    If several blocks are active, one signal calls the `stop` of each. `stop` runs in a signal handler, so it should
-    only wake another task or thread. If `stop` is None, no handlers are installed. Raises RuntimeError outside the main
-    thread.
+    A second signal goes to the handler that was installed before. If several such blocks are active, the first signal
+    calls all their `stop` functions.
+
+    `stop` runs in a signal handler, so it should only wake another task or thread. If `stop` is None, no handlers are
+    installed. Raises RuntimeError outside the main thread.
     """
     if stop is None:
         yield
@@ -75,8 +80,11 @@ def _restore_handlers() -> None:
 
 
 def _before_fork() -> None:
-    """Block the stop signals during a fork. Python would drop a signal that reaches the child before its handlers are
-    restored."""
+    """Block SIGTERM and SIGINT while this thread forks.
+
+    Otherwise a signal could reach the child before the child has restored its original handlers, and Python would drop
+    that signal.
+    """
     if _stops:
         _masks[threading.get_ident()] = signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)
 

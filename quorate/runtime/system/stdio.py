@@ -61,7 +61,7 @@ _BYTE_ORDER_MARKS: Final = (
 )
 
 _UTF16_DETECTION_BYTES: Final = 4
-"""A line must be longer than this (two characters) to be detected as UTF-16 without a byte order mark."""
+"""A line needs more than this many bytes before it can be recognised as UTF-16 without a byte order mark."""
 
 
 def encoding_of(start: bytes) -> str:
@@ -91,8 +91,10 @@ class LineSplitter:
     """
 
     def __init__(self, line_bytes_max: int) -> None:
-        """Longer lines are truncated to `line_bytes_max` + 1 bytes, so the caller can still tell that they were too
-        long."""
+        """Create a splitter for lines of up to `line_bytes_max` bytes.
+
+        A longer line is truncated to one byte over that limit, so the caller can still tell that it was too long.
+        """
         self._line_bytes_max = line_bytes_max
         self._rest = b""
         """The incomplete line received so far."""
