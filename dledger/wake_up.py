@@ -1,7 +1,7 @@
 """An auto-reset event for a single waiting task.
 
-It works like a `trio.Event` that is recreated after each wait, but is cheaper: each driver iteration wakes several
-background tasks.
+It behaves like a `trio.Event` that is recreated after each wait, but is cheaper. The cost matters because the Raft main
+loop wakes several background tasks in every iteration.
 """
 
 from __future__ import annotations

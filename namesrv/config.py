@@ -11,7 +11,7 @@ from attrs import field, frozen
 from quorate.runtime.logs import Logger, get_logger
 
 INTERVAL_MAX_MS = (1 << 31) - 1
-"""Java's `Integer.MAX_VALUE`, the same limit as in RocketMQ."""
+"""The largest allowed interval between scans for expired brokers. RocketMQ has the same limit (a Java `int`)."""
 
 
 @frozen
@@ -23,10 +23,10 @@ class NamesrvConfig:
     data_dir: str
     name: str = "ns0"
     peers: Mapping[str, tuple[str, int]] = field(factory=dict)
-    """Control-plane addresses of all name servers by name, including this one. With fewer than two, the control plane
-    is not replicated."""
+    """The replication address of every name server, including this one, keyed by name. With fewer than two entries,
+    operator settings are not replicated."""
     secret: str | None = None
-    """Password of the control plane. Required unless all control-plane addresses are loopback."""
+    """Password for replication between name servers. Required unless all addresses in `peers` are loopback."""
     cluster: str = "DefaultCluster"
     log: Logger = field(factory=lambda: get_logger("namesrv"))
 
@@ -45,7 +45,7 @@ class Settings:
 
     scan_interval_ms: int = _setting(5_000, "scanNotActiveBrokerInterval", int)
     order_message_enable: bool = _setting(False, "orderMessageEnable", _boolean)
-    """Whether a route includes its topic's ordered-message configuration."""
+    """Whether a route response includes the topic's `orderTopicConf`, RocketMQ's fixed queue layout for ordering."""
     return_order_topic_config_to_broker: bool = _setting(True, "returnOrderTopicConfigToBroker", _boolean)
     enable_all_topic_list: bool = _setting(True, "enableAllTopicList", _boolean)
     enable_topic_list: bool = _setting(True, "enableTopicList", _boolean)
@@ -60,7 +60,7 @@ class Settings:
         return {attribute.metadata["key"]: _text(getattr(self, attribute.name)) for attribute in attrs.fields(Settings)}
 
     def blocked(self, properties: Mapping[str, str]) -> list[str]:
-        """Return the names in `properties` that `configBlackList` forbids changing remotely, sorted."""
+        """Return the sorted names in `properties` that may not be changed remotely, as set by `configBlackList`."""
         listed = {name.strip() for name in self.config_blacklist.split(";") if name.strip()}
         return sorted(listed & set(properties))
 

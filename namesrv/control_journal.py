@@ -1,13 +1,18 @@
-"""Durable journal in which PySyncObj keeps the Raft log, term and vote of the replicated control plane.
+"""The file in which PySyncObj (a Raft library) stores its log, term and vote when name servers replicate settings.
 
-PySyncObj's own journal is a memory map that is never synced: a full disk kills the process at the next write, a power
-loss can undo acknowledged changes, and a torn record breaks the next start. This journal appends checksummed records
-with ordinary writes, and `sync` makes them durable. Outgoing Raft messages wait for that sync (see
-`registry_pysyncobj`), so a power loss cannot undo an entry or a vote that another name server has seen.
+It replaces PySyncObj's own journal, a memory map that is never synced. With that journal, a full disk kills the process
+at the next write, a power loss can undo acknowledged changes, and a torn record breaks the next start.
 
-There are three kinds of record. ("entry", command, index, term) appends a Raft log entry. ("keep", first, end) drops
-all entries except the slice `[first:end]`. ("vote", term, name) stores the current term and the node voted for. Once
-most of the file is obsolete, it is compacted to the records of the current state.
+This journal appends checksummed records with ordinary writes, and `sync` makes them durable. Outgoing Raft messages
+wait for that sync (see `registry_pysyncobj`). A power loss therefore cannot undo an entry or a vote that another name
+server has seen.
+
+There are three kinds of record:
+- ("entry", command, index, term) appends a Raft log entry.
+- ("keep", first, end) drops all entries except the slice `[first:end]`.
+- ("vote", term, name) stores the current term and the node voted for.
+
+Once most of the file is obsolete, it is rewritten to hold only the current state.
 """
 
 from __future__ import annotations
@@ -31,7 +36,8 @@ _MAGIC: Final = b"QCJ1"
 _HEAD: Final = struct.Struct(">II")
 """Record header: the record's length and CRC."""
 _OBSOLETE_BYTES: Final = 256 * 1024
-"""Obsolete bytes that trigger compaction of the file, or of the write buffer while the disk is full."""
+"""The journal file is compacted once it holds this many obsolete bytes. The same limit applies to the buffer of
+unwritten records, which grows while the disk is full."""
 
 _LIBRARY_MAGIC: Final = b"PYSYNCOBJ"
 _LIBRARY_HEAD: Final = struct.Struct("<32xII")
@@ -44,9 +50,9 @@ def _packed(step: tuple[Any, ...]) -> bytes:
 
 
 def _records(data: bytes) -> Iterator[tuple[int, list[Any]]]:
-    """Yield each record of a journal file, preceded by the offset at which the record ends.
+    """Yield (end offset, decoded record) for each record in `data`, the content of a journal file.
 
-    Stops at the first incomplete or corrupt (torn) record, which was never acknowledged.
+    Stops at the first incomplete or corrupt record. Such a record comes from a torn write and was never acknowledged.
     """
     at = len(_MAGIC)
     while at + _HEAD.size < len(data):
@@ -185,8 +191,10 @@ class ControlJournal:
         return self._vote[1]
 
     def setRaftCommitIndex(self, index: int) -> None:
-        """Do nothing, because the commit index is not persisted. After a restart, reads use the local snapshot until
-        the leader sends its commit index."""
+        """Do nothing, because the commit index is not persisted.
+
+        After a restart, the name server serves reads from its snapshot file until the leader sends the commit index.
+        """
 
     def getRaftCommitIndex(self) -> int:
         return 1

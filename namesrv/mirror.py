@@ -1,4 +1,7 @@
-"""The mirror file: a local snapshot of the control plane, which serves reads after a restart or without a quorum."""
+"""The mirror file: a local snapshot of the operator settings that name servers replicate.
+
+A name server reads the settings from this file after a restart, so that it can serve them even without a quorum.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +13,7 @@ _MAGIC = b"QNS1"
 
 
 class MirrorDamaged(Exception):
-    """A control-plane file is corrupt."""
+    """A file that stores the name server's operator settings (a snapshot or the Raft journal) is corrupt."""
 
 
 def pack(snapshot: bytes) -> bytes:

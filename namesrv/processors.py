@@ -1,8 +1,8 @@
 """Request handlers of the name server, one per request code.
 
-Reads and broker registrations get an immediate response. A handler that changes the control plane returns a `Change`
-instead. The server's single worker proposes each `Change` and then responds, so only one command is in flight at a time
-(docs/decisions/0003-pysyncobj-for-the-control-plane-only.md).
+Reads and broker registrations get an immediate response. A handler that changes replicated operator settings returns a
+`Change` instead. A single worker task replicates each `Change` and then responds, so only one command is in flight at a
+time (docs/decisions/0003-pysyncobj-for-the-control-plane-only.md).
 """
 
 from __future__ import annotations
@@ -58,7 +58,10 @@ class Peer(Protocol):
 
 @frozen
 class Change:
-    """A control-plane command to propose, and a function that builds the response once it is applied."""
+    """A requested change to the operator settings, which must be replicated before the client gets a response.
+
+    `respond` builds that response after `command` has been applied.
+    """
 
     command: ControlCommand
     respond: Callable[[], bytes]
@@ -380,8 +383,9 @@ def _registered_topics(request: Command, body: bytes) -> TopicConfigSerializeWra
 
 
 def _may_create_topics(route: TopicRouteData) -> bool:
-    """Return whether the route of the auto-creation template topic (TBW102) has a leader.
+    """Return whether `route` has a leader. It is the route of TBW102, RocketMQ's template for auto-created topics.
 
-    A leaderless route must be withheld: a RocketMQ producer would copy it for a new topic and never refresh it.
+    A RocketMQ producer that sends to a new topic copies this route and never refreshes the copy. A route without a
+    leader must therefore not be given to clients.
     """
     return any(MASTER_ID in broker.broker_addrs for broker in route.broker_datas)

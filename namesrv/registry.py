@@ -32,7 +32,7 @@ class RegistryUnavailable(Exception):
 
 
 class OutcomeUnknown(RegistryUnavailable):
-    """The quorum was lost after the command may have been logged, so the command may still take effect."""
+    """The command may or may not take effect, because the quorum was lost while the command was being replicated."""
 
 
 class CommandRejected(Exception):
@@ -41,7 +41,7 @@ class CommandRejected(Exception):
 
 @frozen
 class Outcome:
-    """The result of applying a control-plane command."""
+    """The result of applying a command that changes the operator settings."""
 
     version: int
     """The version of the state after the command."""
@@ -49,7 +49,7 @@ class Outcome:
 
 
 class ControlState:
-    """The replicated state of the control plane. `apply` is deterministic."""
+    """The operator settings that name servers replicate, as a deterministic state machine."""
 
     def __init__(self) -> None:
         self.version = 0
@@ -125,7 +125,7 @@ class ControlState:
 
 
 def check(command: Command) -> None:
-    """Validate a command before it is logged. Raises CommandRejected."""
+    """Validate a command before it is appended to the Raft log. Raises CommandRejected."""
     if len(command) != _ARITY.get(command[0]):
         raise CommandRejected(f"unknown control-plane command {command[0]}")
     size = sum(len(part.encode()) for part in command)
@@ -137,7 +137,7 @@ Listener = Callable[[ControlState], None]
 
 
 class Registry(Protocol):
-    """Interface of the control plane, whether local or replicated."""
+    """Interface of the name server's store of operator settings, which may be local or replicated."""
 
     @property
     def state(self) -> ControlState:
@@ -158,7 +158,8 @@ class Registry(Protocol):
 
 
 class LocalRegistry:
-    """Unreplicated control plane for a single name server and the simulator. It persists only a snapshot file."""
+    """Stores the operator settings in a snapshot file, without replication. Used by a single name server and in
+    simulations."""
 
     def __init__(self, env: Env, mirror: Mirror) -> None:
         self._env = env

@@ -1,15 +1,17 @@
-"""Replicates the control plane's state machine (`registry`) among several name servers with PySyncObj.
+"""Replicates operator settings (see `registry`) among several name servers, using the Raft library PySyncObj.
 
-This is the only module that imports PySyncObj, and the only one that bypasses `quorate.runtime`, because the library
-brings its own thread, sockets and files. These precautions make it safe:
-- PySyncObj unpickles every message before validating it. Its unpickler is replaced by one that allows no class and only
-  the function that decodes bytes, so a hostile pickle is rejected before it runs.
-- The journal is our own (`control_journal`), and no message is sent before the state that it depends on is on disk.
-- A journal without a dump file loses everything at its first compaction, so both are always configured.
-- Each name server has one command in flight, with batching on. That avoids pipelining and needless log truncation.
-- Commands are not queued while there is no quorum or leader, so one that failed with "no quorum" never takes effect. If
-  a log may contain the command, it is retried with the same request id and applied only once.
-- The state lives on PySyncObj's thread. The trio side keeps its own copy, made from snapshots.
+This is the only module that imports PySyncObj. It is also the only one that bypasses `quorate.runtime`, because the
+library has its own thread, sockets and files. These precautions make the library safe to use:
+- PySyncObj unpickles every message before validating it. We replace its unpickler with one that loads no classes, and
+  no function except the one that decodes bytes. A hostile pickle is thus rejected before it runs.
+- We use our own journal (`control_journal`), and send no message before the state that it depends on is on disk.
+- PySyncObj is always given both a journal and a snapshot ("dump") file. With only a journal, it would lose everything
+  at the first log compaction.
+- Each name server has one command in flight, and PySyncObj's batching is enabled. This avoids pipelining and needless
+  log truncation.
+- Commands are not queued while there is no quorum or leader, so a command that failed with "no quorum" never takes
+  effect. A command that may already be in a log is retried with the same request id, and is applied only once.
+- Only PySyncObj's thread touches the state. The trio thread keeps its own copy, made from snapshots.
 """
 
 from __future__ import annotations
@@ -50,8 +52,10 @@ FREE_BYTES_MIN = 1024 * 1024
 """With less free disk space than this, a name server rejects changes, because it might fail to persist them."""
 _PROTOCOL = 2
 _ALLOWED_GLOBALS = frozenset({("_codecs", "encode")})
-"""The only global that may be unpickled, which pickle protocol 2 needs for bytes. No class is ever sent, because dumps
-use our own format and membership never changes."""
+"""The only function that a received pickle may refer to. Pickle protocol 2 needs it to decode bytes.
+
+Peers never need to send a class, because snapshots use our own format and the Raft membership never changes.
+"""
 
 
 class _Unpickler(pickle.Unpickler):
@@ -108,13 +112,19 @@ _NEVER_LOGGED = frozenset({FAIL_REASON.QUEUE_FULL, FAIL_REASON.MISSING_LEADER, F
 
 
 class _Transport(TCPTransport):  # type: ignore[misc]  # the library has no types
-    """Syncs the journal before sending, so that entries, term and vote are durable first (Raft 5.2, 5.3)."""
+    """A TCP transport that fsyncs the journal before it sends a message.
+
+    Log entries, term and vote must be durable before a peer learns of them (Raft 5.2, 5.3).
+    """
 
     def send(self, node: Any, message: Any) -> bool:
         return bool(self._syncObj.journal.sync() and super().send(node, message))
 
     def _createServer(self) -> None:
-        """Create a listener that rebinds after closing. PySyncObj closes it if a peer aborts while connecting."""
+        """Create the listening socket, and arrange for it to be reopened if it closes.
+
+        PySyncObj closes the listening socket when a peer aborts while connecting.
+        """
         super()._createServer()
         unbind = self._server.unbind
 
@@ -126,8 +136,7 @@ class _Transport(TCPTransport):  # type: ignore[misc]  # the library has no type
 
 
 class _ReplicatedState(SyncObj):  # type: ignore[misc]  # the library has no types
-    """The PySyncObj object that receives replicated commands and applies them to the control plane's state, on
-    PySyncObj's thread."""
+    """Receives committed commands from PySyncObj and passes them to the state machine. Runs on PySyncObj's thread."""
 
     def __init__(self, address: str, others: list[str], conf: Any, machine: _Machine) -> None:
         self._machine = machine
@@ -148,10 +157,10 @@ class _Machine:
         self._publish = publish
 
     def apply(self, request_id: bytes, command: bytes) -> tuple[int, bool] | str:
-        """Apply a CBOR-encoded command, and publish a snapshot of the new state.
+        """Apply a CBOR-encoded command, and pass a snapshot of the new state to the `publish` callback.
 
-        Returns the state's version and whether the command changed the state, or else the reason for a rejection. Every
-        name server gets the same result.
+        Returns (state version, whether the state changed), or an error message if the command is rejected. The result
+        is the same on every name server.
         """
         before = self.state.snapshot()
         outcome = self.state.apply(request_id, tuple(cbor2.loads(command)))
@@ -163,16 +172,17 @@ class _Machine:
         return outcome.version, outcome.changed
 
     def write_dump(self, path: str, library_data: tuple[Any, ...]) -> None:
-        """Write a snapshot (dump) file, which PySyncObj then renames.
+        """Write a snapshot of the state to `path`. PySyncObj then renames the file.
 
-        `library_data` comes from PySyncObj. It holds the last Raft log entry that the snapshot covers, the entry before
-        that one, and the cluster members, which are not saved.
+        `library_data` is (last Raft log entry that the snapshot covers, the entry before it, cluster members). The two
+        entries are saved with the snapshot, but the members are not.
         """
         last, before_last, _members = library_data
         Mirror(self._files, path).save(cbor2.dumps([self.state.snapshot(), list(last), list(before_last)]))
 
     def read_dump(self, path: str) -> tuple[Any, ...]:
-        """Restore the state from a local or a peer's dump file, after validating its CRC and structure."""
+        """Restore the state from a snapshot file, after validating its CRC and structure. The file may come from a
+        peer."""
         snapshot, last, before_last = read_dump_file(self._files, path)
         self.state = ControlState.restore(snapshot)
         self._publish(snapshot)
@@ -320,7 +330,7 @@ class ReplicatedRegistry:
         self._snapshot_ready.set()
 
     def _call(self, function: Any, *arguments: Any) -> None:
-        """Schedule a function on the event loop, unless the loop has finished."""
+        """Schedule `function` in the trio event loop from another thread. Does nothing if the loop has ended."""
         assert self._token is not None
         try:
             self._token.run_sync_soon(function, *arguments)

@@ -45,7 +45,8 @@ class Registration:
     topics_version: str | None = None
     """Version of the broker's whole topic table, if the broker sends one."""
     topics_since: str | None = None
-    """Base version of an incremental registration. `topics` and `topics_gone` list the changes since that version."""
+    """Set if this registration is incremental: `topics` and `topics_gone` then list only the changes since this version
+    of the broker's topic table."""
     topics_gone: Collection[str] = ()
 
     @property
@@ -65,14 +66,17 @@ class Registered:
 
 @frozen
 class DeltaMismatch:
-    """Result of an incremental registration whose base version the name server does not hold. Nothing changed."""
+    """Result of an incremental registration that was not applied.
+
+    The registration lists changes since a version of the broker's topic table that this name server does not have.
+    """
 
     topics_version: str
 
 
 @frozen
 class Ignored:
-    """Result of a registration that is superseded by a newer term or state version. Nothing changed."""
+    """Result of a registration that was ignored as outdated, because a newer Raft term or data version is known."""
 
     reason: str
 
@@ -114,7 +118,8 @@ class _Group:
     held_version: str = ""
     """The last accepted `Registration.topics_version`, or "" if the broker sent none."""
     is_edited: bool = False
-    """Whether an operator has edited the group's routes on this name server, so a full registration is needed."""
+    """Whether an operator has edited this group's routes on this name server. If so, the broker must register all of
+    its topics again."""
 
 
 class RouteManager:
@@ -206,7 +211,10 @@ class RouteManager:
         return None
 
     def _delta_mismatch(self, registration: Registration) -> DeltaMismatch | None:
-        """Return a DeltaMismatch if a leader's incremental registration does not apply to the stored topics."""
+        """Return a DeltaMismatch if a leader sent only topic changes, relative to a version that is not stored here.
+
+        Returns None if the registration can be applied.
+        """
         if registration.topics_since is None or not registration.is_leader:
             return None
         group = self._groups.get(registration.broker_name)
@@ -365,7 +373,8 @@ class RouteManager:
         )
 
     def member_group(self, cluster: str, broker_name: str) -> BrokerMemberGroup:
-        """Return the addresses of one broker group, which are empty if the group is unknown."""
+        """Return the addresses of the brokers named `broker_name`. The result has no addresses if the name is
+        unknown."""
         group = self._groups.get(broker_name)
         addresses = dict(sorted(group.addresses.items())) if group is not None and group.cluster == cluster else {}
         return BrokerMemberGroup(broker_addrs=addresses, broker_name=broker_name, cluster=cluster)
@@ -411,7 +420,10 @@ class RouteManager:
     # -------------------------------------------------------------------------------------------------- administration
 
     def set_wiped(self, broker_names: frozenset[str]) -> None:
-        """Revoke write permission for `broker_names`, and restore it for brokers that are no longer in that set."""
+        """Make `broker_names` the set of brokers whose write permission is revoked ("wiped").
+
+        Brokers that were in the previous set but are not in the new one become writable again.
+        """
         for name in sorted(broker_names - self._wiped):
             for queues in self._topics.values():
                 if name in queues:

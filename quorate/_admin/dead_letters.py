@@ -1,8 +1,10 @@
 """Lists and resends dead letters, the messages that a consumer group has failed to consume.
 
-Dead letters are stored in the topic `%DLQ%<group>`, and resending does not remove them. A resent copy goes to the
-group's retry topic, so no other group receives it. The copy carries the dead letter's id in a property. Looking up the
-copy therefore shows whether a dead letter was resent, so a resend is a single atomic write.
+Dead letters are stored in the topic `%DLQ%<group>`, and resending does not remove them. Resending writes a copy to the
+group's retry topic, so no other group receives the message.
+
+The copy carries the dead letter's id in a property. A dead letter counts as resent if such a copy exists. No separate
+record is needed, so a resend is a single atomic write.
 """
 
 from __future__ import annotations
@@ -45,7 +47,10 @@ if TYPE_CHECKING:
     from quorate._session.instance import ClientInstance
 
 PROPERTY_RESENT = "RESENT_DEAD_LETTERS"
-"""Property that lists the ids of the dead letters from which a message was resent, newest last."""
+"""Name of the message property in which a resent copy stores the id of its dead letter.
+
+If the copy fails too and is resent again, the new id is appended.
+"""
 LETTERS_NAMED = 8
 """Maximum number of ids in `PROPERTY_RESENT`. Older ones are dropped if a message keeps failing."""
 KEPT_PROPERTIES = frozenset(
@@ -56,7 +61,7 @@ ADDED_PREFIXES = ("TIMER_", "DLQ_ORIGIN_", PROPERTY_RESENT)
 PAGE_MESSAGES = 32
 COPIES_LOOKED_AT = 64
 CLOCKS_DIFFER_MS = 60_000
-"""Clock skew allowed between two leaders of one broker group."""
+"""Margin for clock skew when searching for a resent copy by time. Another leader may have stored the copy."""
 
 Time = datetime | int
 

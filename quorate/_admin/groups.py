@@ -55,7 +55,8 @@ class GroupSummary:
     group: str
     members: int
     lag: int | None
-    """Retained messages that the group has yet to finish, retries included. None for a broadcasting group."""
+    """The number of stored messages that the group has yet to finish, including retries. None for a broadcasting
+    group."""
     retries: int
     """The part of `lag` that is in retry topics. A failed message counts once its retry delay has passed."""
     dead_letters: int
@@ -86,9 +87,10 @@ class GroupQueue:
     holder: str | None
     """The client id of the member that consumes the queue, or None if no responding member claims it."""
     lag: int | None = Factory(lambda self: self.end - (self.offset or 0), takes_self=True)
-    """Retained messages that the group has yet to finish. None for a broadcasting group.
+    """The number of stored messages that the group has yet to finish. None for a broadcasting group.
 
-    This is less than `end - offset` if retention deleted unread messages, or if popped messages finish out of order.
+    This is less than `end - offset` if retention deleted unread messages, or if POP consumers acknowledged messages out
+    of order.
     """
 
     @property
@@ -107,7 +109,8 @@ class GroupDescription:
 
     @property
     def lag(self) -> int | None:
-        """Retained messages that the group has yet to finish, retries included. None for a broadcasting group."""
+        """The number of stored messages that the group has yet to finish, including retries. None for a broadcasting
+        group."""
         return _total(queue.lag for queue in self.queues)
 
     @property
@@ -127,9 +130,9 @@ class OffsetReset:
     """The committed offset before the reset. None if the group had no offset in this queue."""
     to_offset: int
     asked_offset: int
-    """The requested offset. If it is out of range, `to_offset` is the nearer end of the queue instead."""
+    """The offset that the caller requested. If it lies outside the queue, `to_offset` is the queue's start or end."""
     _resume_offset: int | None = field(default=None, eq=False, repr=False)
-    """The offset at which the group would have resumed without the reset, clamped to the retained messages."""
+    """The offset at which the group would have continued without the reset, limited to the queue's current range."""
 
     @property
     def _distance(self) -> int:
@@ -314,8 +317,8 @@ class GroupAdmin(TopicAdmin):
     async def _stored_offset(self, group: str, queue: MessageQueue, reported: OffsetWrapper) -> int | None:
         """Return the group's committed offset in `queue`, or None if it has none.
 
-        `reported` comes from the broker's statistics, where 0 may also mean "no offset". In that case the broker is
-        queried again.
+        `reported` holds the queue's offsets from the broker's statistics. There, a consumer offset of 0 can also mean
+        that no offset is stored. In that case, this method asks the broker for the offset directly.
         """
         if reported.consumer_offset > 0:
             return reported.consumer_offset
@@ -405,9 +408,11 @@ class GroupAdmin(TopicAdmin):
         return resets
 
     async def _reset(self, group: str, reset: OffsetReset, *, is_connected: bool) -> None:
-        """Reset one queue's offset. The broker stores it and informs the member at its next pull.
+        """Reset the group's offset in one queue. The broker stores the offset, and the consumer learns of it at its
+        next pull.
 
-        Older brokers can reset an offset only through a connected member. If there is none, commit the offset directly.
+        Older brokers reject the request if the group has no connected consumer (`is_connected` is False). In that case,
+        this method commits the new offset itself.
         """
         queue = MessageQueue(reset.topic, reset.broker_name, reset.queue_id)
         response = await self._call_group(
@@ -440,9 +445,9 @@ def is_rocketmq_group(name: str) -> bool:
 
 
 def _lag_of(reported: OffsetWrapper) -> int | None:
-    """Return a queue's lag as the broker reports it.
+    """Return the lag from `reported`, a broker's statistics for one queue.
 
-    RocketMQ and older Quorate brokers report only offsets, so their lag is computed from those.
+    RocketMQ and older Quorate brokers report no lag. For them, it is the queue's end offset minus the consumer offset.
     """
     return reported.broker_offset - reported.consumer_offset if reported.resume_offset is None else reported.lag
 
@@ -470,9 +475,10 @@ def _place_of(to: object) -> Literal["last", "first"] | int:
 
 
 def _offsets_of(to: Offsets, queues: Iterable[MessageQueue]) -> dict[MessageQueue, int]:
-    """Return the target offsets `to`, keyed by `MessageQueue`. Raises InvalidArgument.
+    """Convert the mapping `to`, from queues to target offsets, so that every key is a `MessageQueue`.
 
-    A key of `to` is one of the topic's `queues`, or a queue id that only one of them has.
+    Each key must be one of the topic's `queues`, or a queue id that identifies exactly one of them. Raises
+    InvalidArgument otherwise.
     """
     found: dict[MessageQueue, int] = {}
     for given, offset in to.items():

@@ -49,11 +49,14 @@ class RaftAdmin:
         return None if leader is None else str(leader)
 
     async def add_learner(self, address: str, node: str, peer_address: str) -> dict[str, Any]:
-        """Add the node id `node`, which peers reach at `peer_address`, as a learner. Returns voters and learners."""
+        """Add a learner (a non-voting member), and return the group's voters and learners.
+
+        `node` is the new member's id, and `peer_address` is the address at which the other members reach it.
+        """
         return await self._change(address, "add_learner", node, peer_address)
 
     async def promote(self, address: str, node: str) -> dict[str, Any]:
-        """Promote a learner that has caught up to a voter. Returns the voters and learners."""
+        """Make the learner `node` a voter. It must have caught up with the leader. Returns the voters and learners."""
         return await self._change(address, "promote", node, "")
 
     async def remove(self, address: str, node: str) -> dict[str, Any]:
@@ -63,13 +66,16 @@ class RaftAdmin:
     async def accept_loss(self, address: str) -> dict[str, Any]:
         """Tell a node to continue although it may have lost data.
 
-        The node rejoins its Raft group with the entries that it has, or discards damaged entries that no peer can
+        The node rejoins its Raft group with the log entries that it has, or discards damaged entries that no peer can
         supply. Entries that the node had acknowledged may be lost permanently.
         """
         return await self._ask(address, RequestCode.RAFT_ACCEPT_LOSS, {}, CHANGE_WITHIN_S)
 
     async def delete_expired(self, address: str, position: int | None = None) -> dict[str, Any]:
-        """Delete expired log data without waiting for the schedule. With `position`, delete everything before it."""
+        """Delete expired log data now instead of at the scheduled time.
+
+        If a log `position` is given, delete all data before that position.
+        """
         return await self._ask(address, RequestCode.RAFT_DELETE_EXPIRED, {"position": position}, CHANGE_WITHIN_S)
 
     async def backup_manifest(self, address: str) -> dict[str, Any]:
@@ -79,7 +85,8 @@ class RaftAdmin:
     async def backup_chunk(self, address: str, **where: int) -> tuple[bytes, int]:
         """Return one chunk of a backup, and its CRC-32 as reported by the node.
 
-        Pass `position` and `nbytes` for the log, or `checkpoint_index`, `offset` and `nbytes` for the checkpoint.
+        To read from the log, pass `position` and `nbytes`. To read from the checkpoint (the snapshot of the broker's
+        state), pass `checkpoint_index`, `offset` and `nbytes`.
         """
         body = msgspec.json.encode(where)
         response = await self._admin.call(address, RequestCode.RAFT_BACKUP_CHUNK, body=body, timeout=CHANGE_WITHIN_S)

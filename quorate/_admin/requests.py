@@ -71,7 +71,8 @@ class AdminRequests:
         return decode_body(response.body, KVTable).table
 
     async def _leaders(self, cluster: str | None = None) -> dict[str, str]:
-        """Return the leader's address for each broker group, or another member's if the group has no leader."""
+        """Return the leader's address for each broker group. For a group without a leader, use another member's
+        address."""
         info = await self.cluster()
         names = info.cluster_addr_table.get(cluster, []) if cluster is not None else sorted(info.broker_addr_table)
         leaders: dict[str, str] = {}
@@ -114,8 +115,9 @@ class AdminRequests:
     ) -> dict[str, R]:
         """Call `ask(name)` concurrently for each broker group in `names` (by default all). Return the results by name.
 
-        If the dict `unavailable` is given, unresponsive groups are recorded there with the reason, and no error is
-        raised. Groups already in the dict are skipped, so that a command waits for each only once.
+        If the dict `unavailable` is given, a group that does not respond raises no error. Its name and the reason are
+        added to the dict instead. Groups that are already in the dict are skipped, so that an operation with several
+        requests waits for an unresponsive group only once.
         """
         results: dict[str, R] = {}
 

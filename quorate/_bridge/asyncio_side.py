@@ -34,7 +34,10 @@ class AsyncioPortal(Portal[T]):
         self._user_calls: set[_UserCall] = set()
 
     async def open(self) -> T:
-        """Enter the portal's context manager in the trio thread and return its value. Its errors propagate."""
+        """Start the trio thread, enter the context manager given to the constructor there, and return its value.
+
+        An error from entering the context manager is raised here.
+        """
         try:
             await self.call(trio.lowlevel.checkpoint)
         except asyncio.CancelledError:
@@ -43,7 +46,10 @@ class AsyncioPortal(Portal[T]):
         return self.value
 
     async def close(self) -> None:
-        """Exit the portal's context manager, waiting even if cancelled. Raises any error that ended the trio loop."""
+        """Exit the context manager that `open` entered, and wait for the trio thread to end, even if cancelled.
+
+        If an error ended the trio event loop, that error is raised here.
+        """
         self.stop()
         if not self.is_unused:
             await _until_done(self._end)
@@ -59,7 +65,7 @@ class AsyncioPortal(Portal[T]):
         return call
 
     def check_loop(self) -> None:
-        """Raise RuntimeError if called from an event loop other than the one that created this portal."""
+        """Raise RuntimeError if called from an asyncio event loop other than the one that created this object."""
         if asyncio.get_running_loop() is not self.loop:
             raise RuntimeError("this client belongs to another event loop: connect in the one that uses it")
 
@@ -74,7 +80,10 @@ class AsyncioPortal(Portal[T]):
         return value
 
     async def call_to_end(self, function: Callable[P, Awaitable[R]], *args: P.args, **kwargs: P.kwargs) -> R:
-        """Like `call`, but on cancellation wait until the function has ended."""
+        """Await `function(*args, **kwargs)` in the trio thread.
+
+        If the caller is cancelled, this cancels the function too, and waits until the function has ended.
+        """
         call = self.begin(function, *args, **kwargs)
         await _until_done(call.future, lambda: self.post(call.cancel))
         value: R = call.future.result()
@@ -83,7 +92,10 @@ class AsyncioPortal(Portal[T]):
     # ---------------------------------------------------------------------------------------------- between the threads
 
     def wake(self) -> None:
-        """Wake the trio thread after this asyncio iteration, so that calls from other tasks share the wakeup."""
+        """Wake the trio thread in the next iteration of the asyncio loop.
+
+        The delay lets one wakeup serve the calls that several asyncio tasks make in the current iteration.
+        """
         if asyncio._get_running_loop() is self.loop:
             self.loop.call_soon(super().wake)
         else:
@@ -219,9 +231,9 @@ class AsyncioPrefetchBuffer(PrefetchBuffer[T]):
         self._waiting: deque[asyncio.Future[None]] = deque()
 
     async def get(self, timeout: float | None = None, admit: Callable[[T], bool] | None = None) -> T | None:
-        """Return the next item that `admit` accepts, or None on timeout or when the buffer is closed.
+        """Return the next item, or None on timeout or when the buffer is closed. A cancelled call removes no item.
 
-        A cancelled call takes no item.
+        If `admit` is given, items for which `admit(item)` returns False are removed but not returned.
         """
         self._portal.check_fork()
         self._check_loop()
@@ -277,7 +289,10 @@ class AsyncioContextProxy(Generic[T]):
     def __init__(
         self, portal: AsyncioPortal[Any], context: AbstractAsyncContextManager[T], *, ends_with_client: bool = False
     ) -> None:
-        """With `ends_with_client`, it is not an error if the client was closed before this context exits."""
+        """Wrap `context`, an async context manager that will run in the trio thread of `portal`.
+
+        If `ends_with_client` is True, exiting the context raises no error when the client has already been closed.
+        """
         self._portal = portal
         self._held = HeldContext(portal, context)
         self._expected = (Closed,) if ends_with_client else ()
@@ -298,7 +313,10 @@ class AsyncioContextProxy(Generic[T]):
 
 
 async def _until_done(future: asyncio.Future[Any], on_cancel: Callable[[], object] = lambda: None) -> None:
-    """Wait for `future` even if cancelled, then re-raise the cancellation."""
+    """Wait until `future` is done, even if this task is cancelled meanwhile.
+
+    Each cancellation calls `on_cancel`. CancelledError is raised only after the future is done.
+    """
     cancelled: asyncio.CancelledError | None = None
     while not future.done():
         try:
@@ -321,9 +339,10 @@ def this_task() -> asyncio.Task[Any] | None:
 
 
 def cancelled_alone(function: Callable[[T], Awaitable[object]]) -> Callable[[T], Awaitable[object]]:
-    """Wrap a handler so that it raises RuntimeError, not CancelledError, if a task that it awaits is cancelled.
+    """Wrap a message handler so that a stray CancelledError is raised as a RuntimeError.
 
-    Cancellation of the task that runs the handler still propagates.
+    A stray CancelledError occurs when the handler awaits another task and only that task is cancelled. If the handler's
+    own task is cancelled, the CancelledError propagates as usual.
     """
 
     async def call(argument: T) -> None:

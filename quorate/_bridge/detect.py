@@ -36,14 +36,17 @@ _USE = {
 
 
 def expect_loop(loop: Loop | None) -> None:
-    """Raise RuntimeError, naming the right `connect` function, unless `loop` is the running event loop."""
+    """Raise RuntimeError unless the running event loop is of the kind named by `loop`.
+
+    The error message tells the user which `connect` function to call instead.
+    """
     found = running_loop()
     if found != loop:
         raise RuntimeError(_USE[found])
 
 
 def check_monkey_patches() -> None:
-    """Raise RuntimeError if monkey patching made threads greenlets or removed the kernel's poller from `select`."""
+    """Raise RuntimeError if gevent or eventlet has patched `threading`, or removed epoll and kqueue from `select`."""
     has_poller = hasattr(select, "epoll") or hasattr(select, "kqueue")
     for library, module, query, threads, call in _LIBRARIES:
         is_patched = getattr(sys.modules.get(module), query, None)

@@ -1,6 +1,7 @@
-"""Lets `quorate.aio` and `quorate.blocking` consume from an inbox that lives in the trio thread.
+"""Lets `quorate.aio` and `quorate.blocking` receive messages from a consumer (`Inbox`) in the background trio thread.
 
-Only the trio thread changes the inbox. The program's thread posts requests, which run in order.
+Only the trio thread modifies the consumer. The user's thread queues requests for the trio thread, which runs them in
+order.
 """
 
 from __future__ import annotations
@@ -33,10 +34,10 @@ M = TypeVar("M", bound="BridgedMessage")
 
 
 class JediOnly:
-    """A type without instances, for overloads that only the jedi completion engine should see.
+    """A type without instances, used in overloads that are meant only for the code completion library jedi.
 
-    Jedi always takes the first overload, while type checkers skip one that no argument matches. Jedi needs its own
-    overload because it cannot show the parameters of a `Callable`.
+    Jedi cannot show the parameters of a `Callable`, so it needs an overload of its own. Jedi always uses the first
+    overload. Type checkers skip that overload, because no argument can have this type.
     """
 
 
@@ -63,7 +64,11 @@ def like(method: Any) -> Any:
 
 
 class BridgedMessage(ReceivedMessage):
-    """A received message that user code handles in its own thread. The trio thread acknowledges or sends it back."""
+    """A received message of the asyncio or blocking client.
+
+    User code handles the message in its own thread. Acknowledgements and redelivery requests are passed to the client's
+    trio thread, which sends them.
+    """
 
     __slots__ = ("_is_decided", "_portal", "_settled")
 
@@ -102,9 +107,9 @@ class BridgedMessage(ReceivedMessage):
 
 
 class InboxHost(Generic[M]):
-    """The trio-thread half of an asyncio or blocking inbox: fetches messages and starts the user's handlers.
+    """The part of an asyncio or blocking consumer that runs in the trio thread.
 
-    Only `stop` may be called from another thread.
+    It fetches messages and starts the user's handlers. Only `stop` may be called from another thread.
     """
 
     def __init__(
@@ -120,7 +125,8 @@ class InboxHost(Generic[M]):
 
     @asynccontextmanager
     async def open(self, membership: AbstractAsyncContextManager[Inbox]) -> AsyncIterator[Inbox]:
-        """Join the consumer group and serve the program until its `subscribe` block exits."""
+        """Join the consumer group by entering `membership`, and stay in the group until the user's `subscribe` block
+        exits."""
         portal, message_type = self._portal, self._message_type
         async with membership as self.inbox:
             self.inbox._message_type = partial(message_type, portal)
@@ -140,7 +146,10 @@ class InboxHost(Generic[M]):
                 self.put_back([each for each in self.inbox._open.values() if not each._is_taken])
 
     async def work(self, worker: Callable[[], object], count: int) -> None:
-        """Run `count` copies of `worker` in the user's event loop or in threads. They end before the inbox closes."""
+        """Run `count` concurrent calls of `worker`, in the user's event loop or in threads.
+
+        The consumer does not close until these calls have ended.
+        """
         count = concurrency_of(count)
         scope, ended = trio.CancelScope(), trio.Event()
         self._workers[scope] = ended
@@ -173,16 +182,23 @@ class InboxHost(Generic[M]):
         self.inbox._put_back(messages)
 
     def abandon(self, message: ReceivedMessage) -> None:
-        """Record a message whose loop failed or was cancelled. The next receive sends it back or requeues it."""
+        """Record a message that the user's `for` loop left unfinished because of an exception or cancellation.
+
+        The next receive call arranges for its redelivery (see `settle_abandoned`).
+        """
         self.inbox._abandoned.append(message)
 
     def settle_abandoned(self) -> None:
-        """Send back or requeue the messages recorded by `abandon`."""
+        """Redeliver the messages that the user's `for` loops left unfinished.
+
+        A message that failed or is marked for retry is sent back to the broker. Any other is requeued locally.
+        """
         self.inbox._settle_abandoned()
 
 
 class InboxProxy(Generic[M]):
-    """Base class of the asyncio and blocking inboxes, with the methods that never wait. Runs in the user's thread."""
+    """Base class of the asyncio and blocking `Inbox` (consumer). Holds the methods that never wait, and runs in the
+    user's thread."""
 
     def __init__(self, portal: Portal[Any], host: InboxHost[M], prefetch: PrefetchBuffer[M]) -> None:
         self._host = host
@@ -195,7 +211,10 @@ class InboxProxy(Generic[M]):
         self._loops: WeakValueDictionary[int, InboxIterator[M]] = WeakValueDictionary()
         """The latest iterator of each task or thread, keyed by the `id` of the task or thread."""
         self._last: WeakKeyDictionary[Any, M] = WeakKeyDictionary()
-        """For each task or thread, the last message of its previous loop, which its next loop acknowledges."""
+        """For each task or thread, the last message of a `for` loop that it left early, for example by `break`.
+
+        That message is acknowledged when the same task or thread starts its next loop.
+        """
         self._has_abandoned = False
         self._is_closed = False
 
@@ -215,7 +234,10 @@ class InboxProxy(Generic[M]):
 
     @property
     def _stopped_at(self) -> float:
-        """The value of `now` when the inbox stopped. Infinity while it runs, and 0 if it closed without `stop`."""
+        """The monotonic time at which `stop` was called.
+
+        It is infinity while the consumer is running, and 0 if the consumer was closed without `stop`.
+        """
         stopped_at = self._host.stopped_at
         return 0.0 if stopped_at == math.inf and self._prefetch.is_closed else stopped_at
 
@@ -225,21 +247,29 @@ class InboxProxy(Generic[M]):
             raise RuntimeError("the inbox is closed")
 
     def _received(self, message: M | None) -> M | None:
-        """Mark the result of `receive` as delivered. Raises RuntimeError if it is None and the inbox is closed."""
+        """Mark `message` as passed to user code, and return it.
+
+        `message` is None if nothing was received. In that case, raise RuntimeError if the consumer is closed.
+        """
         self._received_batch([] if message is None else [message])
         return message
 
     def _received_batch(self, messages: list[M]) -> list[M]:
-        """Mark `messages` as delivered. Raises RuntimeError if there are none and the inbox is closed."""
+        """Mark `messages` as passed to user code, and return them.
+
+        Raises RuntimeError if the list is empty and the consumer is closed.
+        """
         if not messages:
             self._expect_open()
         self._mark_delivered(messages)
         return messages
 
     def _must_send_back(self, message: M, *, has_failed: bool) -> bool:
-        """Acknowledge a message that was handled successfully, unless user code has already settled it.
+        """Decide what happens to `message` after user code has handled it.
 
-        Returns True if the caller must send the message back instead, because it failed or is marked for retry.
+        - If user code has already called `ack` or `nak`, do nothing and return False.
+        - If the message failed or is marked for retry, return True. The caller must send it back to the broker.
+        - Otherwise, acknowledge the message and return False.
         """
         if message._is_decided:
             return False
@@ -249,7 +279,7 @@ class InboxProxy(Generic[M]):
         return True
 
     def _mark_delivered(self, messages: Sequence[M]) -> None:
-        """Mark messages as passed to user code by `receive` or a loop, and enter the `handling` hooks."""
+        """Mark `messages` as passed to user code, and start the user's `handling` hooks for each message."""
         hooks = self._inner._client.hooks
         for message in messages:
             message._is_taken = True
@@ -281,7 +311,11 @@ class InboxProxy(Generic[M]):
             self._portal.post(self._host.settle_abandoned)
 
     def _close(self, owner: object) -> None:
-        """Close the inbox. If the task or thread `owner` was iterating over it, treat that loop as ended normally."""
+        """Close the consumer.
+
+        `owner` is the closing task or thread. If it is in a `for` loop over the consumer, its current message counts as
+        handled successfully.
+        """
         self._is_closed = True
         self._prefetch.close()
         iterator = self._loops.get(id(owner))
@@ -290,7 +324,7 @@ class InboxProxy(Generic[M]):
 
 
 class InboxIterator(Generic[M]):
-    """Iteration state of one task's or thread's loop over an inbox."""
+    """The state of one `for` loop over a consumer's messages. `owner` is the task or thread that runs the loop."""
 
     def __init__(self, inbox: InboxProxy[M], owner: object, *, is_loop: bool) -> None:
         self.owner = owner
@@ -301,7 +335,11 @@ class InboxIterator(Generic[M]):
         inbox._loops[id(owner)] = self
 
     def _done_with(self) -> M | None:
-        """Return the previously yielded message, to be acknowledged. On the first call, it is from an earlier loop."""
+        """Return the message that the user has finished and that the caller must now acknowledge, or None.
+
+        This is the message of the previous iteration. In the first iteration, it is the last message of an earlier
+        `for` loop in the same task or thread.
+        """
         done, self.current = self.current, None
         if not self._has_begun:
             self._has_begun = True
@@ -312,7 +350,10 @@ class InboxIterator(Generic[M]):
         return False
 
     def __del__(self) -> None:
-        """Detect how the loop exited, which decides whether its last message is acknowledged or redelivered."""
+        """Detect whether the user's `for` loop ended normally, by an exception or by cancellation.
+
+        The loop's last message is acknowledged after a normal exit, and redelivered otherwise.
+        """
         message = self.current
         if message is None or message._is_decided:
             return

@@ -28,12 +28,13 @@ from quorate.runtime.forks import LoopDescriptors, close_in_children
 T = TypeVar("T")
 
 MAX_AGE_S = 1.0
-"""Prefetched items go back to the trio thread if not taken within this time, because they may be stale."""
+"""Prefetched items that the user's thread has not taken within this time may be stale, and are handed back to the trio
+thread."""
 MIN_WAIT_S = 0.01
-"""Minimum timeout of a receive, so that even a non-blocking call gives the trio thread time to deliver ready items."""
+"""Minimum timeout of a receive call. Even with a timeout of 0, the trio thread needs time to pass on ready messages."""
 BATCH = 256
 _AT_EXIT_S = 10.0
-"""How long interpreter shutdown waits for a portal that the program did not stop."""
+"""How long interpreter shutdown waits for the background thread of a client that the program did not close."""
 
 Ending = Literal["done", "failed", "cancelled"]
 """How a `with` block exited: normally, with an `Exception`, or with another `BaseException`."""
@@ -95,7 +96,11 @@ class Call(ABC):
 
 
 class Portal(ABC, Generic[T]):
-    """Holds an async context manager open in a background trio thread, from the first call until `stop`."""
+    """Runs a background trio thread, and lets other threads call functions in it.
+
+    The first call starts the thread, which enters the async context manager `context()`, such as a client connection.
+    The thread stays in that context until `stop` is called.
+    """
 
     def __init__(self, context: Callable[[], AbstractAsyncContextManager[T]], name: str) -> None:
         self._context = context
@@ -105,7 +110,7 @@ class Portal(ABC, Generic[T]):
         self._token: trio.lowlevel.TrioToken | None = None
         self._posted: deque[tuple[Callable[..., object], tuple[Any, ...]]] = deque()
         self._is_woken = True
-        """Whether the trio thread is already due to drain the queue, as it is at startup."""
+        """Whether the trio thread will run the queued callbacks without another wakeup. True at startup."""
         self._sleeping: trio.lowlevel.ParkingLot
         self._is_forked = False
         self._is_stopped = False
@@ -116,9 +121,11 @@ class Portal(ABC, Generic[T]):
         self._failed_at: TracebackType | None = None
         self.calls: set[Call] = set()
         self.nursery: trio.Nursery
-        """Nursery for tasks that must end before the portal's context manager exits. For the trio thread only."""
+        """Nursery for the tasks of the trio thread, which end before `context()` is exited. Other threads must not use
+        it."""
         self.value: T
-        """The value of the portal's context manager. It is set by the time the first call completes."""
+        """The value returned by entering `context()` in the trio thread. It is set by the time the first call
+        completes."""
 
     # ----------------------------------------------------------------------------------------------------- from outside
 
@@ -136,7 +143,10 @@ class Portal(ABC, Generic[T]):
             raise
 
     def submit(self, call: Call) -> None:
-        """Start a call. Raises the error that ended the trio loop, or RuntimeError if the portal was stopped."""
+        """Start `call` in the trio thread.
+
+        If that thread has ended, raises the error that ended it, or RuntimeError after a normal `stop`.
+        """
         if self._thread is None:
             self._start()
         self.calls.add(call)
@@ -146,7 +156,8 @@ class Portal(ABC, Generic[T]):
         self.post(call.begin, self)
 
     def stop(self) -> None:
-        """Cancel the calls in flight and exit the portal's context manager. Use `join` to wait for completion."""
+        """Ask the trio thread to cancel the calls in flight, exit its context manager and end. Use `join` to wait for
+        it."""
         with self._lock:
             if self._thread is None:
                 self.has_ended = True
@@ -160,11 +171,12 @@ class Portal(ABC, Generic[T]):
 
     @property
     def is_unused(self) -> bool:
-        """Whether no call was ever made, in which case the portal's context manager was never entered."""
+        """Whether the trio thread was never started, because no call has been made."""
         return self._thread is None
 
     def reason(self) -> BaseException:
-        """Return the exception that explains why the portal accepts no more calls."""
+        """Return the exception to raise for a call that arrives after the trio thread has ended, or in a forked
+        process."""
         if self._is_forked:
             return RuntimeError("this client was connected before the process forked: connect again in the new process")
         if self.failure is not None:
@@ -189,7 +201,7 @@ class Portal(ABC, Generic[T]):
             Portal.wake(self)
 
     def lose_thread(self) -> None:
-        """Mark the portal as unusable in a forked child process, because a fork copies no threads."""
+        """Mark this object as unusable in a forked child process, which does not inherit the trio thread."""
         self._is_forked = self.has_ended = self._is_woken = True
         self._lock = threading.RLock()  # the old one may be held by a thread that does not exist here
 
@@ -205,7 +217,8 @@ class Portal(ABC, Generic[T]):
     # ------------------------------------------------------------------------------------------------- in trio's thread
 
     def run_loop(self) -> None:
-        """Run the trio loop, then fail the calls that remain. This is the background thread's main function."""
+        """The background thread's main function: run the trio event loop, and then fail any calls that are
+        unfinished."""
         try:
             trio.run(self._keep_open)
         except BaseException as error:
@@ -237,7 +250,7 @@ class Portal(ABC, Generic[T]):
             function(*args)
 
     def start_soon(self, function: Callable[..., Awaitable[object]], *args: Any) -> None:
-        """Start a task, unless the portal is stopping."""
+        """Start `function(*args)` as a trio task, unless the trio thread has been asked to stop."""
         if not self._is_stopped:
             self.nursery.start_soon(function, *args)
 
@@ -259,8 +272,8 @@ class Portal(ABC, Generic[T]):
     async def call_out(self, function: Callable[[], Any]) -> None:
         """Run a user function in the program's event loop or in a worker thread, and wait until it returns or raises.
 
-        The function sees this task's context variables. If this task is cancelled, it cancels the function where
-        possible, and still waits for it to end.
+        The function sees the calling task's context variables. If the calling task is cancelled, this method cancels
+        the function where possible, and still waits for the function to end.
         """
 
 
@@ -309,7 +322,11 @@ class HeldContext(Generic[T]):
         self._scope.cancel()
 
     async def leave(self, ending: Ending) -> None:
-        """Exit the context normally, with an error or by cancellation, as `ending` says. Exit errors propagate."""
+        """Exit the context manager in the same way as the user's `with` block exited.
+
+        `ending` is "done" for a normal exit, "failed" for an exception, or "cancelled". An error from exiting the
+        context manager is raised here.
+        """
         if ending == "cancelled":
             self._scope.cancel()
         self._has_failed = ending == "failed"
@@ -340,8 +357,11 @@ class PrefetchBuffer(ABC, Generic[T]):
         fetch: Callable[[int], Awaitable[Sequence[T]]],
         put_back: Callable[[Sequence[T]], None],
     ) -> None:
-        """Both callbacks run in the trio thread. `fetch(limit)` waits for at least one item and returns up to `limit`.
-        `put_back` receives the items that the program did not take."""
+        """Create an empty buffer with two callbacks, which both run in the trio thread.
+
+        `fetch(limit)` waits for at least one item and returns up to `limit` items. `put_back(items)` takes back the
+        fetched items that the program did not consume.
+        """
         self._portal = portal
         self._fetch = fetch
         self._put_back = put_back
@@ -387,7 +407,7 @@ class PrefetchBuffer(ABC, Generic[T]):
             self._limit = min(BATCH, self._limit * 2)
 
     def arrive(self, items: Sequence[T]) -> None:
-        """Add fetched items to the buffer and wake waiters. Called through `Portal.post_back`."""
+        """Add the `items` that the trio thread has fetched to the buffer, and wake the waiting receivers."""
         self._fetched_at = _both_clocks()
         self._items.extend(items)
         self._is_fetching = False
@@ -419,7 +439,11 @@ def now() -> float:
 
 
 def _both_clocks() -> tuple[float, float]:
-    """Return monotonic and wall-clock time. The monotonic clock stops during suspend, and the wall clock may jump."""
+    """Return (monotonic time, wall-clock time) in seconds.
+
+    Neither is enough to measure age: the monotonic clock stops while the machine is suspended, and the wall clock may
+    jump.
+    """
     return time.monotonic(), time.time()
 
 
@@ -427,7 +451,10 @@ _portals: WeakSet[Portal[Any]] = WeakSet()
 
 
 def _stop_all() -> None:
-    """Stop all portals at interpreter exit, so that acknowledgements are stored even if the client was not closed."""
+    """Stop the background threads of all clients at interpreter exit.
+
+    This sends pending acknowledgements to the brokers even if the program did not close its client.
+    """
     running = [portal for portal in _portals if not portal.has_ended]
     for portal in running:
         portal.stop()

@@ -54,12 +54,18 @@ def forwarded(
 @overload
 def forwarded(method: Callable[Concatenate[Any, P], Coroutine[Any, Any, R]]) -> Forwarded[P, R]: ...
 def forwarded(method: Any, never_given: object = None) -> Any:
-    """Declare a proxy method that runs `method` on the proxied object in the trio thread."""
+    """Declare a proxy method that runs `method` on the proxied object in the trio thread.
+
+    Do not pass `never_given`. It exists only for an overload that helps code completion in editors.
+    """
     return Forwarded(method)
 
 
 def _implement(cls: type, make: Callable[[Callable[..., Any]], Callable[..., Any]]) -> None:
-    """Replace each `Forwarded` attribute that `cls` inherits with the function that `make` returns for it."""
+    """Replace each `Forwarded` placeholder that `cls` inherits with a real method.
+
+    `make` takes the trio method that the placeholder stands for, and returns the replacement.
+    """
     for name in dir(cls):
         declared = getattr(cls, name, None)
         if isinstance(declared, Forwarded):
@@ -96,7 +102,10 @@ class Blocking:
 
 
 class Proxy(Generic[T]):
-    """Base class for proxies of `inner`, an object in the trio thread. Calls reach it through `portal`."""
+    """Base class for objects that forward calls from the user's thread to `inner`, an object in the trio thread.
+
+    `portal` carries the calls between the two threads.
+    """
 
     def __init__(self, portal: Any, inner: T) -> None:
         self._portal = portal

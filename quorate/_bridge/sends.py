@@ -13,7 +13,10 @@ if TYPE_CHECKING:
 
 
 class SendQueue:
-    """A client's cross-thread queue of messages for the send buffer. One wakeup of trio serves many messages."""
+    """Passes messages from the user's threads to the send buffer in the trio thread.
+
+    The messages are queued, so that a single wakeup of the trio thread can collect many of them.
+    """
 
     def __init__(self, portal: Portal[Any], buffer: SendBuffer) -> None:
         self._portal = portal

@@ -29,17 +29,23 @@ class ThreadPortal(Portal[T]):
     _is_open = False
 
     def open(self) -> T:
-        """Enter the portal's context manager if it is not open yet, and return its value. Its errors propagate."""
+        """Start the trio thread, enter the context manager given to the constructor there, and return its value.
+
+        Later calls return the same value. An error from entering the context manager is raised here.
+        """
         if not self._is_open:
             self.call(trio.lowlevel.checkpoint)
             self._is_open = True
         return self.value
 
     def close(self) -> None:
-        """Exit the portal's context manager and wait for the trio thread. Raises any error that ended the trio loop.
+        """Exit the context manager that `open` entered, and wait for the trio thread to end.
 
-        Inside a message handler, or a signal handler that interrupted the client, waiting could deadlock, so this
-        returns at once. The trio thread may be waiting for that handler, or for a lock that the interrupted code holds.
+        If an error ended the trio event loop, that error is raised here.
+
+        This method does not wait if it is called from a message handler, or from a signal handler that interrupted the
+        client. Waiting could deadlock there, because the trio thread may itself be waiting for the handler, or for a
+        lock that the interrupted code holds.
         """
         self.stop()
         if _is_called_by_client():
@@ -55,7 +61,11 @@ class ThreadPortal(Portal[T]):
         return value
 
     def call_to_end(self, function: Callable[P, Awaitable[R]], *args: P.args, **kwargs: P.kwargs) -> R:
-        """Like `call`, but after Ctrl-C wait until the function has ended. A second Ctrl-C ends the wait."""
+        """Await `function(*args, **kwargs)` in the trio thread and return its result.
+
+        Ctrl-C cancels the function, but this method still waits until the function has ended. A second Ctrl-C ends the
+        wait.
+        """
         call = _LockCall(partial(function, *args, **kwargs))
         value: R = self._wait(call, call.cancel, is_patient=True)
         return value
@@ -121,9 +131,10 @@ class ThreadPrefetchBuffer(PrefetchBuffer[T]):
         """One event for each waiting thread, oldest first."""
 
     def get(self, timeout: float | None = None, admit: Callable[[T], bool] | None = None) -> T | None:
-        """Return the next item that `admit` accepts, or None on timeout or when the buffer is closed.
+        """Return the next item, or None on timeout or when the buffer is closed.
 
-        `admit` is called under `lock`, so it sees the items in order.
+        If `admit` is given, items for which `admit(item)` returns False are removed but not returned. `admit` is called
+        under `lock`, so it sees the items in order even if several threads are receiving.
         """
         self._portal.check_fork()
         try:
@@ -185,7 +196,10 @@ class ThreadContextProxy(Generic[T]):
     def __init__(
         self, portal: ThreadPortal[Any], context: AbstractAsyncContextManager[T], *, ends_with_client: bool = False
     ) -> None:
-        """With `ends_with_client`, it is not an error if the client was closed before this context exits."""
+        """Wrap `context`, an async context manager that will run in the trio thread of `portal`.
+
+        If `ends_with_client` is True, exiting the context raises no error when the client has already been closed.
+        """
         self._portal = portal
         self._held = HeldContext(portal, context)
         self._expected = (Closed,) if ends_with_client else ()
@@ -206,9 +220,9 @@ class ThreadContextProxy(Generic[T]):
 
 
 def _is_called_by_client() -> bool:
-    """Return whether the calling user code was itself called from Quorate code, as a message handler is.
+    """Return whether Quorate code called the user code that is now running.
 
-    This is also true for a signal handler that interrupted Quorate code.
+    That is the case in a message handler, and in a signal handler that interrupted Quorate code.
     """
     is_in_program = False
     frame: FrameType | None = sys._getframe(1)

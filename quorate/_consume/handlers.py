@@ -1,7 +1,7 @@
-"""Runs message handlers concurrently, in key order, or on batches.
+"""Runs the user's message handlers: concurrently, in order per key, or on batches.
 
-The same coroutines serve trio, asyncio and threads, because they wait only by calling the inbox or the handler. In a
-thread those calls block instead of suspending, so no event loop is needed.
+The same coroutines serve trio, asyncio and plain threads, because they await only the consumer's methods and the
+handler. In a plain thread those calls block instead of suspending, so no event loop is needed.
 """
 
 from __future__ import annotations
@@ -25,8 +25,11 @@ T = TypeVar("T")
 OrderBy = Callable[[M], Hashable] | Literal["key"]
 
 OVERTAKEN_S = 5.0
-"""How long after a stop to keep handling messages that are queued behind another with the same key. Leaving them
-unacknowledged would cause later, already handled messages to be redelivered."""
+"""How long a stopped consumer keeps handling messages that were waiting for an earlier message with the same key.
+
+If they stayed unacknowledged, the committed offset could not pass them. Later messages that were already handled would
+then be redelivered.
+"""
 
 
 def awaitable(handler: Callable[[T], object]) -> Callable[[T], Awaitable[object]]:
@@ -42,40 +45,44 @@ def awaitable(handler: Callable[[T], object]) -> Callable[[T], Awaitable[object]
 
 
 class Source(Protocol[M]):
-    """The interface that `Handlers` requires of an inbox."""
+    """The methods that `Handlers` needs from a consumer (a trio, asyncio or blocking `Inbox`)."""
 
     @property
     def group(self) -> str: ...
 
     @property
     def _now(self) -> Callable[[], float]:
-        """The inbox's monotonic clock."""
+        """Return the current time on the consumer's monotonic clock."""
 
     @property
     def _stopped_at(self) -> float:
-        """The value of `_now` when the inbox was stopped, or infinity while it runs."""
+        """The monotonic time at which the consumer was stopped, or infinity while it is running."""
 
     @property
     def _order_lock(self) -> AbstractContextManager[object]:
         """Lock that protects the per-key queues of messages."""
 
     async def _next(self, timeout: float | None = None, admit: Callable[[M], bool] | None = None) -> M | None:
-        """Return the next message that `admit` accepts, or None on timeout or after a stop."""
+        """Return the next message, or None on timeout or once the consumer is stopped.
+
+        If `admit` is given, messages for which `admit(message)` returns False are skipped.
+        """
 
     async def _next_batch(self, max_messages: int, timeout: float | None) -> list[M]:
         """Return up to `max_messages` ready messages, or an empty list on timeout or after a stop."""
 
     async def _finish(self, message: M, *, has_failed: bool = False) -> None:
-        """Acknowledge the message, or send it back if `has_failed` is set or the handler called `retry` or `reject`.
+        """Acknowledge the message, or send it back to the broker if it failed.
 
-        Does nothing if the handler has already acknowledged the message or sent it back.
+        It has failed if `has_failed` is set, or if the handler called `retry` or `reject`. Does nothing if the handler
+        has already called `ack` or `nak`.
         """
 
     def _interrupt(self, message: M) -> None:
         """Record that the handler of `message` was cancelled."""
 
     def _put_back(self, messages: Sequence[M]) -> None:
-        """Return messages that no handler has seen to the inbox."""
+        """Requeue messages that no handler has seen, so that the consumer delivers them again."""
 
 
 class Handlers(Generic[M]):
@@ -97,7 +104,7 @@ class Handlers(Generic[M]):
         self._lanes = None if order_by is None else Lanes(order_by)
 
     async def work(self) -> None:
-        """Handle one message after another, until the inbox is stopped."""
+        """Handle one message after another, until the consumer is stopped."""
         source, lanes = self._source, self._lanes
         if lanes is None:
             while (message := await source._next()) is not None:
@@ -110,12 +117,15 @@ class Handlers(Generic[M]):
                 following = self._following(following, lanes)
 
     async def work_on_batches(self, max_messages: int, max_wait: float) -> None:
-        """Handle one batch after another, until the inbox is stopped."""
+        """Handle one batch after another, until the consumer is stopped."""
         while batch := await self._gather(max_messages, max_wait):
             await self._handle(batch, batch)
 
     def close(self) -> None:
-        """Requeue the messages still waiting behind another with the same key. Call this after all workers end."""
+        """Requeue the messages that are still waiting for an earlier message with the same key.
+
+        Call this after all worker tasks have ended.
+        """
         if self._lanes is not None:
             self._source._put_back(self._lanes.clear())
 
@@ -159,9 +169,10 @@ class Handlers(Generic[M]):
             self._source._put_back(messages)
 
     def _following(self, message: M, lanes: Lanes[M]) -> M | None:
-        """Release the ordering key of the handled `message`, and return the next message with that key, or None.
+        """Mark `message` as handled, and return the next waiting message with the same ordering key, or None.
 
-        Messages that another consumer has taken over are skipped.
+        `lanes` holds the waiting messages of each key. Messages whose queue now belongs to another consumer are
+        skipped.
         """
         source = self._source
         if source._now() > source._stopped_at + OVERTAKEN_S:
@@ -202,10 +213,9 @@ class Lanes(Generic[M]):
         """For each key that is being handled, the messages with that key that are waiting."""
 
     def admit(self, message: M) -> bool:
-        """Return True if the message may be handled now.
+        """Return True if `message` may be handled now, because no other message with its key is being handled.
 
-        If another message with the same key is being handled, queue this one and return False. `leave` returns it
-        later.
+        Otherwise, queue `message` and return False. `leave` returns it once the earlier messages are done.
         """
         try:
             message._key = key = self._key_of(message)

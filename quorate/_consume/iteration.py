@@ -1,8 +1,8 @@
-"""Detects how a `for` loop over an inbox exited, which decides whether its last message is acknowledged.
+"""Detects how a user's `for` loop over messages exited, which decides whether its last message is acknowledged.
 
-Python does not notify an iterator when a loop ends early, but it does drop the iterator, which runs `__del__`. That
-method inspects the caller's current bytecode instruction. A pop instruction means `break` or `return`, and any other
-instruction means an exception.
+Python does not notify an iterator when a loop ends early, but it does drop the iterator, which runs `__del__`. From
+there, this module inspects the bytecode instruction that the user's code is executing. POP_TOP or POP_ITER means
+`break` or `return`. Any other instruction means an exception.
 """
 
 from __future__ import annotations
@@ -30,12 +30,18 @@ def _instruction_of_caller() -> str:
 
 
 def is_loop() -> bool:
-    """Return whether a `for` loop, not manual iteration, is starting. Call directly from `__aiter__` or `__iter__`."""
+    """Return whether the iterator is being created by a `for` statement, rather than by a call such as `iter()`.
+
+    This inspects the call stack, so call it directly from `__aiter__` or `__iter__`.
+    """
     return _instruction_of_caller() in _LOOP_BEGINS
 
 
 def how_left() -> Left:
-    """Return how the loop exited. Must be called directly from the iterator's `__del__`."""
+    """Return how the user's `for` loop exited: "done" (`break` or `return`), "failed" (exception) or "cancelled".
+
+    This inspects the call stack, so call it directly from the iterator's `__del__`.
+    """
     try:
         if trio.current_effective_deadline() == -math.inf:
             return "cancelled"

@@ -33,11 +33,14 @@ if TYPE_CHECKING:
     from quorate._session.instance import ClientInstance
 
 LOCK_VALID_S = 30.0
-"""A queue lock is trusted for this long after it was granted; the broker keeps it for 60 s."""
+"""How long the client relies on a queue lock after requesting it. The broker keeps the lock longer, for 60 s."""
 NO_ROUTE_S = 1.0
 """How long a topic must lack a route before a warning is logged. Also the interval between route lookups."""
 CLOCKS_DIFFER_MS = 5_000
-"""Allowance for client-broker clock skew when a new queue's start offset is looked up by the member's join time."""
+"""Margin for clock skew between client and broker.
+
+With `start="last"`, a queue that appears after this member joined is read from the join time minus this margin.
+"""
 
 
 @frozen(kw_only=True)
@@ -142,8 +145,8 @@ class Member(ABC):
     def _report_missing_route(self, topic: str, error: Exception) -> None:
         """Warn once that a topic has no route, because a mistyped name would otherwise look like an empty topic.
 
-        The first failed lookup gives no warning, since a send may be about to create the topic. A topic that had a
-        route before is skipped too, because `OutageMonitor` reports unreachable brokers.
+        The first failed lookup gives no warning, since a send may be about to create the topic. There is also no
+        warning for a topic that had a route before. Its brokers are then unreachable, and `OutageMonitor` logs that.
         """
         log, now = self._client.log, self._clock.monotonic()
         since = self._missing_topics.setdefault(topic, now)
@@ -158,7 +161,10 @@ class Member(ABC):
             log.warning("no route to the topic, still trying", topic=topic, group=self.group, reason=str(error))
 
     def _register(self) -> None:
-        """Request an early heartbeat. Limited to one per second, since heartbeats and rebalances trigger each other."""
+        """Request an early heartbeat, which registers this consumer with the brokers.
+
+        This happens at most once per second. Heartbeats and rebalances trigger each other, and would otherwise loop.
+        """
         now = self._clock.monotonic()
         if now >= self._registered_at + 1.0:
             self._registered_at = now
@@ -191,7 +197,10 @@ class Member(ABC):
         return self._ends[queue]
 
     async def _lock(self, queues: list[MessageQueue]) -> dict[MessageQueue, float]:
-        """Request locks on queues. Return the granted ones, each with the time until which its lock is trusted."""
+        """Ask the brokers to lock `queues` for this consumer.
+
+        Returns a mapping from each locked queue to the monotonic time until which the consumer may rely on the lock.
+        """
         granted: dict[MessageQueue, float] = {}
         asked_at = self._clock.monotonic()
 

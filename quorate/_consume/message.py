@@ -1,4 +1,4 @@
-"""`ReceivedMessage`, the message type that an inbox delivers."""
+"""`ReceivedMessage`, the message type that a consumer passes to user code."""
 
 from __future__ import annotations
 
@@ -24,9 +24,9 @@ DEAD_LETTER = -1
 
 
 class Settled:
-    """The optional awaitable that `ack` and `nak` return.
+    """The result of `ack` and `nak`. Awaiting it is optional.
 
-    After `nak`, it completes once the broker has accepted the message for redelivery or has proved unreachable.
+    The result of `nak` completes once the broker has accepted the message for redelivery, or has proved unreachable.
     """
 
     __slots__ = ("_done",)
@@ -53,7 +53,7 @@ _ACKNOWLEDGED = Settled(is_done=True)
 
 
 class MessageOwner(Protocol):
-    """The interface that a `ReceivedMessage` requires of its inbox."""
+    """The methods that a `ReceivedMessage` needs from the consumer (`Inbox`) that delivered it."""
 
     _leaving: bool
     _client: ClientInstance
@@ -64,10 +64,11 @@ class MessageOwner(Protocol):
 
 
 class ReceivedMessage:
-    """A message delivered by an inbox. `raw` has the fields that are not exposed as attributes.
+    """A message received from an `Inbox`, the consumer that `subscribe` returns.
 
-    In a loop over the inbox, a message is acknowledged automatically when its iteration ends. Call `ack` or `nak` to
-    decide earlier, or for a message returned by `receive`:
+    `raw` has the fields that are not exposed as attributes. In a loop over the inbox, a message is acknowledged
+    automatically when its iteration ends. Call `ack` or `nak` to decide earlier, or for a message returned by
+    `receive`:
 
     ```python
     async for message in inbox:
@@ -100,11 +101,15 @@ class ReceivedMessage:
         self._is_taken = False
         """Whether the message has been passed to user code, or is about to be."""
         self._how_left: Left | None = None
-        """How the loop that received the message exited. Preset to "done"; None if no loop received the message."""
+        """How the user's `for` loop over the messages exited while this was its current message.
+
+        It is set to "done" on delivery, and changed after an exception or cancellation. None if no loop received the
+        message.
+        """
         self._task: trio.lowlevel.Task | None = None
         """The task whose `async for` loop received the message."""
         self._handling: Interceptor[Handling] | None = None
-        """The hook contexts that were entered for this message."""
+        """The user's `handling` hooks (context managers) that were entered for this message."""
         self._key: object = None
         """The message's `order_by` key, or the exception raised while computing it."""
 
@@ -164,10 +169,10 @@ class ReceivedMessage:
         """Have the message redelivered after `delay` seconds or slightly later. The maximum is 2 hours.
 
         Without `delay`, the broker waits 10 s at first and longer each time, until the message becomes a dead letter.
-        In an orderly inbox, the message's queue pauses for `delay` instead, or for 1 s by default.
+        If you subscribed with `orderly=True`, the message's whole queue pauses instead, for `delay` or by default 1 s.
 
-        The message is sent back in the background; await the result to wait for that. Raises ValueError if the message
-        was already acknowledged or sent back.
+        The message is sent back to the broker in the background. Await the result to wait until that is done. Raises
+        ValueError if the message was already acknowledged or sent back.
         """
         if delay is None:
             return self._owner._return_soon(self, 0)
@@ -192,9 +197,9 @@ class ReceivedMessage:
     def retry(self, delay_level: int = 0) -> None:
         """Mark the message to be redelivered, instead of acknowledged, when its loop iteration or handler ends.
 
-        Level 0 lets the broker choose the delay (by default 10 s at first, longer each time). Other levels are
-        positions in the broker's `delay_levels`. In an orderly inbox, the queue pauses for 1 s and then redelivers this
-        message.
+        With `delay_level` 0, the broker chooses the delay (by default 10 s at first, and longer each time). Any other
+        level selects a delay from the broker's `delay_levels` setting. If you subscribed with `orderly=True`, the queue
+        pauses for 1 s and then redelivers this message.
         """
         if delay_level < 0:
             raise ValueError("a delay level must be 0 or higher")

@@ -62,10 +62,11 @@ async def pop(
 ) -> list[Popped]:
     """Pop messages from any queue of a broker group, long-polling for up to `suspend_s` seconds.
 
-    With an `attempt_id`, messages are delivered in queue order, and repeating the id after a lost response returns the
-    same messages. A cancelled call may have popped messages, which are redelivered when their invisible time expires.
+    Pass an `attempt_id` to receive the messages in queue order. If the response is lost, a request with the same id
+    returns the same messages.
 
-    Raises RequestRefused, ConnectFailed, ConnectionLost, RequestTimeout, PullFailed or LeaderChanged.
+    A cancelled call may still have popped messages. They are redelivered when their invisible time expires. Raises
+    RequestRefused, ConnectFailed, ConnectionLost, RequestTimeout, PullFailed or LeaderChanged.
     """
     request = client.remoting.request(
         RequestCode.POP_MESSAGE,
@@ -141,10 +142,13 @@ def _times_before(text: str) -> dict[tuple[int, int], int]:
 async def change_invisible_time(
     client: Connected, group: str, topic: str, popped: Popped, invisible_ms: int, *, timeout: float = 3.0
 ) -> None:
-    """Hide a popped message for `invisible_ms` from now. `topic` is the topic named in the POP request.
+    """Hide a popped message from other consumers for `invisible_ms` from now.
 
-    A time of 0 releases the message, and its redelivery does not count as an attempt. Raises RequestRefused (NO_MESSAGE
-    if the invisible time had expired) or Unavailable. Cancel-safe, but a cancelled request may still take effect.
+    `topic` is the topic named in the POP request. A time of 0 makes the message visible at once, without increasing its
+    redelivery count.
+
+    Raises RequestRefused (NO_MESSAGE if the invisible time had already expired) or Unavailable. Cancel-safe, but a
+    cancelled request may still take effect.
     """
     queue, info = popped.queue, popped.info
     response = await client.call_group(
@@ -210,27 +214,34 @@ class Lease:
     def __init__(self, popped: Popped, ends_at: tuple[float, float]) -> None:
         self.popped = popped
         self.ends_at = ends_at
-        """Expiry as (monotonic, wall-clock) seconds. The first clock stops during suspend; the second may jump."""
+        """When the message becomes visible to other consumers again, as (monotonic, wall-clock) seconds.
+
+        Both are kept because the monotonic clock stops while the machine is suspended, and the wall clock may jump.
+        """
         self.changed: trio.Event | None = None
-        """Set when the in-flight change of invisible time completes and yields the receipt needed to acknowledge."""
+        """Event that is set when the pending request to change the invisible time completes.
+
+        An acknowledgement must wait for it, because the response carries the message's new receipt handle.
+        """
         self.is_acknowledged = False
         """Whether the program acknowledged the message while its invisible time was being changed."""
 
 
 class LeaseOwner(Protocol):
-    """The interface that a `PopBatch` requires of the member that popped it."""
+    """The methods that a `PopBatch` needs from the consumer that popped its messages."""
 
     demand: Demand
     is_stopped: bool
 
     def finished(self, batch: PopBatch, lease: Lease | None) -> None:
-        """Acknowledge a message of `batch` that the program has finished.
+        """Acknowledge a message of `batch` that user code has finished.
 
-        `lease` is the message's lease, or None if it has expired or was released. Then nothing is acknowledged.
+        `lease` identifies the message. It is None if the message has become visible to other consumers again, and then
+        nothing is acknowledged.
         """
 
     def release(self, batch: PopBatch, leases: Iterable[Lease]) -> None:
-        """Make messages that the program has not seen visible to other members."""
+        """Make popped messages that user code has not seen visible to other consumers again."""
 
 
 class PopBatch:
@@ -251,7 +262,10 @@ class PopBatch:
     dropped = is_withheld = is_lost = False
 
     def __init__(self, member: LeaseOwner, topic: str, leases: Sequence[Lease]) -> None:
-        """`topic` is the topic named in the POP request. The messages may come from its retry topic."""
+        """Create a batch of the popped messages in `leases`, which `member` will acknowledge.
+
+        `topic` is the topic named in the POP request, even if the messages come from the corresponding retry topic.
+        """
         self.topic = topic
         self.queue = leases[0].popped.queue
         self.broker_name = self.queue.broker_name
@@ -269,7 +283,8 @@ class PopBatch:
 
     @property
     def leases(self) -> Collection[Lease]:
-        """The leases of the messages that are neither acknowledged nor released."""
+        """The messages of this batch that are neither acknowledged nor handed back to the broker, as `Lease`
+        objects."""
         return self._leases.values()
 
     @property
@@ -298,11 +313,11 @@ class PopBatch:
 
     @property
     def unseen(self) -> list[Lease]:
-        """The leases of the messages that have not been delivered to the program."""
+        """The messages of this batch that have not been passed to user code yet, as `Lease` objects."""
         return [self._leases[message.queue_offset] for message in self.waiting]
 
     def withhold(self) -> list[Lease]:
-        """Stop delivering, and return the leases of the undelivered messages."""
+        """Remove the undelivered messages from the delivery queue, and return them as `Lease` objects."""
         unseen = self.unseen
         self._member.demand.ready -= len(unseen)
         self.waiting.clear()
@@ -314,11 +329,11 @@ class PopBatch:
         self._member.finished(self, lease)
 
     def holds(self, message: MessageExt) -> bool:
-        """Return whether the message is still leased. Once its invisible time expires, the broker redelivers it."""
+        """Return whether `message` is still reserved for this consumer, that is, hidden from other consumers."""
         return message.queue_offset in self._leases
 
     def forget(self, lease: Lease) -> None:
-        """Drop a message whose lease was released or has expired."""
+        """Remove a message from this batch, for example because it has become visible to other consumers again."""
         message = lease.popped.message
         self._leases.pop(message.queue_offset, None)
         others = deque(each for each in self.waiting if each is not message)

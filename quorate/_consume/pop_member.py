@@ -1,7 +1,8 @@
-"""Consumer group membership in POP mode, where the broker leases each message to one member for a limited time.
+"""Consumer group membership in POP mode.
 
-The lease is renewed as long as the inbox holds the message. An unfinished message is therefore redelivered only if this
-process dies or no broker is reachable for the whole invisible time.
+The broker gives each message to one member, and hides it from the others for an invisible time. This reservation is
+called a lease. The member renews the lease until it has finished the message. An unfinished message is therefore
+redelivered only if this process dies, or if no broker is reachable for the whole invisible time.
 """
 
 from __future__ import annotations
@@ -35,19 +36,24 @@ UNLOCK_S: Final = 1.0
 ACKS_MAX: Final = 1_024
 """Maximum number of acknowledgements in one request."""
 ELECTION_S: Final = 3.5
-"""How long a leaving member waits for its last acknowledgements, which may need a new leader."""
+"""How long a closing consumer waits for its last acknowledgements to be confirmed. Allows for a leader election."""
 LAST_POPS_S: Final = 1.0
 """How long a leaving member waits for the responses to its outstanding pops."""
 WARN_AFTER_S: Final = 5.0
-"""How long pops must keep being rejected before a warning. Longer than an election or a member's registration."""
+"""A warning is logged once POP requests have been rejected for this long.
+
+Shorter periods are normal during a leader election, or while the consumer is registering.
+"""
 IMMEDIATE_S: Final = 0.05
-"""An empty response faster than this means that the broker did not long-poll, because it has just lost leadership."""
+"""If an empty POP response arrives faster than this, the broker did not long-poll. That happens when the broker has
+just lost leadership."""
 
 
 class PopPoller:
     """Sends POP requests for one topic to one broker group, one at a time, while the consumer wants messages.
 
-    It runs outside the inbox's tasks, so that closing the inbox does not discard a response that carries messages.
+    Its task belongs to the client, not to the consumer. Closing the consumer therefore does not cancel a request whose
+    response may carry messages.
     """
 
     def __init__(
@@ -65,7 +71,10 @@ class PopPoller:
         orderly: bool,
         max_reconsume_times: int | None,
     ) -> None:
-        """`take` receives the popped messages. `register` is called when a broker does not know this consumer."""
+        """Create a poller with two callbacks.
+
+        `take` is called with the popped messages. `register` is called when a broker does not know this consumer.
+        """
         self.topic = topic
         self.broker_name = broker_name
         self.subscription = subscription
@@ -79,7 +88,7 @@ class PopPoller:
         self._orderly = orderly
         self._max_reconsume_times = max_reconsume_times
         self._attempt_id: str | None = None
-        """The id of the latest ordered POP, which is reused until a response arrives."""
+        """The attempt id of the current ordered POP. Retries reuse it, so that the broker returns the same messages."""
         self._misses = 0
         self._rejected_since: float | None = None
 
@@ -104,7 +113,10 @@ class PopPoller:
         self._demand.grows()
 
     async def _pop(self, count: int) -> float:
-        """Pop once. Return 0 to continue at once, or the seconds to back off after refreshing the route."""
+        """Send one POP request for up to `count` messages, and return the seconds to wait before the next request.
+
+        If the result is not 0, the caller also refreshes the topic's route.
+        """
         client, clock = self._client, self._client.clock
         members = client.routes.members_of(self.broker_name)
         if not members:
@@ -183,16 +195,16 @@ class PopMember(Member):
         self.is_stopped = False
         self._pollers: dict[tuple[str, str], PopPoller] = {}
         self._running_pollers = 0
-        """Number of running pollers, including stopped ones whose last pop is outstanding."""
+        """Number of running `PopPoller` tasks. A stopped poller counts until its last POP request has ended."""
         self._begun: set[MessageQueue] = set()
-        """Queues whose start position is settled, so that they are safe to pop."""
+        """Queues that are ready for popping, because the offset at which the consumer group starts has been decided."""
         self._batches: dict[PopBatch, None] = {}
         self._done: dict[tuple[str, str], list[Lease]] = {}
         """Acknowledgements that the broker has not confirmed yet, by (topic, broker group)."""
         self._changing: set[Lease] = set()
-        """Leases whose invisible time is being changed."""
+        """Popped messages for which a request to change the invisible time is in flight."""
         self._progress = trio.lowlevel.ParkingLot()
-        """Tasks that wait for acknowledgements, lease changes or pollers to finish."""
+        """Tasks wait here until an acknowledgement, a change of invisible time or a `PopPoller` task finishes."""
         self._limiter = trio.CapacityLimiter(CHANGES_MAX)
         self._has_left = False
         self._checked_at = (0.0, 0.0)
@@ -238,9 +250,10 @@ class PopMember(Member):
         return all(outcomes)
 
     async def _update_pollers(self, topic: str, wanted: set[tuple[str, str]]) -> bool:
-        """Start a poller for each broker group that hosts `topic`. Return False if some queue cannot be popped yet.
+        """Start a `PopPoller` for each broker group that hosts `topic`. Return False if some queue cannot be popped
+        yet.
 
-        The (topic, broker name) pair of each poller that should keep running is added to `wanted`.
+        Also adds (topic, broker name) to the set `wanted` for each poller that should keep running.
         """
         try:
             route = await self._client.routes.get(topic)
@@ -259,7 +272,8 @@ class PopMember(Member):
         return self._begun.issuperset(route.readable)
 
     async def _pop_from(self, topic: str, broker_name: str, queues: list[MessageQueue]) -> None:
-        """Start the poller for one broker group, once the start offsets of its queues are stored."""
+        """Store the consumer group's start offsets for `queues` if necessary, and then start popping from
+        `broker_name`."""
         if not await self._begin([queue for queue in queues if queue not in self._begun]):
             return
         if self.is_stopped or (topic, broker_name) in self._pollers:
@@ -288,9 +302,10 @@ class PopMember(Member):
             self._progress.unpark_all()
 
     async def _begin(self, queues: list[MessageQueue]) -> bool:
-        """Store start offsets for queues in which the group has none. Return False if that is not possible yet.
+        """Store a start offset for each of `queues` in which the consumer group has no offset yet.
 
-        The queues are locked meanwhile, so that a member joining concurrently cannot overwrite an offset in use.
+        Returns False if some offset cannot be stored yet. The queues are locked on the broker while their offsets are
+        stored. Without the lock, a member that joins at the same time could overwrite an offset that is already in use.
         """
         if self._start == "first" or (queues and queues[0].topic == self.retry_topic):
             self._begun.update(queues)
@@ -333,9 +348,10 @@ class PopMember(Member):
                 self._offer(batch)
 
     def finished(self, batch: PopBatch, lease: Lease | None) -> None:
-        """Acknowledge a message of `batch` that the program has finished.
+        """Acknowledge a message of `batch` that user code has finished.
 
-        `lease` is the message's lease, or None if it has expired or was released. Then nothing is acknowledged.
+        `lease` identifies the message. It is None if the message has become visible to other consumers again, and then
+        nothing is acknowledged.
         """
         self.demand.finished()
         if lease is None or self._has_left:
@@ -379,7 +395,10 @@ class PopMember(Member):
             self._client.log.warning(text, group=self.group, count=count, reason=str(reason))
 
     async def persist_now(self, *, timeout: float = 3.0) -> bool:
-        """Wait until brokers confirm all acknowledgements and lease changes. Return False on timeout. Cancel-safe."""
+        """Wait until the brokers have confirmed all acknowledgements and changes of invisible time.
+
+        Returns False on timeout. Cancel-safe.
+        """
         await trio.lowlevel.checkpoint()
         with self._clock.move_on_after(timeout):
             while self._done or self._changing:
@@ -392,7 +411,8 @@ class PopMember(Member):
         return self._clock.monotonic() + seconds, self._clock.wall_ms() / 1000 + seconds
 
     async def _renew_leases(self) -> None:
-        """Renew each lease once half of its invisible time has passed, until cancelled."""
+        """Extend the invisible time of each unfinished message once half of that time has passed. Runs until
+        cancelled."""
         while True:
             await self._clock.sleep(min(RENEW_CHECK_S, self._invisible_s / 4))
             self.detect_pause()
@@ -404,7 +424,7 @@ class PopMember(Member):
                         self._client.start_soon(self._renew, batch, lease)
 
     def detect_pause(self) -> None:
-        """Drop undelivered messages whose leases have expired, for example while this process was suspended."""
+        """Drop undelivered messages whose invisible time has expired, for example while this process was suspended."""
         now = self._deadline(0.0)
         if max(now[0] - self._checked_at[0], now[1] - self._checked_at[1]) < self._invisible_s / 4:
             return
@@ -428,7 +448,10 @@ class PopMember(Member):
             )
 
     async def _change(self, batch: PopBatch, lease: Lease, invisible_s: float) -> None:
-        """Change a message's invisible time once any earlier change is done. Raises RequestRefused or Unavailable."""
+        """Change a message's invisible time, after waiting for any earlier change to the same message.
+
+        Raises RequestRefused or Unavailable.
+        """
         while lease.changed is not None:
             await lease.changed.wait()
         if lease not in batch.leases:
@@ -462,14 +485,14 @@ class PopMember(Member):
         batch.forget(lease)
 
     def release(self, batch: PopBatch, leases: Iterable[Lease]) -> None:
-        """Make messages that the program has not seen visible to other members, in the background."""
+        """In the background, make popped messages that user code has not seen visible to other consumers again."""
         for lease in leases:
             self._client.start_soon(self._release, batch, lease)
 
     # ---------------------------------------------------------------------------------------------------------- leaving
 
     def stop_pulling(self) -> None:
-        """Stop popping, and release all messages that are not being handled."""
+        """Stop popping, and make all messages that are not being handled visible to other consumers again."""
         self.is_stopped = True
         for poller in self._pollers.values():
             poller.stop()
@@ -478,7 +501,8 @@ class PopMember(Member):
             self.release(batch, batch.withhold())
 
     async def leave(self) -> None:
-        """Unregister from the group, send the pending acknowledgements and release all other messages."""
+        """Leave the group: unregister, send the pending acknowledgements, and hand all other messages back to the
+        broker."""
         async with trio.open_nursery() as nursery:
             # Unregistering ends the waiting pops. Messages that one of them takes after the client has closed would
             # expire, which counts as an attempt.
@@ -498,7 +522,7 @@ class PopMember(Member):
     # ----------------------------------------------------------------------------------------------- reports to brokers
 
     def connection_lost(self, address: str) -> None:
-        """Do nothing, because leases do not depend on the connection."""
+        """Do nothing, because popped messages stay reserved for this consumer even if its connection closes."""
 
     def reset_offsets(self, offsets: Mapping[MessageQueue, int]) -> None:
         """Do nothing, because the broker tracks the offsets in POP mode."""
@@ -508,7 +532,10 @@ class PopMember(Member):
         return encode_body(GetConsumerStatusBody(message_queue_table={}))
 
     def running_info_body(self, failed: int) -> bytes:
-        """Return the GET_CONSUMER_RUNNING_INFO response body. `failed` is the number of messages sent back."""
+        """Return the body of a GET_CONSUMER_RUNNING_INFO response.
+
+        `failed` is the number of messages that this consumer has sent back to the broker for redelivery.
+        """
         return self._running_info(failed, {})
 
 

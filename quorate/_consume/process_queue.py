@@ -49,7 +49,8 @@ class ProcessQueue:
         self.bytes_cached = 0
         self.dropped = False
         self.is_doubtful = False
-        """Whether another consumer may have taken the queue. If so, check the broker's offset before committing."""
+        """Whether the queue may have been reassigned to another consumer. If so, the offset stored on the broker must
+        be checked before this consumer commits its own."""
         self.is_withheld = False
         """Whether delivery is suspended until this consumer's ownership of the queue is confirmed."""
         self.paused_until = 0.0
@@ -62,7 +63,10 @@ class ProcessQueue:
 
     @property
     def cached(self) -> int:
-        """The number of pulled messages from the first unacknowledged one onwards."""
+        """The number of pulled messages that the offset to commit has not passed yet.
+
+        This includes acknowledged messages that follow an unacknowledged one.
+        """
         return len(self._order)
 
     @property
@@ -106,7 +110,7 @@ class ProcessQueue:
         waiting.extendleft(reversed(before))
 
     def acknowledge(self, offset: int) -> None:
-        """Finish an in-flight message that was consumed or sent back to the broker."""
+        """Mark the in-flight message at `offset` as finished, because it was consumed or sent back to the broker."""
         self.in_flight -= 1
         size = self._sizes.pop(offset, None)
         if size is None:

@@ -22,9 +22,10 @@ SUSPEND_S = 15.0
 FLOW_CONTROL_S = 0.02
 REFUSED_PULL_S = 1.0
 GROWS_TO = 8
-"""A pull requests at most this multiple of the batch size."""
+"""While there is a backlog, pull requests grow up to this multiple of the configured batch size."""
 WARN_AFTER = 5
-"""Consecutive rejected pulls before a warning. A few are normal after joining or after a broker restart."""
+"""A warning is logged after this many consecutive rejected pulls. A few rejections are normal after the consumer joins
+or a broker restarts."""
 UNKNOWN_MEMBER = frozenset(
     {
         ResponseCode.SUBSCRIPTION_NOT_EXIST,
@@ -74,7 +75,7 @@ class QueuePuller:
         """
         self.state = state
         self.queued = False
-        """Whether this puller is in the inbox's queue of sources that are ready to deliver."""
+        """Whether the consumer has already listed this puller as having messages ready for delivery."""
         self._client = client
         self._group = group
         self._subscription = subscription
@@ -91,7 +92,7 @@ class QueuePuller:
         """Consecutive pulls that were rejected or had an unreadable response."""
 
     def acknowledge(self, offset: int) -> None:
-        """Finish the message at `offset`, and resume pulling if that frees cache capacity."""
+        """Mark the message at `offset` as finished. If the cache was full and now has space, resume pulling."""
         self.state.acknowledge(offset)
         if self._is_full and self.state.has_room:
             self._capacity_freed.set()
@@ -143,7 +144,10 @@ class QueuePuller:
         return ordered[self._suggested_id % len(ordered)] if ordered else None
 
     async def _pull_from(self, address: str) -> float | None:
-        """Pull once. Return None to continue at once, or the seconds to back off after refreshing the route."""
+        """Send one pull request to `address`, and return None if the next pull may follow at once.
+
+        Otherwise, return the seconds to wait. The caller then also refreshes the topic's route.
+        """
         client, state = self._client, self.state
         queue, offset = state.queue, state.next_pull
         try:

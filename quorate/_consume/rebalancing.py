@@ -30,11 +30,13 @@ if TYPE_CHECKING:
 
 PERSIST_S = 5.0
 ELECTION_S = 3.5
-"""How long a leaving member waits for its final offset commit, which may need a new leader."""
+"""How long a closing consumer waits for its final offset commit. Allows for a leader election."""
 LOCK_RENEW_S = 20.0
 MEMBER_S = 90.0
-"""The longest process pause that cannot end group membership. Brokers expire a member 120 s after its last heartbeat,
-which may be 30 s old when the pause begins."""
+"""How long this process can be suspended without being dropped from its consumer group.
+
+Brokers drop a member 120 s after its last heartbeat, and that heartbeat may already be 30 s old when the pause begins.
+"""
 PAUSE_CHECK_S = 1.0
 
 
@@ -55,10 +57,11 @@ class PullMember(Member):
         self._offer = offer
         self._assignments: dict[MessageQueue, QueuePuller] = {}
         self._revoked: dict[QueuePuller, trio.Event] = {}
-        """Revoked queues whose final offset commit is in progress, each with an event for its completion."""
+        """Queues that this member is giving up, each with an event that is set once its final offset commit has
+        ended."""
         self._nursery: trio.Nursery | None = None
         self._is_refused = False
-        """Whether a rejected offset commit has been logged since the last successful one."""
+        """Whether a warning about a rejected offset commit has been logged. Reset by the next successful commit."""
         self._awake_at = (self._clock.monotonic(), self._clock.wall_ms())
         """When this process last ran, as (monotonic, wall-clock) time. The monotonic clock stops during suspend."""
         self._pauses = 0
@@ -93,10 +96,11 @@ class PullMember(Member):
             self.detect_pause()
 
     def detect_pause(self) -> None:
-        """Check whether this process was suspended until its group membership or queue locks may have expired.
+        """Mark all queues as possibly reassigned if this process has just resumed from a long suspension.
 
-        If so, mark all queues as possibly reassigned. Call this before delivering a message or committing an offset,
-        because after a suspend those may run before the periodic check does.
+        A suspension is long if the group membership or the queue locks may have expired during it. Call this before
+        delivering a message or committing an offset. A background task also calls it periodically, but may not be the
+        first to run after the process resumes.
         """
         monotonic, wall_ms = self._awake_at
         now = self._awake_at = (self._clock.monotonic(), self._clock.wall_ms())
@@ -113,7 +117,10 @@ class PullMember(Member):
         self.rebalance_soon()
 
     def connection_lost(self, address: str) -> None:
-        """Mark the queues led by `address` as possibly reassigned, because brokers drop disconnected consumers."""
+        """Mark the queues whose leader is the broker at `address` as possibly reassigned to another consumer.
+
+        A broker removes a consumer from its group when the connection closes.
+        """
         for queue, assignment in self._assignments.items():
             route = self._client.routes.known(queue.topic)
             if route is None or route.leader(queue.broker_name) in (None, address):
@@ -151,8 +158,8 @@ class PullMember(Member):
     async def _rebalance_topic(self, topic: str, pauses: int) -> bool:
         """Rebalance the queues of one topic. Return False if the rebalance is incomplete.
 
-        `pauses` is the number of process suspensions detected before the rebalance began. If another one has been
-        detected since, the assignment may be stale and is not applied.
+        `pauses` is the number of times that this process had been suspended when the rebalance began. If the number has
+        grown since, the computed assignment may be stale and is not applied.
         """
         try:
             route = await self._client.routes.get(topic)
@@ -192,7 +199,10 @@ class PullMember(Member):
         return None
 
     async def _apply(self, topic: str, mine: list[MessageQueue]) -> bool:
-        """Make `mine` the topic's assigned queues. Return False if one could not be acquired or released yet."""
+        """Acquire and release queues of `topic`, so that this member consumes exactly the queues in `mine`.
+
+        Returns False if some queue could not be acquired or released yet.
+        """
         wanted = dict.fromkeys(mine)
         log = self._client.log.bind(group=self.group, topic=topic)
         leaving = [queue for queue in self._assignments if queue.topic == topic and queue not in wanted]
@@ -218,10 +228,11 @@ class PullMember(Member):
         return len(lost) == len(leaving) and all(map(self._is_surely_held, new))
 
     async def _hold(self, queues: list[MessageQueue], pauses: int) -> None:
-        """Start or resume consuming `queues` of one broker group, skipping any whose offset cannot be fetched.
+        """Start or resume consuming `queues`, which are all in one broker group.
 
-        `pauses` is the number of process suspensions detected before the rebalance began. If another one is detected,
-        the assignment may be stale, so the remaining queues are skipped.
+        A queue is skipped if its offset cannot be fetched. `pauses` is the number of times that this process had been
+        suspended when the rebalance began. If the number grows, the assignment may be stale, so the remaining queues
+        are skipped.
         """
         log = self._client.log.bind(group=self.group, topic=queues[0].topic)
         granted_until = await self._lock(queues) if self.orderly else {}
@@ -256,9 +267,10 @@ class PullMember(Member):
             log.info("queues taken", queues=taken)
 
     def _is_worked_on(self, queue: MessageQueue) -> bool:
-        """Return whether an orderly queue has a message in flight, and if so suspend its further deliveries.
+        """Return whether `queue` is consumed in order and one of its messages is still being handled.
 
-        Such a queue must not be released yet, or its next owner would handle the same message concurrently.
+        If so, also stop delivering from the queue. The queue must not be released yet, or its next owner would handle
+        the same message concurrently.
         """
         state = self._assignments[queue].state
         if not self.orderly or not state.in_flight:
@@ -357,7 +369,11 @@ class PullMember(Member):
             return
 
     def _log_commit_failure(self, queue: MessageQueue, error: Exception) -> None:
-        """Log a failed offset commit. Only the first rejection is a warning, since `OutageMonitor` reports outages."""
+        """Log a failed offset commit.
+
+        The first rejection by a broker is logged as a warning, and later ones at debug level. An unreachable broker is
+        also logged at debug level, because `OutageMonitor` already warns about it.
+        """
         log = self._client.log.bind(group=self.group, queue=str(queue), reason=str(error))
         if isinstance(error, RequestRefused) and not self._is_refused:
             self._is_refused = True
@@ -366,7 +382,7 @@ class PullMember(Member):
             log.debug("offset not stored")
 
     def _warn_uncommitted(self, assignments: Iterable[QueuePuller]) -> None:
-        """Warn about queues whose final offset commit failed, except those that never delivered a message."""
+        """Warn about queues whose final offset commit failed. Queues from which nothing was consumed are left out."""
         states = [assignment.state for assignment in assignments]
         queues = [str(state.queue) for state in states if state.dirty and state.last_consumed_at]
         if queues:
@@ -405,7 +421,8 @@ class PullMember(Member):
     # ---------------------------------------------------------------------------------------------------------- leaving
 
     def stop_pulling(self) -> None:
-        """Stop pulling but keep the queues, so that no other member gets the messages that are being handled."""
+        """Stop pulling, but keep the queues assigned, so that no other member gets messages that are still being
+        handled."""
         self._is_stopped = True
         for assignment in self._assignments.values():
             assignment.stop()
@@ -429,7 +446,10 @@ class PullMember(Member):
         return encode_body(GetConsumerStatusBody(message_queue_table=table))
 
     def running_info_body(self, failed: int) -> bytes:
-        """Return the GET_CONSUMER_RUNNING_INFO response body. `failed` is the number of messages sent back."""
+        """Return the body of a GET_CONSUMER_RUNNING_INFO response.
+
+        `failed` is the number of messages that this consumer has sent back to the broker for redelivery.
+        """
         now = self._clock.monotonic()
         queues = {
             queue: _queue_info(assignment.state, locked=self.orderly and now < assignment.state.locked_until)

@@ -35,7 +35,11 @@ class Redelivery:
     def __init__(
         self, client: ClientInstance, producer: Producer, group: str, max_reconsume_times: int | None, *, orderly: bool
     ) -> None:
-        """`max_reconsume_times` limits redeliveries; None uses the group's limit. Raises InvalidArgument."""
+        """Set up redelivery for the consumer group `group`. Raises InvalidArgument.
+
+        `max_reconsume_times` limits the redeliveries of a message. If it is None, the limit in the group's settings
+        applies.
+        """
         if max_reconsume_times is not None and not isinstance(max_reconsume_times, int):
             raise InvalidArgument(f"max_reconsume_times must be a whole number, not {max_reconsume_times!r}")
         self._client = client
@@ -53,7 +57,10 @@ class Redelivery:
         return delay_level == DEAD_LETTER or self.is_exhausted(message)
 
     def stays(self, message: MessageExt, delay_level: int) -> bool:
-        """Return whether the message is retried locally instead of sent back, to preserve its queue's order."""
+        """Return whether a failed message is retried locally instead of being sent back to the broker.
+
+        Orderly consumers do this to keep the queue's order, until the message becomes a dead letter.
+        """
         return self._orderly and not self.becomes_dead_letter(message, delay_level)
 
     async def send_back(
@@ -61,8 +68,8 @@ class Redelivery:
     ) -> bool:
         """Send the message back to the broker for redelivery, and return whether that succeeded.
 
-        `held` is the pulled queue or popped batch that the message came from. The delay in seconds, `delay_s`,
-        overrides `delay_level`, except on brokers that support only delay levels.
+        `held` is the `QueuePuller` or `PopBatch` that delivered the message. `delay_s` is the redelivery delay in
+        seconds. It overrides `delay_level`, except on brokers that support only delay levels.
         """
         if isinstance(held, PopBatch) and not held.holds(message):
             return True
@@ -124,7 +131,11 @@ class Redelivery:
             return False
 
     async def may_interrupt(self, message: MessageExt, queue: MessageQueue) -> bool:
-        """Return whether the message can be sent back without being dropped or moved to the dead-letter queue."""
+        """Return whether the broker would redeliver `message` if it were sent back now.
+
+        Returns False if the broker would drop it or make it a dead letter, or if the group's settings cannot be
+        fetched.
+        """
         try:
             response = await self._client.call_group(
                 queue.broker_name, queue.topic, RequestCode.GET_SUBSCRIPTIONGROUP_CONFIG, {"group": self._group}

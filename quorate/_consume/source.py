@@ -1,4 +1,4 @@
-"""The interface between an inbox and its sources (pulled queues, popped batches), and the sizing of POP requests."""
+"""Interfaces through which a consumer takes messages in both pull and POP mode, and the sizing of POP requests."""
 
 from __future__ import annotations
 
@@ -38,23 +38,27 @@ class QueueState(Protocol):
     def in_flight(self) -> int: ...
     @property
     def locked_until(self) -> float:
-        """The monotonic time until which this consumer has exclusive use of an ordered queue."""
+        """The monotonic time until which no other consumer can receive from this queue, in orderly consumption."""
 
     def take(self) -> MessageExt:
         """Return the next message to deliver, and count it as in flight."""
 
     def put_back(self, message: MessageExt) -> None:
-        """Return an unconsumed in-flight message to its position among the undelivered ones."""
+        """Requeue `message`, which `take` returned but which was not consumed, in offset order."""
 
     def is_passed(self, offset: int) -> bool:
-        """Return whether a later message is acknowledged, so that the one at `offset` holds back the offset commit."""
+        """Return whether a message after `offset` has been acknowledged.
+
+        If so, the unfinished message at `offset` is holding back the committed offset.
+        """
 
 
 class MessageSource(Protocol):
-    """A pulled queue or a popped batch, from which an inbox delivers and acknowledges messages."""
+    """Supplies a consumer with messages and takes their acknowledgements. Implemented by `QueuePuller` and
+    `PopBatch`."""
 
     queued: bool
-    """Whether the source is in the inbox's queue of sources that are ready to deliver."""
+    """Whether the consumer has already listed this object as having messages ready for delivery."""
 
     @property
     def state(self) -> QueueState: ...
@@ -66,7 +70,8 @@ class MessageSource(Protocol):
 class Demand:
     """Estimates how many messages to pop, so that a consumer does not hoard messages that others could handle.
 
-    The estimate is one message per waiting task, plus as many as the program finished in the last `RATE_WINDOW_S`.
+    The estimate is the number of tasks that are waiting for a message, plus the number of messages that user code
+    finished in the last `RATE_WINDOW_S` seconds.
     """
 
     def __init__(self, clock: Clock, receivers: trio.lowlevel.ParkingLot, batch_size: int) -> None:
@@ -100,15 +105,18 @@ class Demand:
         self.grows()
 
     def missed(self) -> None:
-        """Record that a receive timed out, so that the next POP asks for a message even if no task is waiting."""
+        """Record that a receive call timed out without a message.
+
+        The next POP request then asks for a message even if no task is waiting at that moment.
+        """
         self._was_missed = True
         self.grows()
 
     def grows(self) -> None:
-        """Wake the idle pollers, because demand may have grown."""
+        """Wake the idle tasks that send POP requests, because the consumer may now want more messages."""
         if self._idle:
             self._idle.unpark_all()
 
     async def wait(self) -> None:
-        """Wait until demand may have grown. Cancel-safe."""
+        """Wait until the consumer may want more messages. Cancel-safe."""
         await self._idle.park()

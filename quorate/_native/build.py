@@ -31,7 +31,8 @@ class ExtensionBuildHook(BuildHookInterface[Any]):
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
         """Compile the extension and add it to the wheel.
 
-        Editable wheels get it too, because uv caches only the wheel and not files built in the source tree.
+        This also applies to editable installs, because uv caches only the wheel, not files that were built in the
+        source tree.
         """
         self._build_dir = TemporaryDirectory()
         module = Path(self._build_dir.name, f"{MODULE}{sysconfig.get_config_var('EXT_SUFFIX')}")
@@ -71,7 +72,7 @@ def compile_module(sources: list[Path], module: Path) -> str | None:
 
 
 def _compiler() -> list[str]:
-    """Return the compiler command: `CC` if set, else the compiler that built this Python if installed, else `cc`."""
+    """Return the compiler command. The first choice is `$CC`, then the compiler that built this Python, then `cc`."""
     named = os.environ.get("CC")
     if named:
         return shlex.split(named)

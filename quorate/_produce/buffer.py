@@ -1,8 +1,9 @@
 """The send buffer: batches the messages that accumulate while earlier requests are in flight.
 
-Messages that can share a request wait in the same FIFO, called a lane. Messages that may go to any queue use one lane
-per topic, with several requests in flight. Messages for a specific queue use one lane per queue, with one request in
-flight, which preserves their order across retries and leader changes.
+Messages that can be sent in the same request wait in the same FIFO, called a lane:
+- Messages that may go to any queue use one lane per topic, with several requests in flight.
+- Messages for a specific queue use one lane per queue, with only one request in flight. This preserves their order
+  across retries and leader changes.
 """
 
 from __future__ import annotations
@@ -29,10 +30,13 @@ BATCH_BYTES = 256 * 1024
 
 REQUESTS_PER_TOPIC = 4
 DELAYED_PER_TOPIC = 64
-"""Maximum requests in flight per topic for delayed messages, which cannot be batched and so need more."""
+"""Maximum number of requests in flight per topic for delayed messages.
+
+It is higher than for other messages, because each delayed message needs a request of its own.
+"""
 
 LEAVE_S = 5.0
-"""How long a client that exits by cancellation or error waits for its buffered messages."""
+"""How long a client keeps sending its buffered messages when it is closed by cancellation or an error."""
 SILENT_S = 1.0
 """How long closing may take before the client logs that it is waiting for buffered messages."""
 UNSEEN_MAX = 1_000
@@ -46,12 +50,12 @@ class _FlushGroup:
 
     def __init__(self) -> None:
         self.open = 0
-        """Number of messages in the group that have not completed."""
+        """Number of messages in this group whose send has neither succeeded nor failed yet."""
         self.done = trio.Event()
 
 
 class _Lane:
-    """A FIFO queue of buffered messages that can share a request."""
+    """A FIFO of buffered messages that have the same destination, and so can be sent in the same request."""
 
     __slots__ = (
         "batch_messages",
@@ -77,9 +81,9 @@ class _Lane:
         self.nbytes = 0
         self.workers = 0
         self.is_starting = False
-        """Whether a newly started worker has yet to take its first batch."""
+        """Whether a task was just started to send these messages, and has not taken its first batch yet."""
         self.taken = 0
-        """Total number of messages taken from the lane."""
+        """Total number of messages that `take` has removed for sending."""
         self.progress = 0
         """Total number of successful requests."""
 
@@ -112,17 +116,20 @@ class SendBuffer:
         self._clock = client.clock
         self.producer = producer
         self.on_completed: Callable[[Sequence[BufferedMessage], int, int], object]
-        """Called with (completed messages, total size, count). `Intake` sets it to release their capacity."""
+        """Callback for finished sends, called with (messages, total bytes, count). It frees their space in the
+        buffer."""
         self.collect: Callable[[], object] = lambda: None
         """Callback that runs as the buffer closes, to accept messages still queued by other threads."""
         self._is_hurried = False
         self.is_closed = False
         self._lanes: dict[Hashable, _Lane] = {}
         self._undecided: dict[str, deque[tuple[float, BufferedMessage]]] = {}
-        """Messages that need a route to select their queue, by topic, each with its deadline."""
+        """Messages whose queue cannot be chosen until their topic's route is known, as {topic: [(deadline,
+        message)]}."""
         self._flush_group = _FlushGroup()
         self._flush_groups: dict[_FlushGroup, None] = {}
-        """The flush groups that still have incomplete messages."""
+        """The `_FlushGroup`s that still have unfinished sends. Each counts the messages buffered between two
+        flushes."""
         self._unseen: list[BufferedMessage] = []
         """Failed messages that `flush` may have to report, because no caller has read their error yet."""
         self._nursery: trio.Nursery | None = None
@@ -152,7 +159,7 @@ class SendBuffer:
         self.accept(pending)
 
     def accept(self, pending: BufferedMessage) -> None:
-        """Queue a message in the lane (FIFO) for its destination, from which it is sent in the background."""
+        """Add a message to the FIFO for its destination. A background task sends it from there."""
         current = self._flush_group
         if not current.open:
             self._flush_groups[current] = None
@@ -181,14 +188,18 @@ class SendBuffer:
             self._start_worker(lane)
 
     def _start_worker(self, lane: _Lane) -> None:
-        """Start a task that sends the messages queued in `lane`, if it has none yet or a full batch is waiting."""
+        """Start a task that sends the messages in the FIFO `lane`, if no such task is running or a full batch is
+        waiting."""
         if self._nursery is not None and (not lane.workers or lane.has_full_batch):
             lane.workers += 1
             lane.is_starting = True
             self._nursery.start_soon(self._work, lane)
 
     def _choose(self, topic: str, entries: Sequence[BufferedMessage]) -> None:
-        """Select a queue for each of `entries`. If the topic has no route yet, they wait for one in FIFO order."""
+        """Choose the destination queue for each buffered message in `entries`.
+
+        If the topic's route is not known yet, the messages wait for it and keep their order.
+        """
         waiting = self._undecided.get(topic)
         if waiting is None:
             route = self.client.routes.at_hand(topic)
@@ -233,7 +244,10 @@ class SendBuffer:
     # ---------------------------------------------------------------------------------------------------------- sending
 
     async def _work(self, lane: _Lane) -> None:
-        """Send batches until `lane` is empty. Extra workers exit once no full batch is waiting."""
+        """Send the messages in the FIFO `lane` in batches, until none are left.
+
+        If several tasks serve the same FIFO, all but one exit once no full batch is waiting.
+        """
         while lane.waiting and (lane.workers == 1 or lane.is_starting or lane.has_full_batch):
             batch = lane.take()
             lane.is_starting = False
@@ -246,7 +260,10 @@ class SendBuffer:
             del self._lanes[lane.key]
 
     async def _send(self, lane: _Lane, batch: list[BufferedMessage]) -> None:
-        """Send a batch. If the broker rejects it, bisect it so that only the invalid messages fail."""
+        """Send a batch taken from the FIFO `lane`.
+
+        If the broker rejects the batch, split it in half and retry each half, so that only the invalid messages fail.
+        """
         parts = deque([batch])
         try:
             while parts:
@@ -283,9 +300,10 @@ class SendBuffer:
         return None
 
     def _expire_waiting(self, lane: _Lane, count: int, timeout: float) -> None:
-        """Fail about `count` of the messages queued in `lane`, after no request succeeded for `timeout` seconds.
+        """Fail about `count` of the oldest messages in the FIFO `lane` with a timeout error, without sending them.
 
-        Stops at the first message whose own timeout is longer.
+        Called when no request has succeeded for `timeout` seconds. Stops at the first message that has a longer
+        timeout.
         """
         late: list[BufferedMessage] = []
         while len(late) < count and lane.waiting and lane.waiting[0]._timeout <= timeout:
@@ -293,7 +311,10 @@ class SendBuffer:
         self._fail(late, [f"no request to this topic got a response within {timeout:g} s"], maybe_stored=False)
 
     async def _has_fewer_queues(self, lane: _Lane, deadline: float) -> bool:
-        """Poll the route until `deadline`, and return True once it no longer lists the queue that `lane` sends to."""
+        """Return whether `lane.queue`, the destination of some buffered messages, has been removed from its topic.
+
+        Polls the topic's route. Returns True as soon as the queue is gone, or False at `deadline`.
+        """
         while self._clock.monotonic() < deadline:
             with self._clock.move_on_at(deadline):
                 await self.producer.refresh_route(lane.topic, [])
@@ -304,10 +325,10 @@ class SendBuffer:
         return False
 
     def _choose_again(self, lane: _Lane, parts: deque[list[BufferedMessage]], error: Exception) -> None:
-        """Select new queues for the messages of `lane`, because the topic no longer has the queue that it sends to.
+        """Choose new queues for the messages in the FIFO `lane`, because their queue was removed from the topic.
 
-        `parts` are the batches already taken from the lane. Their messages fail with `error` if the caller specified
-        the queue.
+        `parts` are the batches that were already taken from `lane` for sending. A message in `parts` fails with `error`
+        instead if its sender named that queue explicitly.
         """
         entries = [pending for part in parts for pending in part]
         parts.clear()
@@ -373,7 +394,10 @@ class SendBuffer:
             await each.done.wait()
 
     def _failure(self) -> FlushFailed | None:
-        """Return an error for the failures that the program has not seen, or None. Each is reported only once."""
+        """Return a FlushFailed for the failed sends whose errors no caller has read, or None if there are none.
+
+        Each failure is reported only once.
+        """
         failed = [pending for pending in self._unseen if not pending._watchers]
         self._unseen.clear()
         errors = [pending._outcome for pending in failed if isinstance(pending._outcome, Exception)]

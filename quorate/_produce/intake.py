@@ -27,7 +27,7 @@ Submit = Callable[[BufferedMessage], None]
 
 MESSAGES = 10_000
 BYTES = 32 * 1024 * 1024
-"""Limits on messages that are buffered or in flight. Further sends wait for capacity."""
+"""Limit on the total size of the messages that are buffered or in flight. Further sends wait for capacity."""
 
 PAUSE_EVERY = 128
 """Number of messages that a task may buffer before it yields to other tasks."""
@@ -101,7 +101,10 @@ class Intake(Generic[B]):
             raise
 
     def on_completed(self, completed: Sequence[BufferedMessage], nbytes: int, count: int) -> None:
-        """Wake the waiters of completed messages, and release the capacity that those messages held."""
+        """Wake the callers that wait for the sends in `completed`, and free buffer capacity.
+
+        `nbytes` and `count` are the total size and the number of the messages whose capacity is freed.
+        """
         for pending in completed:
             if pending._event is not None:
                 pending._event.set()
@@ -124,7 +127,10 @@ P = TypeVar("P", bound=PendingReceipt)
 
 
 class TaskIntake(Intake[P]):
-    """Accepts buffered sends from trio or asyncio tasks. `let_others_run` must yield to the tasks' event loop."""
+    """Passes messages from trio or asyncio tasks to the send buffer.
+
+    `let_others_run` is an async function that yields to the event loop of those tasks.
+    """
 
     def __init__(
         self,
@@ -157,7 +163,7 @@ class TaskIntake(Intake[P]):
 
 
 class BlockingReceipt(BufferedMessage):
-    """A buffered message whose receipt threads can wait for."""
+    """The future result of `send_soon` in the blocking client. Threads can wait for it."""
 
     __slots__ = ("_intake",)
     _intake: ThreadIntake[Any]
@@ -172,7 +178,11 @@ class ThreadIntake(Intake[R]):
     def __init__(
         self, buffer: SendBuffer, receipt_type: type[R], submit: Submit, check_fork: Callable[[], None]
     ) -> None:
-        """`check_fork` must raise RuntimeError in a forked child process, where any wait would hang."""
+        """Prepare to pass messages to `buffer` by calling `submit`.
+
+        `check_fork` must raise RuntimeError in a forked child process. No thread sends the messages there, so waiting
+        for a send would hang.
+        """
         super().__init__(buffer, receipt_type, ThreadEvent, submit)
         self._lock = ThreadLock()
         self._check_fork = check_fork
@@ -227,6 +237,9 @@ class ThreadIntake(Intake[R]):
         return pending._get()
 
     def on_completed(self, completed: Sequence[BufferedMessage], nbytes: int, count: int) -> None:
-        """Run `Intake.on_completed` under the lock, because the trio thread calls it."""
+        """Wake the callers that wait for the sends in `completed`, and free buffer capacity.
+
+        Takes the lock, because the trio thread calls this while the user's threads may be sending.
+        """
         with self._lock:
             super().on_completed(completed, nbytes, count)

@@ -91,7 +91,7 @@ class BufferedMessage:
         "_watchers",
     )
     _flush_group: Any
-    """The buffer's `_FlushGroup` that this message belongs to."""
+    """The `_FlushGroup` of this message: all messages that were buffered between the same two `flush` calls."""
     _index: int
     """The message's position in its batch."""
     _event: Any
@@ -128,7 +128,10 @@ class BufferedMessage:
         return isinstance(self._outcome, Stored)
 
     def _settle(self, index: int, outcome: Stored | Exception) -> None:
-        """Record the result, release the message body and finish the send hooks."""
+        """Record the `outcome` of the send, free the message body, and end the user's `sending` hooks.
+
+        `index` is the message's position in its batch.
+        """
         self._message.body = b""
         self._index = index
         if not isinstance(outcome, Stored):
@@ -142,7 +145,7 @@ class BufferedMessage:
                 self._sending.end(outcome)
 
     def _own(self, error: Exception) -> Exception:
-        """Return this message's own copy of `error`, the error of its whole batch.
+        """Return a separate copy of `error`, the error that failed the whole batch, for this message to raise.
 
         Only SendRefused and SendFailed are copied. Any other error is returned unchanged.
         """
@@ -165,8 +168,8 @@ class BufferedMessage:
 class PendingReceipt(BufferedMessage):
     """The future result of `Client.send_soon`.
 
-    Await it to get the `SendReceipt`, or the error that `Client.send` would raise. Any task may await it, repeatedly.
-    If the send fails and the receipt is never awaited, `Client.flush` raises.
+    Await it to get the `SendReceipt`, or the error that `Client.send` would raise. Any task may await it, any number of
+    times. If the send fails and nobody awaits the result, `Client.flush` reports the failure by raising FlushFailed.
     """
 
     __slots__ = ()

@@ -44,7 +44,7 @@ KNOWN_EVERYWHERE: Final = "SELF_TEST_TOPIC"
 
 
 class Transaction:
-    """An open transaction. Its message is withheld until the `TransactionProducer.transaction` block exits."""
+    """An open transaction. Consumers cannot see its message until the `TransactionProducer.transaction` block exits."""
 
     __slots__ = ("is_rolled_back", "receipt")
 
@@ -77,7 +77,8 @@ class Transactions:
         client.handlers[RequestCode.CHECK_TRANSACTION_STATE] = self._on_check_back
 
     def listen(self, group: str, listener: Listener) -> None:
-        """Register a listener, so that brokers send the group's check-back requests to this client."""
+        """Register `listener` to report transaction outcomes when a broker asks this client about the producer
+        `group`."""
         is_first = not self._listeners
         self._listeners[group] = listener
         self.producer.transaction_groups.add(group)
@@ -86,7 +87,10 @@ class Transactions:
         self.client.heartbeat_soon()
 
     async def _find_brokers(self) -> None:
-        """Discover all brokers, so that they can send check-backs even before this client has sent a message."""
+        """Look up all brokers, so that this client connects to them even before it has sent a message.
+
+        A broker can ask only a connected client for the outcome of a transaction.
+        """
         try:
             await self.client.routes.get(KNOWN_EVERYWHERE)
         except (NoRoute, RequestRefused) as error:  # the route cache keeps polling
@@ -129,8 +133,9 @@ class Transactions:
     ) -> None:
         """Tell the broker to commit or roll back the transaction of `message`.
 
-        `fields` are further header fields of the END_TRANSACTION request. An unreachable broker asks for the outcome
-        later (check-back). Raises RequestRefused if the transaction was already resolved the other way.
+        `fields` are further header fields of the END_TRANSACTION request. If the broker cannot be reached, it will ask
+        for the outcome later (check-back). Raises RequestRefused if the broker has already recorded the opposite
+        outcome.
         """
         client = self.client
         deadline = client.clock.monotonic() + END_S

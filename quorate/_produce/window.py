@@ -9,9 +9,10 @@ from typing import Any, Protocol
 import trio
 
 MESSAGES = 1024
-"""Maximum messages in flight: enough to keep a broker busy, but too few to time out while queued."""
+"""Maximum number of messages in flight. This keeps a broker busy, without making messages queue until they time out."""
 BYTES = 16 * 1024 * 1024
-"""Maximum bytes in flight. Well below 64 MiB, because a connection with that much unsent data is closed."""
+"""Maximum bytes in flight. Must stay well below 64 MiB, because a connection is closed if it has that much unsent
+data."""
 
 
 class Signal(Protocol):
@@ -78,7 +79,7 @@ class InFlight:
         return waiter
 
     def cancel_waiter(self, waiter: Waiter) -> None:
-        """Remove a cancelled waiter, releasing its capacity if it had just been admitted."""
+        """Remove a cancelled waiter. If capacity had already been reserved for it, release that capacity."""
         if waiter.admitted.is_set():
             self.leave(waiter.nbytes)
         else:

@@ -26,7 +26,7 @@ DELAYS_S = (1, 5, 10, 30, 60, 120, 180, 240, 300, 360, 420, 480, 540, 600, 1200,
 
 INVISIBLE_S = 30.0
 LONGEST_INVISIBLE_S = 43_200
-"""12 hours, the same limit as in RocketMQ's brokers."""
+"""The longest time for which a popped message can be hidden: 12 hours, as in RocketMQ's brokers."""
 
 _STARTS: dict[object, Literal["last", "first"]] = {
     "last": "last",
@@ -89,7 +89,7 @@ def keys_of(key: object, keys: object) -> list[str]:
 
 
 def message_of(given: object) -> Message:
-    """Return a batch element, which is a Message or just a body, as a Message."""
+    """Convert one element of a batch to a Message. The caller may have passed a Message or only a body."""
     if isinstance(given, Message):
         given.body = body_of(given.body)
         return given
@@ -101,9 +101,10 @@ def messages_of(given: object) -> list[Message]:
 
 
 def filters_of(topic: object, expression: object) -> dict[str, Filter]:
-    """Return the filter for each topic.
+    """Return a mapping from each topic name to its filter.
 
-    `topic` is a mapping from names to filters, or one or more names that all get the filter `expression`.
+    `topic` is either such a mapping already, or one or more topic names. In the second case, every topic gets the
+    filter `expression`.
     """
     if isinstance(topic, Mapping):
         return {text_of("a topic", name): _filter_of(each) for name, each in topic.items()}
@@ -139,7 +140,10 @@ def level_of(delay: object) -> int:
 
 
 def invisible_time_of(given: object, *, pop: object) -> float | None:
-    """Return the seconds for which a popped message is hidden from other consumers, or None without `pop`."""
+    """Validate the invisible time `given`, for which a popped message is hidden from other consumers.
+
+    Returns the time in seconds, or None if `pop` is False.
+    """
     if not pop:
         if given is not None:
             raise InvalidArgument("invisible_time is for messages that are popped: add pop=True")

@@ -28,7 +28,8 @@ WORTH_IT = 0.9
 def deflate(body: bytes) -> bytes | None:
     """Compress a body with zlib, which every RocketMQ client can read. Return None if that saves too little.
 
-    A sample is compressed first to detect incompressible data, on which zlib is ten times slower than on text.
+    A small sample is compressed first, to avoid wasting time on incompressible data. On such data, zlib is ten times
+    slower than on text.
     """
     if len(zlib.compress(body[:SAMPLE_BYTES], 1)) > SAMPLE_BYTES * WORTH_IT:
         return None

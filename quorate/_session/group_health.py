@@ -1,7 +1,8 @@
 """Tracks the broker groups that do not respond, so that sends can avoid them.
 
-Recovery is detected by background reads. Probing with a user's message could store it twice, because a failed send is
-retried in another broker group, and deduplication does not work across groups.
+Background read requests detect when a group has recovered. A user's message is never used as the probe, because it
+could be stored twice: a send that times out is retried in another broker group, and groups cannot detect each other's
+duplicates.
 """
 
 from __future__ import annotations
@@ -21,7 +22,10 @@ if TYPE_CHECKING:
 
 PROBE_EVERY_S = 1.0
 BACKOFF_MAX_S = 30.0
-"""Maximum backoff. A broker group's backoff doubles if it fails again within this time of recovering."""
+"""Maximum time to wait before probing a failed broker group.
+
+The wait doubles if the group fails again less than this many seconds after it recovered.
+"""
 UNAVAILABLE = frozenset({ResponseCode.SYSTEM_ERROR, ResponseCode.SERVICE_NOT_AVAILABLE})
 """Response codes of a broker group that has no working leader."""
 
@@ -34,7 +38,8 @@ class GroupHealth:
         self.avoided: set[str] = set()
         """Names of the broker groups that have failed and have not responded to a probe since."""
         self._backoff: dict[str, tuple[float, float]] = {}
-        """(last backoff, recovery time) for each recently recovered broker group."""
+        """For each recently recovered broker group: (seconds waited before probing it, monotonic time of its
+        recovery)."""
         client.attempts.on_overdue.append(self.avoid)
 
     def avoid(self, topic: str, broker_name: str) -> None:
@@ -63,7 +68,10 @@ class GroupHealth:
         self.avoided.discard(broker_name)
 
     async def _responds(self, topic: str, addresses: list[str]) -> bool:
-        """Probe a broker group: return whether any of `addresses` serves a read that requires a working leader."""
+        """Probe a broker group, and return whether it has a working leader.
+
+        The probe is a read request to each of the group's `addresses`, which succeeds only if there is a leader.
+        """
         remoting = self._client.remoting
 
         async def probe(address: str) -> None:

@@ -22,9 +22,10 @@ HEARTBEAT_S = 30.0
 
 
 class Heartbeats:
-    """Sends heartbeats every 30 s, and immediately after the first send, a new subscription or a new broker.
+    """Sends a client's heartbeats to the brokers.
 
-    Heartbeats register the client's consumers with the brokers, so each round is followed by a rebalance.
+    They are sent every 30 s, and also right after the client's first send, a new subscription or the discovery of a
+    broker. A heartbeat registers the client's consumers with the broker, so the consumers rebalance afterwards.
     """
 
     def __init__(self, client: ClientInstance, producer: Producer, inboxes: Mapping[str, Inbox]) -> None:
@@ -32,7 +33,7 @@ class Heartbeats:
         self._producer = producer
         self._inboxes = inboxes
         self._refusing: set[str] = set()
-        """Brokers that reject heartbeats and have already been warned about."""
+        """Addresses of the brokers that reject heartbeats, kept so that only one warning is logged for each."""
         client.routes.on_change.append(self._route_changed)
         client.on_lost.append(self._connection_lost)
 

@@ -26,13 +26,19 @@ LATE_AFTER_S = 0.25
 """A response counts as late after this time, which is far above commit latency and far below an election timeout."""
 ASK_EVERY_S = 0.1
 PATIENT_ASK_EVERY_S = 3.0
-"""Route polling interval while a long poll is open. Limits the load that an idle consumer puts on name servers."""
+"""How often the topic's route is refreshed while a long poll is waiting.
+
+The interval is long, so that idle consumers put little load on the name servers.
+"""
 
 NEXT_AFTER_S = 1.0
-"""Minimum wait for a response before also trying the next broker. A third of the timeout is used if longer."""
+"""Minimum time to wait for a response before also sending the request to the next broker.
+
+The actual wait is a third of the request's timeout if that is longer.
+"""
 
 DIAL_AGAIN_S = 1.0
-"""Delay before reconnecting to a node after a failed attempt. Meanwhile, requests go to the other members."""
+"""Delay before reconnecting to a node after a failed connection attempt. Other nodes get the requests meanwhile."""
 
 
 class LeaderChanged(RequestTimeout):
@@ -65,7 +71,10 @@ class Tries:
         self._event = trio.Event()
         self._open: list[_Try] = []
         self._left: str | None = None
-        """Address of an unresponsive node that has lost leadership. Cleared when `take` raises LeaderChanged for it."""
+        """Address of a node that lost leadership while a request to it was in flight, or None.
+
+        `take` reports this once by raising LeaderChanged, and then clears the address.
+        """
         self._tried: list[str] = []
         self.topic = topic
         self.is_patient = is_patient
@@ -92,19 +101,22 @@ class Tries:
 
     @property
     def has_response(self) -> bool:
-        """Whether `take` would return a response."""
+        """Whether any attempt has received a response that the caller has not taken yet."""
         return any(each.asked.response is not None for each in self._open)
 
     def silent_groups(self) -> list[str]:
-        """Return the names of the broker groups that have an attempt without a response."""
+        """Return the names of the broker groups from which this request still awaits a response."""
         return [each.broker_name for each in self._open]
 
     def next_of(self, members: Iterable[str]) -> str | None:
-        """Return the first member that has not been tried in this round and has no attempt in flight."""
+        """Return the first address in `members` to which the request can be sent next, or None.
+
+        An address is skipped if it was tried since the last `start_over`, or if an attempt to it is still in flight.
+        """
         return next((each for each in members if each not in self._tried and not self._is_asked(each)), None)
 
     def start_over(self) -> None:
-        """Begin a new round, in which every member may be tried again."""
+        """Forget which nodes were tried, so that the request may be sent to each of them again."""
         self._tried.clear()
 
     def _is_asked(self, address: str) -> bool:
@@ -113,8 +125,8 @@ class Tries:
     async def ask(self, broker_name: str, address: str, request: Command, timeout: float) -> tuple[str, Command]:
         """Send the request to one more node, and wait up to `timeout` seconds for a response to any attempt.
 
-        Raises ConnectFailed or ConnectionLost if nothing was sent, RequestTimeout, and the errors of `take`.
-        Cancel-safe.
+        Returns (address of the responding node, response). Raises ConnectFailed or ConnectionLost if the request could
+        not be sent, and RequestTimeout if no response arrives. Also raises the same errors as `take`. Cancel-safe.
         """
         clock = self._attempts.clock
         deadline = clock.monotonic() + timeout
@@ -134,10 +146,10 @@ class Tries:
                 raise RequestTimeout(f"no response from {address} within {timeout:g} s")
 
     def take(self) -> tuple[str, Command] | None:
-        """Remove a completed attempt and return its (address, response), or return None. Never waits.
+        """Return (address, response) for an attempt that has received its response, or None. Never waits.
 
-        Raises ConnectionLost once for each attempt whose connection closed, and LeaderChanged once after an
-        unresponsive node has lost leadership.
+        Each response is returned only once. Raises ConnectionLost once for each attempt whose connection closed. Raises
+        LeaderChanged once if a node lost leadership before it responded.
         """
         if self._event.is_set():
             self._event = trio.Event()
@@ -159,7 +171,10 @@ class Tries:
         return None
 
     async def pause_until(self, deadline: float) -> None:
-        """Wait until `take` has something to report, or until the monotonic time `deadline`. Cancel-safe."""
+        """Wait until a response arrives, a connection closes, the leader changes or the monotonic `deadline` passes.
+
+        Cancel-safe.
+        """
         with self._attempts.clock.move_on_at(deadline):
             await self._event.wait()
 
@@ -184,7 +199,10 @@ class Attempts:
         self.clock = clock
         self.on_silent: list[Callable[[], None]] = []
         self.on_overdue: list[Callable[[str, str], None]] = []
-        """Callbacks that receive (topic, broker name) repeatedly once a response has taken `NEXT_AFTER_S`."""
+        """Callbacks for slow broker groups, called with (topic, broker name).
+
+        They are called repeatedly while a request has been waiting for more than `NEXT_AFTER_S` seconds.
+        """
         self._silent: dict[str, float] = {}
         """The time of the latest request timeout, for each connected but unresponsive node."""
         self._routes = routes
@@ -217,9 +235,9 @@ class Attempts:
             listener()
 
     def reachable_first(self, addresses: list[str]) -> list[str]:
-        """Sort addresses so that unreachable nodes come last, and reconnect to those nodes in the background.
+        """Return `addresses` with the unreachable nodes last, and reconnect to those nodes in the background.
 
-        An unreachable leader comes last too, since followers forward requests.
+        Even the leader comes last if it is unreachable, because followers forward requests to it.
         """
         if not addresses or (addresses[0] not in self._silent and self.remoting.failure(addresses[0]) is None):
             return addresses
@@ -245,10 +263,10 @@ class Attempts:
     async def invoke(
         self, topic: str, broker_name: str, address: str, request: Command, timeout: float, *, is_patient: bool = False
     ) -> Command:
-        """Send one attempt and return its response, like `quorate.remoting.pool.Client.invoke`.
+        """Send `request` to the node at `address` and return the response, without retries.
 
-        Also raises LeaderChanged if the group gets a new leader meanwhile. Cancel-safe, but a cancelled request may
-        still take effect.
+        Raises the errors of `quorate.remoting.pool.Client.invoke`, and LeaderChanged if the broker group gets a new
+        leader meanwhile. Set `is_patient` for a long poll. Cancel-safe, but a cancelled request may still take effect.
         """
         with self.begin(topic, is_patient=is_patient) as tries:
             _, response = await tries.ask(broker_name, address, request, timeout)

@@ -26,7 +26,8 @@ RETRY_PAUSE_S = (0.05, 0.1)
 SETTLE_PAUSE_MAX_S = 10.0
 TRY_ANOTHER_MEMBER = frozenset({ResponseCode.SYSTEM_BUSY, ResponseCode.SERVICE_NOT_AVAILABLE, ResponseCode.GO_AWAY})
 OUTCOME_UNKNOWN = "outcome unknown"
-"""Marks a SYSTEM_ERROR remark as meaning that the leader changed and the request may still take effect."""
+"""Text in the remark of a SYSTEM_ERROR response. It means that the leader changed, and that the request may still take
+effect."""
 
 Handler = Callable[[Command], bytes | None]
 """Handles a request from a broker and returns the encoded response, if there is one. May raise BodyError."""
@@ -62,7 +63,7 @@ class ClientInstance:
         self.producer_group = producer_group
         self.compress = compress
         self.hooks = HookChain(hooks, self.client_id, log) if hooks else None
-        """The user's hooks, or None if there are none. Checked for every message sent or received."""
+        """The user's instrumentation hooks, which run for every message sent or received. None if there are none."""
         self.handlers: dict[int, Handler] = {}
         self.on_lost: list[Callable[[str], None]] = []
         """Callbacks that receive the address of each connection that closes."""
@@ -108,7 +109,8 @@ class ClientInstance:
         return self.next_unique_keys(1)[0]
 
     def next_unique_keys(self, count: int) -> list[str]:
-        """Return new message ids (UNIQ_KEY). They embed the local address of the client's first connection."""
+        """Return `count` new message ids (UNIQ_KEY). Each contains the local IP address of the client's first
+        connection."""
         keys = self._unique_keys
         if keys is None:
             address = self._salt[:4]
@@ -141,8 +143,8 @@ class ClientInstance:
     ) -> Command:
         """Send a request to a broker group, retrying with refreshed routes until `timeout` seconds have passed.
 
-        The leader is tried first, then the other members, which forward the request. Use this only for idempotent
-        requests. Retries stop once `unless` returns True.
+        Use this only for idempotent requests. The leader is tried first, then the other members, which forward the
+        request to the leader. Retries stop early if the callback `unless` returns True.
 
         Raises RequestRefused for a response code that is not in `accept`, and Unavailable on timeout. Cancel-safe, but
         a cancelled request may still take effect.
@@ -252,11 +254,11 @@ class OutageMonitor:
         self._clock = clock
         self._log = log
         self._groups: dict[str, Sequence[str]] = {}
-        """Member addresses by broker group. Entries remain after the name servers drop a dead group."""
+        """The member addresses of each broker group. A group stays here even after the name servers stop listing it."""
         self._reached_at: dict[str, float] = {}
-        """When each broker group or the name servers were last reachable. Starts at the time of discovery."""
+        """For each broker group, and for the name servers, when it was last reachable or else first discovered."""
         self._reported: set[str] = set()
-        """The targets whose outage has been logged."""
+        """The broker groups, or the name servers, whose current outage has already been logged."""
         routes.on_change.append(self._note_members)
 
     def _note_members(self, topic: str) -> None:
@@ -277,8 +279,9 @@ class OutageMonitor:
     def _check(self, target: str, addresses: Sequence[str], *, is_tried: bool) -> None:
         """Log when `target`, a broker group or the name servers, becomes unreachable or reachable again.
 
-        The warning is logged once connection attempts to one of `addresses` have kept failing for `WARN_AFTER_S`
-        seconds. If the client has stopped trying (`is_tried` is False), it suffices that the first failure is that old.
+        `addresses` are the nodes of `target`, and `is_tried` says whether the client is still trying to connect to
+        them. The warning is logged once connection attempts have kept failing for `WARN_AFTER_S` seconds. If the client
+        has stopped trying, the warning is logged that long after the first failure.
         """
         now = self._clock.monotonic()
         reached_at = self._reached_at.get(target)
