@@ -15,12 +15,14 @@ from quorate.runtime.env import Clock
 from quorate.runtime.logs import Logger
 
 JUMP_MS = 60_000
-"""A change of the wall clock by more than this between two readings is a jump, not drift or a stall."""
+"""The threshold for detecting that someone has set the wall clock. A smaller difference between elapsed wall time and
+elapsed monotonic time counts as drift."""
 DOUBT_SECONDS = 3600.0
 
 
 class LogAges:
-    """Tracks segment ages in wall-clock milliseconds, with forward jumps removed. Call `now_ms` periodically."""
+    """Tracks the ages of log segments for retention, and ignores forward jumps of the wall clock. Call `now_ms`
+    periodically, so that jumps are detected."""
 
     def __init__(self, clock: Clock, log: Logger) -> None:
         self._clock = clock
@@ -45,9 +47,10 @@ class LogAges:
         return wall_ms - self._ahead_ms
 
     def closed_ms(self, base: int, stored_ms: int | None) -> int | None:
-        """Return when the segment that starts at log position `base` was closed, on the same scale as `now_ms`.
+        """Return the time at which a log segment was closed, in milliseconds comparable with `now_ms()`.
 
-        `stored_ms` is the store time of the first message after the segment. If it is None, so is the result.
+        `base` is the log position at which the segment starts. `stored_ms` is the store timestamp of the first message
+        after the segment. Returns None if `stored_ms` is None.
         """
         seen_for_s = self._monotonic - self._seen_s.setdefault(base, self._monotonic)
         seen_ms = self._wall_ms - self._ahead_ms - round(seen_for_s * 1000)
@@ -57,8 +60,11 @@ class LogAges:
         self._seen_s = {each: seen_s for each, seen_s in self._seen_s.items() if each >= base}
 
     def are_certain(self, newest_ms: int | None, retention_ms: float) -> bool:
-        """Return whether the clock is plausible enough to delete segments by age. `newest_ms` is the store time of a
-        recent message."""
+        """Return whether the wall clock can be trusted for deleting segments by age.
+
+        `newest_ms` is the store timestamp of a recent message. If even that message appears expired at startup, the
+        clock may be wrong, and the result is False for an hour.
+        """
         if not self._is_newest_seen and newest_ms is not None:
             self._is_newest_seen = True
             if newest_ms < self._wall_ms - self._ahead_ms - retention_ms:

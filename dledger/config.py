@@ -13,8 +13,11 @@ from dledger.core.types import BODY_BYTES_MAX, HEADER_BYTES
 
 NODE_ID_BYTES_MAX = 16
 SPARE_PAUSE_SECONDS = 0.005
-"""With flush = "async", how long the leader may delay entries for peers that the quorum does not need. With "sync"
-there is no delay, because any peer's disk may be the first to complete the quorum."""
+"""How long the leader may delay sending entries to followers that it does not need for a quorum.
+
+Applies only with flush = "async". With "sync", every follower gets entries at once, because the leader cannot know
+whose disk will sync first.
+"""
 Address = tuple[str, int]
 
 
@@ -32,13 +35,16 @@ class GroupConfig:
     peers: Mapping[str, Address]
     data_dir: str
     founders: tuple[str, ...] = ()
-    """The initial members, a subset of `peers`; empty means all of them. CONFIG entries in the log record later
-    changes."""
+    """The node ids of the group's initial members, a subset of `peers`. Empty means all of `peers`. Later membership
+    changes are recorded in the log."""
     dial: Mapping[str, Address] = field(factory=dict)
-    """Overrides, for this node only, of the addresses in `peers`. They are preferred when connecting to a peer."""
+    """The addresses at which this node prefers to connect to certain peers, by node id. They override the addresses in
+    `peers`, on this node only."""
     joined: Mapping[str, Address] = field(factory=dict)
-    """Configured addresses of members that joined after the group was formed. They are tried if the address recorded in
-    the log fails, since a member may have moved."""
+    """The configured addresses of members that joined after the group was formed, by node id.
+
+    The log also records such a member's address. The configured address is a fallback, in case the member has moved.
+    """
     bind: Address | None = None
     """The address to listen on. Defaults to `peers[node_id]`."""
     flush: Literal["async", "sync"] = "async"
@@ -59,13 +65,14 @@ class GroupConfig:
     uncommitted_bytes_max: int = 64 * 1024 * 1024
     waiting_records_max: int = 10_000
     busy_after_ms: int = 1000
-    """Once the oldest proposal has waited this long for a quorum, `uncommitted_bytes_max` and `waiting_records_max`
-    shrink to an eighth."""
+    """If the oldest uncommitted proposal has waited this long, the leader applies backpressure earlier: it divides the
+    limits `uncommitted_bytes_max` and `waiting_records_max` by 8."""
     orphan_after_ms: int = 2500
-    """How long a proposal may wait for a quorum before its requests fail with "outcome unknown"."""
+    """How long a client request may wait for its log entry to commit. After that, the request fails with "outcome
+    unknown"."""
     join: bool = False
-    """Whether to format an empty directory for joining an existing group. The node then neither votes nor campaigns
-    until it has caught up with a leader."""
+    """Whether a node with an empty data directory joins an existing group. The node formats the directory, and neither
+    votes nor campaigns until it has caught up with a leader."""
     priorities: Mapping[str, int] = field(factory=dict)
     """Leadership priority by node id; higher is preferred. A priority never forces an election."""
     retention_hours: float = 72.0
@@ -82,7 +89,8 @@ class GroupConfig:
     fetch_bytes_per_second: int = 50_000_000
     """The rate limit for sending segments to peers."""
     segments_behind_bytes: int = RaftConfig().segments_behind_bytes
-    """A peer that lags by more than this, and by more than half of the log, gets whole segments instead of entries."""
+    """A follower catches up by fetching whole segment files, instead of single entries, if it lags by more than this
+    many bytes and by more than half of the log."""
     warm: bool = False
     """Whether to pre-write the pages of a new segment before it is used."""
     mlock: bool = False
@@ -123,7 +131,7 @@ class GroupConfig:
 
     @property
     def first_voters(self) -> tuple[str, ...]:
-        """The voters before the first CONFIG entry."""
+        """The node ids of the group's initial voters, before any membership change."""
         return self.founders or tuple(self.peers)
 
     @property

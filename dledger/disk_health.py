@@ -18,8 +18,11 @@ STALL_SECONDS_BACKGROUND = 10.0
 request waits for these syncs."""
 USAGE_SECONDS = 2.0
 STABLE_SECONDS = 60.0
-"""How long a node's disk must stay healthy, after being full or stalled, before leadership is transferred to the node.
-Without this delay, leadership would flap whenever a trim frees a little space."""
+"""How long a disk that was full or stalled must stay healthy before its node may be the target of a leadership
+transfer.
+
+Without this delay, leadership would flap whenever retention frees a little space.
+"""
 
 LOG_SYNC = "sync of the log"
 LOG_WRITE = "write of the log"
@@ -109,8 +112,11 @@ class DiskMonitor:
         return None
 
     def health_change(self, *, is_unfit: bool) -> bool | None:
-        """Return whether the disk is healthy, or None if that has not changed since the last call. `is_unfit` makes the
-        disk count as unhealthy, to keep this node from leading."""
+        """Return the disk's new health (True if healthy), or None if the health has not changed since the last call.
+
+        Pass `is_unfit=True` to make the disk count as unhealthy in any case, which keeps this node from being the
+        leader.
+        """
         stalled = self.stalled
         is_ok = stalled is None and not self.is_full and not is_unfit
         if is_ok == self.is_ok:
@@ -125,7 +131,8 @@ class DiskMonitor:
 
     @property
     def is_under_pressure(self) -> bool:
-        """Whether the disk is full, or its usage is above the watermark at which unexpired segments are deleted."""
+        """Whether the disk is full, or so nearly full that retention deletes even unexpired segments (the second
+        threshold of `disk_watermarks`)."""
         return self.is_full or self.usage.share > self._config.disk_watermarks[1]
 
     def is_stable(self) -> bool:

@@ -11,10 +11,10 @@ VOTERS_MIN = 3
 
 
 def possible_changes(members: Members, outside: Mapping[str, Address]) -> list[Change]:
-    """Return the valid membership changes, from which the caller picks one at random.
+    """Return the membership changes that are valid for `members`. The caller picks one at random.
 
-    `outside` maps the nodes that may join to their addresses. Additions and promotions are listed several times to make
-    them more likely.
+    `outside` maps each node that may join the group to its address. Additions and promotions are listed several times
+    to make them more likely.
     """
     changes: list[Change] = [Promote(name) for name in members.learners for _ in range(3)]
     changes += [AddLearner(name, address) for name, address in outside.items() for _ in range(2)]

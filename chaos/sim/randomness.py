@@ -1,7 +1,7 @@
 """Seeded random number generators, one for each link, disk, node and client of a simulation.
 
-Because they are separate, removing one fault does not change the other random choices. `Random` hashes names with
-SHA-512, so results do not depend on PYTHONHASHSEED.
+The generators are separate so that removing one fault from a scenario does not change the other random choices. Each
+generator is seeded with a string. `Random` hashes strings with SHA-512, so results do not depend on PYTHONHASHSEED.
 """
 
 from __future__ import annotations

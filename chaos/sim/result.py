@@ -1,4 +1,4 @@
-"""The result of one simulated run, for either engine."""
+"""The result of one simulated run, whether it simulated only the Raft core or whole brokers."""
 
 from __future__ import annotations
 
@@ -24,7 +24,8 @@ class SeedResult:
     faults_by_kind: Mapping[str, int] = field(factory=dict)
     trace: tuple[str, ...] = ()
     standing: tuple[str, ...] = ()
-    """A description of each node's state, if the run was stopped with `until`."""
+    """A description of each node's final state. Filled in only if the caller asked to stop the run at a given virtual
+    time (`until`)."""
 
     @property
     def ok(self) -> bool:
@@ -50,6 +51,9 @@ class SeedResult:
 
 
 def violation_class(violation: str) -> str:
-    """Return a violation's text up to the second colon, with numbers and node names masked."""
+    """Reduce an invariant violation's message to a form that is equal for failures of the same kind.
+
+    The message is cut off at its second colon, and numbers and node names are replaced with "#".
+    """
     head = ":".join(violation.split(":")[:2])
     return re.sub(r"\bn?\d+\b", "#", head)

@@ -19,17 +19,21 @@ LEADER = "leader"
 
 @frozen(kw_only=True)
 class RunPlan(ABC):
-    """The parameters of a run that both engines share, as needed to draw faults, replay and shrink."""
+    """The settings of a simulated run that are needed to generate its faults, replay it and minimize it.
+
+    Each simulator engine (Raft core only, or whole brokers) has its own subclass.
+    """
 
     engine: ClassVar[str]
     retired: ClassVar[frozenset[str]] = frozenset()
-    """Settings and kinds of fault that earlier versions wrote to scenario files, and that are now ignored."""
+    """The names of obsolete settings and fault kinds. Old scenario files may still contain them, and they are
+    ignored."""
     seed: int
     fault_interval: float
     fault_seconds: float
     """The virtual time at which fault injection ends."""
     kinds: tuple[str, ...]
-    """The kinds of fault that may happen in this seed: a random subset for each seed."""
+    """The kinds of fault that may happen in this run. Each seed selects a random subset of all kinds."""
 
     @property
     @abstractmethod
@@ -39,7 +43,7 @@ class RunPlan(ABC):
     @property
     @abstractmethod
     def weights(self) -> Mapping[str, int]:
-        """Every kind of fault, with its weight in a schedule."""
+        """The relative probability with which each kind of fault is picked when a run's faults are generated."""
 
     @abstractmethod
     def lengths(self, kind: str) -> tuple[float, ...]:
@@ -56,8 +60,10 @@ class RunPlan(ABC):
 
 @frozen(kw_only=True)
 class Fault:
-    """A fault of `kind` that starts at `at` and lasts about `seconds`. The target "leader" is resolved when it
-    starts."""
+    """One fault to inject. It starts at the virtual time `at` and lasts about `seconds`.
+
+    `target` is a node name, or "leader" for whichever node is the leader when the fault starts.
+    """
 
     number: int
     at: float
@@ -71,7 +77,8 @@ class Fault:
 
 @frozen
 class Scenario:
-    """A run's settings and faults. `breaks` is the violation that the scenario reproduces, or empty."""
+    """A run's settings and faults. `breaks` is the message of the invariant violation that this scenario reproduces, or
+    "" if there is none."""
 
     plan: RunPlan
     faults: tuple[Fault, ...]
@@ -79,7 +86,8 @@ class Scenario:
 
 
 def draw_schedule(plan: RunPlan) -> tuple[Fault, ...]:
-    """Draw the faults of a plan. Half of them target the leader, where failures are most revealing."""
+    """Generate the random list of faults for a run with the settings `plan`. Half of the faults target the leader,
+    because leader failures expose the most bugs."""
     rng = stream(plan.seed, "nemesis")
     names = plan.targets
     kinds = [kind for kind in plan.weights if kind in plan.kinds]

@@ -1,7 +1,7 @@
 """Minimizes a failing run: fewer faults, a shorter duration, fewer clients and simpler settings.
 
-A step is kept only if the same invariant is still violated. Each attempt is a whole run, so their number and time are
-limited.
+A simplification is kept only if the run still violates the same invariant. Each attempt reruns the whole simulation, so
+the number of attempts and their total time are limited.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ RUNS_MAX = 200
 
 @frozen
 class Shrunk:
-    """The smallest scenario found that violates the same invariant."""
+    """The result of minimizing a failing run: the smallest scenario found that still violates the same invariant."""
 
     scenario: Scenario
     result: SeedResult
@@ -31,7 +31,8 @@ class _Budget(Exception):
 
 
 class Shrinker:
-    """Shrinks one failing run. `elapsed` returns the seconds spent so far, and is compared with `seconds_max`."""
+    """Minimizes one failing simulator run. It stops once `elapsed()`, the seconds spent so far, reaches
+    `seconds_max`."""
 
     def __init__(
         self,
@@ -43,7 +44,11 @@ class Shrinker:
         elapsed: Callable[[], float] = lambda: 0.0,
         runs_max: int = RUNS_MAX,
     ) -> None:
-        """`play` runs one scenario. `simpler` lists overrides that simplify the settings, to be tried one at a time."""
+        """Prepare to minimize `scenario`.
+
+        `play` runs a scenario and returns its result. Each item of `simpler` is a change that makes the run's settings
+        simpler. These changes are tried one at a time.
+        """
         self._plan = scenario.plan
         self._faults = scenario.faults
         self._play = play
@@ -73,9 +78,10 @@ class Shrinker:
         return Shrunk(Scenario(self._plan, self._faults, self._best.violation or ""), self._best, self._runs)
 
     def _fails(self, plan: RunPlan, faults: Sequence[Fault], wanted: str) -> bool:
-        """Run `plan` with `faults`, and keep them as the best scenario if they reproduce the violation class `wanted`.
+        """Run a candidate scenario, and return whether it fails in the same way as the original.
 
-        Return whether they were kept.
+        `wanted` is the original failure's `violation_class`. If the candidate fails that way, it becomes the best
+        scenario so far.
         """
         if self._runs >= self._runs_max or self._elapsed() >= self._seconds_max:
             raise _Budget
@@ -87,9 +93,10 @@ class Shrinker:
         return True
 
     def _cut_time(self, wanted: str) -> None:
-        """Shorten the run so that fault injection ends just after the violation, whose class is `wanted`.
+        """Try to shorten the failing run by ending fault injection just after the time of the failure.
 
-        If the violation came after the fault phase, try shorter fault phases instead.
+        If the failure came after fault injection had ended, try 25, 50 and 75 % of the injection time instead. `wanted`
+        identifies the failure that the shorter run must reproduce.
         """
         assert self._best is not None
         at, end = self._best.at_seconds, self._plan.fault_seconds
@@ -103,7 +110,10 @@ class Shrinker:
                 return
 
     def _drop_faults(self, wanted: str) -> None:
-        """Remove ever smaller groups of faults, by delta debugging (Zeller and Hildebrandt, 2002)."""
+        """Remove the faults that are not needed to reproduce the failure `wanted`.
+
+        Tries to remove large groups of faults first, then smaller ones (delta debugging, Zeller and Hildebrandt, 2002).
+        """
         parts = 2
         while self._faults:
             faults = self._faults

@@ -1,1 +1,4 @@
-"""Client workloads that record their operations in a history. They run in the simulator and on real processes alike."""
+"""Client workloads for fault-injection tests. Each records its operations in a history, which is checked afterwards.
+
+The same workloads run in the simulator and against real broker processes.
+"""

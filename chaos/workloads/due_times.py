@@ -18,7 +18,7 @@ TOPIC: Final = "reminders"
 SENDERS: Final = 3
 KINDS: Final = ("delay", "delay", "date", "level")
 DELAYS_S: Final = (0.002, 0.05, 0.5, 2.0, 2.0, 6.0)
-"""The typical delays to choose from."""
+"""The typical message delays, in seconds, from which a producer picks one at random."""
 LONGEST_LEVEL_MS: Final = 10_000
 """Delay levels above this are not used, since they would outlast the run."""
 RECALLED_SHARE: Final = 0.3
@@ -66,7 +66,8 @@ class DueTimes(Workload):
             nursery.start_soon(self._recall, client, name, message, receipt, rng.random() * seconds * 1.1)
 
     async def _recall(self, client: Client, name: str, message: int, receipt: SendReceipt, seconds: float) -> None:
-        """Recall a message after `seconds`, which may be too late."""
+        """Wait for `seconds`, then try to recall (cancel) a delayed message, and record the outcome. The message may
+        already have been delivered by then."""
         history = self.context.history
         await self.context.clock.sleep(seconds)
         history.add(Recalling(history.now(), name, message))

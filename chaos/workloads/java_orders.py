@@ -44,7 +44,7 @@ class SentLine(Line, tag="sent", frozen=True):
     queue: int = -1
     offset: int = -1
     error: str = ""
-    """The exception or status that the application got."""
+    """The exception or send status that Apache's Java client reported for a failed send."""
 
 
 class ReceivedLine(Line, tag="received", frozen=True):
@@ -81,13 +81,16 @@ def java_client(files: Files, jars: str, folder: str, namesrv: str) -> Iterator[
 
 
 class JavaOrders(Orders):
-    """Drives the Java subprocess and records its results in the history.
+    """The orders workload, run with Apache's Java client. Controls the Java subprocess and records its sends and
+    deliveries for the checkers.
 
-    Half of the producers use a sharding key. The Java client retries only the sends that have no such key.
+    Half of the producers use a sharding key and half do not, because the Java client retries only sends without such a
+    key.
     """
 
     kind: ClassVar[str] = "orders"
-    """The workload name in scenarios. This class replaces the Python workload of that name."""
+    """The name by which a scenario selects this workload. It equals the name of the Python orders workload, which this
+    class replaces in runs with the Java client."""
 
     def __init__(self, context: WorkloadContext, start: StartJava) -> None:
         super().__init__(context)
@@ -101,7 +104,8 @@ class JavaOrders(Orders):
         self._clerks: set[str] = set()
         """The consumers that have received a message."""
         self._open: dict[int, tuple[str, trio.Event]] = {}
-        """The producer and the completion event of each send in flight, by message number."""
+        """The sends in flight. Maps each message number to (producer name, event that is set when the send
+        completes)."""
         self._acknowledged = 0
         self._errors: Counter[str] = Counter()
 
@@ -141,7 +145,10 @@ class JavaOrders(Orders):
         raise ClusterError(f"Apache's Java client exited unexpectedly; see {program.log_path}")
 
     def _take(self, line: Line) -> None:
-        """Record one output line in the history. Raises KeyError for the outcome of a send that is not in flight."""
+        """Handle one output line of the Java subprocess, and record the send or delivery that it reports.
+
+        Raises KeyError if the line reports the outcome of a send that is not in flight.
+        """
         history = self.context.history
         match line:
             case SentLine():
@@ -163,7 +170,10 @@ class JavaOrders(Orders):
                 self._is_ready.set()
 
     def seen(self) -> Verdict:
-        """Return an informational verdict that lists the errors that the Java application saw. It is always "valid"."""
+        """Return a summary of the Java client's successful and failed sends, for the test report.
+
+        The summary is a `Verdict` that is always "valid", so it never fails a test.
+        """
         errors = ", ".join(f"{count:,} {error}" for error, count in self._errors.most_common())
         sentence = f"Apache's client {self._version} reported {self._acknowledged:,} sends as done, and "
         # Explain the long outages that this client causes.

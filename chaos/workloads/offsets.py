@@ -1,5 +1,5 @@
-"""A workload of pull consumers that commit their offset every few messages, and sometimes resume from the committed
-one."""
+"""A workload of pull consumers that commit their offset every few messages. Sometimes a consumer forgets its position
+and resumes from its committed offset."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ WRITERS: Final = 8
 PAGES_MAX: Final = 8
 """The maximum number of messages between two offset commits."""
 FORGETS_SHARE: Final = 0.2
-"""The probability that a reader discards its position and queries the committed offset."""
+"""The probability that a consumer forgets its position in the queue and asks the broker for its committed offset."""
 PAUSE_S: Final = 0.2
 
 
@@ -66,7 +66,7 @@ class Offsets(Workload):
                 await self.context.clock.sleep(PAUSE_S)
 
     async def _read(self, reader: PullConsumer, queue: MessageQueue, offset: int, name: str, rng: Random) -> int:
-        """Pull a few messages and commit the offset after them. Return that offset."""
+        """Pull a few messages starting at `offset`, then commit and return the offset of the next unread message."""
         history = self.context.history
         found = await reader.pull(queue, offset, max_messages=rng.randint(1, PAGES_MAX), suspend=PAUSE_S)
         if not found.messages:

@@ -45,7 +45,7 @@ class Ordered(Workload):
             await self.send(thing, message, client.send(TOPIC, self.body_of(message, rng), order_key=thing))
 
     async def _build_forever(self, place: str) -> None:
-        """Repeatedly start a consumer and kill it. Each consumer's name begins with `place`.
+        """Repeatedly start a consumer and kill it after a random time. `place` is the prefix of these consumers' names.
 
         Once the producers have stopped, the last consumer is left running.
         """

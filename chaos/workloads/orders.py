@@ -34,9 +34,10 @@ class Orders(Workload):
                 await trio.sleep_forever()
 
     async def order_forever(self, customer: str, order: Callable[[str, int], Awaitable[None]]) -> None:
-        """Send one producer's messages at a fixed rate, catching up without pauses after an outage.
+        """Send messages at a fixed rate as the producer `customer`. After an outage, send without pauses until back on
+        schedule.
 
-        `order(customer, message_number)` sends one message and returns when its outcome is known.
+        `order(customer, message_number)` must send one message, and return when the outcome of the send is known.
         """
         clock, rng = self.context.clock, self.context.rng(customer)
         pause = CUSTOMERS / self.context.rate

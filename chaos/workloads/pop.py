@@ -1,7 +1,7 @@
-"""A workload in which two consumer groups pop one topic, one of them in order.
+"""A workload in which two consumer groups consume one topic in POP mode. One of the groups uses ordered consumption.
 
-Consumers acknowledge messages singly or in batches. They change the invisible time of some, acknowledge some too late,
-and drop a few, which must then be redelivered.
+Consumers acknowledge messages singly or in batches. They also change the invisible time of some messages, and
+acknowledge some too late. A few messages are never acknowledged, so the broker must redeliver them.
 """
 
 from __future__ import annotations
@@ -45,12 +45,14 @@ WAIT_S: Final = 0.5
 PAUSE_S: Final = 0.2
 WORK_S: Final = 0.1
 GIVEN_UP_SHARE: Final = 0.05
-"""The fraction of pops that may be cancelled before their response arrives."""
+"""The fraction of POP requests that get a short random timeout, so that the consumer may give up before the response
+arrives."""
 FORGOTTEN_SHARE: Final = 0.1
 PROLONGED_SHARE: Final = 0.2
 LATE_SHARE: Final = 0.03
 TIMES_MAX: Final = 3
-"""Consumers stop dropping a message on purpose once it has been redelivered this many times."""
+"""Consumers sometimes skip an acknowledgement on purpose, but not for a message that has already been redelivered this
+many times."""
 
 
 class Pop(Workload):
@@ -116,7 +118,10 @@ class Consumer:
                 await self._work_on(messages)
 
     async def _pop(self) -> Sequence[Popped]:
-        """Pop from a random broker and record the messages. Some pops are abandoned on purpose and return nothing."""
+        """Send a POP request to a random broker, and record and return the messages received.
+
+        Some requests are cancelled on purpose before the response arrives, and then no messages are returned.
+        """
         history, client = self._history, self._client
         routes = client.routes
         route = await (routes.refresh(TOPIC) if self._has_failed else routes.get(TOPIC))

@@ -42,7 +42,8 @@ class Transactions(Workload):
     def __init__(self, context: WorkloadContext) -> None:
         super().__init__(context)
         self._decisions: dict[int, bool] = {}
-        """The shared database: whether each decided transaction was committed."""
+        """The simulated database that all producers share. Maps a transaction's message number to True if it was
+        committed, or False if it was rolled back."""
         self._at_work: dict[int, None] = {}
         """The transactions whose local work is still running."""
         self._rng = context.rng("transactions")
@@ -112,7 +113,11 @@ class Transactions(Workload):
         history.add(Deciding(history.now(), name, message, decision))
 
     def _what_became_of(self, half: MessageExt) -> bool | None:
-        """Respond to a broker's transaction check-back. An abandoned transaction may be decided here."""
+        """Respond to a broker's check-back for the half message `half`: True to commit, False to roll back, None for
+        unknown.
+
+        If the producer abandoned the transaction without a decision, this method may decide it at random.
+        """
         message = number_in(half.body)
         if message not in self._decisions:
             if message in self._at_work or self._rng.random() < UNSURE_SHARE:

@@ -25,7 +25,8 @@ class WorkloadContext:
     """The environment and settings of a workload, provided by the simulator or by a live run."""
 
     connect: Callable[[str], AbstractAsyncContextManager[Client]]
-    """Opens a client for the named program. Cancelling the block simulates a crash, without a clean shutdown."""
+    """Opens a client with the given name, as an async context manager. Cancelling the `async with` block simulates a
+    client crash, without a clean shutdown."""
     clock: Clock
     rng: Callable[[str], Random]
     """Returns the random number generator with the given name."""
@@ -33,7 +34,7 @@ class WorkloadContext:
     rate: float
     """The approximate number of messages per second."""
     bytes_max: int
-    """The maximum number of padding bytes after the message number in a body."""
+    """The maximum number of padding bytes in a message body. A body consists of the message number and this padding."""
     delay_levels: tuple[int, ...] = parse_levels(DELAY_LEVELS_TEXT)
     """The brokers' `messageDelayLevel`, in milliseconds."""
     are_wall_clocks_right: bool = True
@@ -58,10 +59,11 @@ class Workload(ABC):
     async def send(
         self, name: str, message: int, sending: Awaitable[SendReceipt], *, is_placed: bool = True
     ) -> SendReceipt | None:
-        """Await the send `sending` and record its outcome. Return the receipt, or None if it was not acknowledged.
+        """Wait for a send to complete, and record its outcome. Return the receipt, or None if the send was not
+        acknowledged.
 
-        `name` is the producer's name, and `message` is the message number. `is_placed` says whether the receipt has the
-        message's final queue and offset.
+        `name` is the producer's name, `message` is the message number, and `sending` is the send to await. Pass
+        `is_placed=False` if the receipt does not have the message's final queue and offset, as for a delayed message.
         """
         history = self.context.history
         try:

@@ -18,11 +18,12 @@ def bytes_behind(log: LogView, index: int, position_end: int) -> int | None:
 
 
 def first_to_send(log: LogView, commit_index: int, position_end: int, config: RaftConfig) -> int:
-    """Return the index at which normal replication resumes for a peer that fetches whole segments.
+    """Return the index of the first entry that the leader will replicate to a follower that is far behind.
 
-    Entries before the index are committed and lie in closed segments. After fetching them, the peer lags by about half
-    of `config.segments_behind_bytes`, so it does not need segments again at once. The index is at most the commit index
-    + 1, because the leader may need this peer to commit later entries.
+    The follower fetches all earlier entries as whole segment files, so those entries must be committed and lie in
+    closed segments. The index is chosen so that the follower then lags by about half of `config.segments_behind_bytes`,
+    and does not need another fetch at once. Uncommitted entries are never skipped, because the leader may need this
+    follower to commit them.
     """
     closed_end = position_end - position_end % config.segment_bytes
     wanted = min(closed_end, position_end - config.segments_behind_bytes // 2)
@@ -38,10 +39,11 @@ def first_to_send(log: LogView, commit_index: int, position_end: int, config: Ra
 
 
 def is_far_behind(log: LogView, index: int, commit_index: int, position_end: int, config: RaftConfig) -> bool:
-    """Return whether a peer whose log ends at `index` should fetch whole segments instead of entries.
+    """Return whether a peer whose log ends at `index` should catch up by fetching whole segment files instead of
+    entries.
 
-    Installing segments rewrites the peer's log and rebuilds its indexes, so the peer must lack more than
-    `segments_behind_bytes` and more than half of the log.
+    Installing segments is expensive, because the peer must rewrite its log and rebuild its indexes. It is chosen only
+    if the peer lacks more than `config.segments_behind_bytes` and more than half of the log.
     """
     behind = bytes_behind(log, index, position_end)
     if behind is None or behind <= config.segments_behind_bytes:

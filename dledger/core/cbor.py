@@ -1,10 +1,10 @@
 """Decodes CBOR (RFC 8949) from other nodes. Any malformed input raises ValueError.
 
-`loads` is cbor2's fast, general decoder, for local data and authenticated members. It follows tags, so the input
-decides which Python code runs, and that code can raise errors of its own.
+`loads` uses cbor2's fast, general decoder, and is only for local data and authenticated members. That decoder
+interprets CBOR tags, so the input decides which Python code runs and which errors that code raises.
 
-`loads_plain` is for the handshake, before authentication. It accepts only integers, bytes, strings, booleans, null and
-shallow arrays: no tags, maps or indefinite lengths.
+`loads_plain` is for the handshake, before the peer is authenticated. It accepts only integers, bytes, strings,
+booleans, null and shallow arrays: no tags, maps or indefinite lengths.
 """
 
 from __future__ import annotations
@@ -27,7 +27,11 @@ def loads(data: bytes | bytearray | memoryview) -> Any:
 
 
 def loads_plain(data: bytes | bytearray | memoryview) -> Any:
-    """Decode one item of the restricted subset, with no trailing bytes. Raises ValueError."""
+    """Decode one CBOR item from an untrusted peer.
+
+    Accepts only integers, bytes, strings, booleans, null and shallow arrays. Raises ValueError for anything else, and
+    for trailing bytes.
+    """
     data = bytes(data)
     item, end = _plain_item(data, 0, PLAIN_DEPTH_MAX)
     if end != len(data):

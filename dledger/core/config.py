@@ -19,9 +19,11 @@ class RaftConfig:
     round_timeout: float = 0.5
     """How long a pre-vote or vote round may take."""
     peer_lost_jitter_max: float = 0.060
-    """After a leader's connection closes, a pre-vote starts within this time."""
+    """The maximum random delay before a follower starts a pre-vote after it detects that the leader's process has
+    died."""
     fresh_start_jitter_max: float = 0.100
-    """A node that has reached every peer since its start, and heard of no leader, campaigns within this time."""
+    """The maximum random delay before a newly started node campaigns, once it is connected to every peer and has not
+    heard of a leader."""
     sync: bool = False
     """Whether an entry commits once a quorum has it on stable storage (flush = "sync") instead of in the page cache."""
     message_bytes_max: int = 1024 * 1024
@@ -29,18 +31,23 @@ class RaftConfig:
     window_bytes_max: int = 8 * 1024 * 1024
     segment_bytes: int = 128 * 1024 * 1024
     segments_behind_bytes: int = 256 * 1024 * 1024
-    """A peer that lags by more than this gets whole segments instead of entries."""
+    """A follower that lags by more than this many bytes may catch up by fetching whole segment files instead of
+    entries."""
     promote_lag_bytes_max: int = 1024 * 1024
-    """The maximum lag of a learner that is to be promoted, or of a voter that is to become the preferred leader."""
+    """How many bytes a peer may lag behind the leader and still count as caught up. Only a caught-up peer is promoted
+    from learner to voter, or given leadership because of its priority."""
     reads_waiting_max: int = 10_000
     spare_pause: float = 0.0
-    """The interval at which entries are sent to peers that the quorum does not need, while only one entry is
-    uncommitted. With 0, every peer gets each entry at once."""
+    """How many seconds the leader may delay sending entries to followers that it does not need for a quorum.
+
+    The delay applies only while a single entry is uncommitted. With 0, every follower gets each entry at once.
+    """
     priorities: Mapping[str, int] = field(factory=dict, hash=False)
-    """Preferred leaders by node id, higher first; 0 for nodes that are not named."""
+    """Leadership priority by node id. A node with a higher value is preferred as leader. Unlisted nodes have priority
+    0."""
     preferred_after: float = 30.0
-    """How long after an election, membership change or failed transfer a leader waits before it transfers leadership to
-    a peer of higher priority."""
+    """How many seconds the group must be stable before the leader transfers leadership to a peer of higher priority. An
+    election, a membership change or a failed transfer restarts the wait."""
 
     def __attrs_post_init__(self) -> None:
         if self.election_timeout_min < 5 * self.heartbeat:

@@ -44,11 +44,14 @@ def members_by_index(configs: Sequence[Entry]) -> list[tuple[int, Members]]:
 
 
 class Configuration:
-    """The current configuration as one node sees it. Attributes are read-only, except `is_removal_known`.
+    """The current members of the Raft group, as one node sees them.
 
-    `peers` are the other members, and `voting_peers` the other voters. `open_index` is the index of the current CONFIG
-    entry while it is uncommitted, else 0. `is_removal_known` is set when a voter reports that this node was removed,
-    and cleared by a message from a leader. Raises LocalError if there is no voter or `configs` are out of order.
+    - `peers` are the members other than this node, and `voting_peers` are the voters among them.
+    - `open_index` is the log index of the latest membership change while that change is uncommitted, else 0.
+    - `is_removal_known` is True once a voter has reported that this node was removed from the group. A message from a
+      leader resets it. This is the only attribute that callers may set.
+
+    Raises LocalError if there is no voter, or if `configs` are not in ascending index order.
     """
 
     __slots__ = (
@@ -89,7 +92,8 @@ class Configuration:
         self._refresh(commit_index)
 
     def truncate(self, from_index: int, commit_index: int) -> bool:
-        """Handle a truncation of the log. Returns True if it restores an earlier configuration (dissertation 4.1)."""
+        """Undo the membership changes at `from_index` and later, because the log was truncated there (Raft dissertation
+        4.1). Returns True if any change was undone."""
         if not self.history.truncate(from_index):
             return False
         self._refresh(commit_index)
@@ -101,9 +105,10 @@ class Configuration:
         self.open_index = 0
 
     def may_campaign(self, commit_index: int) -> bool:
-        """Return whether this node may campaign, which requires that it is a voter or that its removal is uncommitted.
+        """Return whether this node may start an election.
 
-        Until the removal commits, the group may need this node's log to elect a leader (dissertation 4.2.2).
+        True for a voter, and for a removed node whose removal is not yet committed. Until that commit, the group may
+        need the removed node's log to elect a leader (Raft dissertation 4.2.2).
         """
         was_voter = bool(self.open_index) and self._node_id in self.history.at(commit_index).voters
         return (self.is_voter or was_voter) and not self.is_removal_known
@@ -125,10 +130,11 @@ class Configuration:
         has_caught_up: Callable[[str], bool],
         is_alive: Callable[[str], bool],
     ) -> str | None:
-        """Return why a leader must not append these CONFIG entries now, or None if it may.
+        """Return the reason why the leader must reject the membership changes `configs` now, or None if they are
+        allowed.
 
-        `has_caught_up` and `is_alive` take a peer's node id. `is_noop_committed` says whether the leader has committed
-        the no-op entry of its term.
+        `is_noop_committed` says whether the leader has committed the no-op entry that starts its term. `has_caught_up`
+        and `is_alive` are predicates that take a peer's node id.
         """
         if len(configs) > 1:
             return "one change of members at a time"

@@ -1,4 +1,8 @@
-"""The outputs of the Raft core. The driver performs the effects of a step in order, before the next step."""
+"""Effects: the actions that the Raft core asks for, such as writing entries or sending a message.
+
+The core does no I/O itself. `Raft.step` returns effects, and its caller (the driver) performs them in order before
+calling `step` again.
+"""
 
 from __future__ import annotations
 
@@ -12,14 +16,16 @@ from dledger.core.types import Entry, Role
 
 
 class SaveHardState(msgspec.Struct, frozen=True):
-    """Persist term and vote, then step `HardStateSaved`. Until then the core holds back its outgoing messages."""
+    """Tells the caller to persist term and vote, and then to pass `HardStateSaved` to `Raft.step`. Until then, the Raft
+    core holds back its outgoing messages."""
 
     term: int
     vote: str | None
 
 
 class Append(msgspec.Struct, frozen=True):
-    """Write these entries unchanged at their positions. The driver reports progress with `Written` and `Durable`."""
+    """Tells the caller to append these entries to the log, unchanged. The caller reports its progress to the Raft core
+    with the events `Written` and `Durable`."""
 
     entries: Sequence[Entry]
 
@@ -53,7 +59,8 @@ class RoleChanged(msgspec.Struct, frozen=True):
 
 
 class NoopNeeded(msgspec.Struct, frozen=True):
-    """This node is the leader of `term`. The driver must propose a NOOP entry before any other (Raft 5.4.2, 8)."""
+    """This node has become the leader of `term`. The caller must now propose a no-op entry, before any other entry
+    (Raft 5.4.2, 8)."""
 
     term: int
 
@@ -75,17 +82,20 @@ class TransferEnded(msgspec.Struct, frozen=True):
 
 
 class Recovered(msgspec.Struct, frozen=True):
-    """This node is no longer recovering from a possible loss of entries, so its vote counts normally again.
+    """This node has left the recovering state, so its vote counts normally again.
 
-    Either a leader or an election has confirmed the node's log, or the operator has accepted the loss.
+    A node is recovering while it may have lost entries that it acknowledged. The state ends when the node catches up
+    with a leader or wins an election, or when the operator accepts the loss.
     """
 
     term: int
 
 
 class NoLongerNew(msgspec.Struct, frozen=True):
-    """A newly formatted node has learned whether its group already has a log. If the group has one, `recovering` is
-    True, and the node must catch up before its vote counts normally."""
+    """A node that started with an empty data directory has learned whether its group already has a log.
+
+    If the group has a log, `recovering` is True: the node must catch up with a leader before its vote counts normally.
+    """
 
     recovering: bool
 
@@ -99,18 +109,22 @@ class ReadReady(msgspec.Struct, frozen=True):
 
 
 class ReadRefused(msgspec.Struct, frozen=True):
-    """This node cannot confirm its leadership for the read `token`. The caller should retry on the leader."""
+    """The linearizable read identified by `token` is rejected, because this node cannot confirm that it is the leader.
+    The caller should retry on the leader."""
 
     token: int
     reason: str
 
 
 class MembersChanged(msgspec.Struct, frozen=True):
-    """The current configuration is now that of CONFIG entry `index` (0 for the initial members).
+    """The group's membership has changed. `index` is the log index of the CONFIG entry that now applies, or 0 for the
+    initial members.
 
-    Emitted when the entry is appended or a truncation restores an older one, and again with `is_committed` when it
-    commits. Keep former members connected until the commit: a removed leader still needs this node's replies, and a
-    truncation may undo the removal.
+    This effect is emitted when a CONFIG entry is appended, and when a log truncation restores an older configuration.
+    It is emitted again, with `is_committed` set, when the entry commits.
+
+    The caller must stay connected to removed members until the commit. A removed leader still needs this node's
+    replies, and a truncation may undo the removal.
     """
 
     index: int
@@ -119,9 +133,11 @@ class MembersChanged(msgspec.Struct, frozen=True):
 
 
 class NeedSegments(msgspec.Struct, frozen=True):
-    """`leader` replicates only the entries from `first_index` on. Earlier ones must be fetched as whole segments.
+    """This follower is too far behind, and must fetch the entries before `first_index` as whole segment files. `leader`
+    will replicate only the entries from `first_index` on.
 
-    Emitted for the first offer of a term and whenever `first_index` changes, even if a fetch is already running.
+    This effect is emitted for the leader's first `SegmentsOffer` of a term, and again whenever `first_index` changes,
+    even if a fetch is already running.
     """
 
     leader: str

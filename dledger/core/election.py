@@ -20,10 +20,10 @@ SPLIT_VOTE_DELAY_MAX = 0.20
 
 
 def is_up_to_date(last_term: int, last_index: int, than_term: int, than_index: int) -> bool:
-    """Return whether a log is at least as up to date as another: by last term, then by last index (Raft 5.4.1).
+    """Return whether one log is at least as up to date as a second log (Raft 5.4.1).
 
-    `last_term` and `last_index` describe the last entry of the first log, `than_term` and `than_index` that of the
-    other.
+    The first log ends with the entry (`last_term`, `last_index`), and the second with (`than_term`, `than_index`).
+    Terms are compared first, then indexes.
     """
     return (last_term, last_index) >= (than_term, than_index)
 
@@ -31,12 +31,12 @@ def is_up_to_date(last_term: int, last_index: int, than_term: int, than_index: i
 class Ballot:
     """Counts the replies of one pre-vote or vote round, once per voter.
 
-    A *recovering* voter may have lost entries that it acknowledged, for example in a power failure, and so may vote for
-    a candidate that lacks a committed entry. Its vote counts only in a unanimous election, which guarantees that the
-    most up-to-date log wins.
+    A *recovering* voter is one that may have lost entries that it acknowledged, for example in a power failure. Such a
+    voter might vote for a candidate that lacks a committed entry. Its vote therefore counts only if all voters vote for
+    the candidate, which guarantees that the most up-to-date log wins.
 
-    `ticket` identifies the leadership transfer that started this election, and is 0 in an ordinary election.
-    `saw_leader` is set if a voter rejected because it has a live leader.
+    `ticket` is the id of the leadership transfer that started this election, or 0 in an ordinary election. `saw_leader`
+    is True if a voter rejected the request because that voter still has a live leader.
     """
 
     __slots__ = ("_granted", "_recovering", "_refused", "_voters", "saw_leader", "ticket")
@@ -78,10 +78,10 @@ class Ballot:
 
 
 class ElectionTimer:
-    """The election timer: one deadline, with a method for each event that moves it.
+    """The Raft election timer. It holds the deadline at which this node starts its next election.
 
-    The random part of each delay is multiplied by `share` (at most 1), so that a node with a higher priority campaigns
-    sooner (see `transfer.jitter_share`).
+    The random part of each timeout is multiplied by the attribute `share` (at most 1). A node with a higher leadership
+    priority has a smaller `share`, and so campaigns sooner (see `transfer.jitter_share`).
     """
 
     __slots__ = ("_config", "_has_held_back", "_rng", "_timeout", "_vote_seconds", "deadline", "share")
@@ -110,7 +110,8 @@ class ElectionTimer:
         self._vote_seconds = self._config.round_timeout
 
     def fire_within(self, now: float, latest: float, earliest: float = 0.0) -> None:
-        """Campaign after `earliest` to `latest` seconds instead of a whole timeout."""
+        """Schedule the next campaign after a random delay of `earliest` to `latest` seconds, instead of a full election
+        timeout."""
         span = latest - earliest
         self.deadline = now + self._rng.uniform(earliest, earliest + span * self.share)
         self._has_held_back = False
@@ -120,8 +121,11 @@ class ElectionTimer:
         self.fire_within(now, SPLIT_VOTE_DELAY_MAX, SPLIT_VOTE_DELAY_MIN)
 
     def hurry(self, now: float, *, has_rivals: bool) -> None:
-        """Campaign soon, because a node with a less up-to-date log has started a pre-vote. If a third node could
-        campaign too (`has_rivals`), a short random delay is added."""
+        """Make this node campaign soon, because another node with a less up-to-date log has started a pre-vote.
+
+        `has_rivals` means that a third node could campaign too. A short random delay is then added to avoid a split
+        vote.
+        """
         latest = self._config.peer_lost_jitter_max if has_rivals else 0.0
         self.deadline = min(self.deadline, now + self._rng.uniform(0.0, latest))
 
@@ -142,10 +146,11 @@ class ElectionTimer:
         self._has_held_back = True
 
     def hold_back(self, now: float) -> None:
-        """Postpone this follower's campaign briefly, so that the candidate to which it granted a pre-vote can win.
+        """Briefly postpone this follower's own campaign after it has granted a pre-vote, so that the other candidate
+        can win.
 
-        The campaign is postponed at most once per election timeout, so a candidate that never wins cannot block this
-        node forever.
+        This happens at most once per election timeout. Otherwise a candidate that never wins could keep this node from
+        ever campaigning.
         """
         if self._has_held_back:
             return

@@ -8,7 +8,7 @@ class CoreError(Exception):
 
 
 class LocalError(CoreError):
-    """The local caller made an invalid request of the core. No state was changed."""
+    """The code that drives the Raft core passed it an invalid event or argument. The core's state is unchanged."""
 
 
 class RemoteError(CoreError):

@@ -1,7 +1,8 @@
-"""The inputs of the Raft core. Every event carries `now` in monotonic seconds, because the core has no clock.
+"""Events: the inputs of the Raft core. Every event carries `now` in monotonic seconds, because the core has no clock.
 
-In each iteration the driver steps the events that have arrived, and `IterationEnd` last. Append messages and their
-replies are sent only on `IterationEnd` and `Tick`, so that one iteration's work shares one message per peer.
+The caller (the driver) works in iterations. In each one, it passes all pending events to `Raft.step`, followed by
+`IterationEnd`. The core sends AppendEntries messages and their replies only on `IterationEnd` and `Tick`, so that each
+peer gets one message for the whole iteration.
 """
 
 from __future__ import annotations
@@ -15,8 +16,10 @@ from dledger.core.types import Entry
 
 
 class Tick(msgspec.Struct, frozen=True):
-    """A timer event, due at `Raft.deadline`. Extra ticks are harmless. Pass received messages to `step` before a
-    tick."""
+    """Tells the Raft core to check its timers. Due at `Raft.deadline`; extra ticks are harmless.
+
+    Pass all received messages to `Raft.step` before a tick.
+    """
 
     now: float
 
@@ -34,9 +37,10 @@ class Receive(msgspec.Struct, frozen=True):
 
 
 class Written(msgspec.Struct, frozen=True):
-    """Every entry up to `index`, whose term is `term`, is in the page cache.
+    """Reports that the log has been written to the page cache up to entry `index`. `term` is the term of that entry.
 
-    The driver must not report entries that were truncated after their write began. The core checks `term` to be sure.
+    The caller must not report entries that were truncated after their write began. As a safeguard, the Raft core
+    compares `term` with its own log.
     """
 
     now: float
@@ -61,15 +65,16 @@ class HardStateSaved(msgspec.Struct, frozen=True):
 
 
 class Propose(msgspec.Struct, frozen=True):
-    """Propose already framed entries on the leader. Results in one `Append` or one `Refused` for all of them."""
+    """Asks the leader to append `entries`, which are already encoded. The Raft core accepts or rejects them together,
+    with one `Append` or one `Refused` effect."""
 
     now: float
     entries: Sequence[Entry]
 
 
 class PeerLost(msgspec.Struct, frozen=True):
-    """The connection to `peer` is lost. `hard` means that an immediate reconnect was refused, so the process is
-    gone."""
+    """The connection to `peer` is lost. `hard` is True if an immediate reconnect was refused, which shows that the
+    peer's process is dead."""
 
     now: float
     peer: str
@@ -84,10 +89,12 @@ class PeerUp(msgspec.Struct, frozen=True):
 
 
 class DiskState(msgspec.Struct, frozen=True):
-    """The disk's health has changed. A node whose disk fails or stalls (not `ok`) neither leads nor campaigns.
+    """Reports a change in the health of this node's disk.
 
-    `has_space` is False if the disk is nearly full or was unhealthy recently. A leader then transfers leadership to a
-    node with free space, if there is one, so `has_space` must not flap.
+    `ok` is False if the disk has failed or stalled. The node then neither leads nor campaigns.
+
+    `has_space` is False if the disk is nearly full or was recently unhealthy. A leader then transfers leadership to a
+    node with free space, if there is one. The caller must not toggle `has_space` often, or leadership would flap.
     """
 
     now: float
@@ -107,7 +114,8 @@ class ReadIndex(msgspec.Struct, frozen=True):
 
 
 class AcceptLoss(msgspec.Struct, frozen=True):
-    """The operator accepts a possible loss of entries (`raft recover --accept-loss`), so the node stops recovering."""
+    """The operator has accepted that this node may have lost acknowledged entries (`raft recover --accept-loss`). The
+    node's vote then counts normally again."""
 
     now: float
 

@@ -1,4 +1,4 @@
-"""A follower's replication state: how much of its log matches the leader's, and which reply is due."""
+"""A follower's replication state: how much of its log matches the leader's, and what it must reply to the leader."""
 
 from __future__ import annotations
 
@@ -11,10 +11,11 @@ NEVER = float("-inf")
 class FollowerState:
     """A follower's replication state in the current term.
 
-    `verified_index` is the highest entry known to match the leader's log (rabbitmq/ra#508), and `leader_commit` the
-    highest commit index received. `heard_at` is the time of the leader's last message, valid only while there is a
-    leader. `segments_from` is the first entry that the leader will replicate if it has told this node to fetch the
-    earlier ones as whole segments, else 0.
+    - `verified_index` is the index of the last entry known to match the leader's log (rabbitmq/ra#508).
+    - `leader_commit` is the highest commit index received from the leader.
+    - `heard_at` is the time of the leader's last message. It is valid only while there is a leader.
+    - `segments_from` is normally 0. Otherwise, the leader has told this node to fetch the entries before this index as
+      whole segment files.
     """
 
     __slots__ = (
@@ -45,10 +46,10 @@ class FollowerState:
         self._marks = (0, 0)
 
     def accept(self, message: Append, verified: int, is_due: bool) -> None:
-        """Record an Append that passed the consistency check. This log now matches the leader's up to index `verified`.
+        """Record an AppendEntries message that passed the consistency check.
 
-        If `is_due`, the reply is sent at the end of this driver iteration. Otherwise it is sent once the entries are
-        written.
+        `verified` is the index up to which this node's log now matches the leader's. If `is_due` is True, the reply to
+        the leader does not wait for the disk. Otherwise the reply is sent once the entries are written.
         """
         self._seq = message.seq
         self._is_match = True
@@ -70,10 +71,12 @@ class FollowerState:
         self._is_due = True
 
     def reply(self, term: int, log: RaftLog, sync: bool, is_fit: bool) -> AppendReply | None:
-        """Return one reply that covers all Appends so far, or None if there is nothing new to report.
+        """Return one reply to the leader that covers all AppendEntries messages so far, or None if there is nothing new
+        to report.
 
-        With `sync` (flush = "sync"), a reply is due when more entries are on stable storage. Otherwise it is due when
-        more are in the page cache. `is_fit` tells the leader whether this node's disk is healthy enough for it to lead.
+        If `sync` is True (flush = "sync"), entries are reported once they are on stable storage. Otherwise they are
+        reported once they are in the page cache. `is_fit` is passed on to the leader, and says whether this node's disk
+        is healthy enough to take over leadership.
         """
         if not self._seq:
             return None

@@ -1,7 +1,7 @@
 """The interface through which the Raft core reads the log, and an in-memory implementation.
 
-The core never reads a disk. It looks entries up in a `LogView`, and tracks the last entry itself. The view must reflect
-a step's `Append` and `Truncate` effects before the next step, even if the bytes have not reached the disk.
+The core never reads a disk. It looks entries up in a `LogView`. When `Raft.step` returns an `Append` or `Truncate`
+effect, the view must show that change before the next call of `step`, even if the change has not reached the disk.
 """
 
 from __future__ import annotations
@@ -17,34 +17,41 @@ class LogView(Protocol):
 
     @property
     def first_index(self) -> int:
-        """The first retained entry: 1 if nothing was trimmed, `last_index + 1` if nothing is retained."""
+        """The index of the oldest entry still in the log. It is 1 if no entry was ever deleted, and `last_index + 1` if
+        the log is empty."""
 
     @property
     def last_index(self) -> int: ...
 
     @property
     def last_term(self) -> int:
-        """The term of the last *stored* entry. Elections must compare this term, or an outdated log could win
-        (dledger#52)."""
+        """The term of the last entry stored in the log. Elections must compare this term, or a node with an outdated
+        log could win (dledger#52)."""
 
     @property
     def position_end(self) -> int:
-        """The log position just after the last entry."""
+        """The byte offset in the log just after the last entry."""
 
     def term_at(self, index: int) -> int | None:
-        """Return the term of an entry in `first_index - 1 .. last_index` (0 at index 0), else None."""
+        """Return the term of entry `index`, or None if `index` is outside `first_index - 1` to `last_index`. Index 0
+        has term 0."""
 
     def head_crc_at(self, index: int) -> int | None:
-        """Return the chained checksum of an entry in `first_index - 1 .. last_index` (0 at index 0), else None."""
+        """Return the header checksum of entry `index`. It includes the previous entry's checksum, so it identifies the
+        whole log up to this entry.
+
+        Returns 0 for index 0, and None if `index` is outside `first_index - 1` to `last_index`.
+        """
 
     def position_of(self, index: int) -> int | None:
-        """Return the log position of an entry in `first_index .. last_index`, else None."""
+        """Return the byte offset in the log at which entry `index` starts, or None if the entry is not in the log."""
 
     def entries(self, from_index: int, max_bytes: int) -> Sequence[Entry]:
-        """Return entries from `from_index` on, up to `max_bytes` of frames, but at least one if it exists.
+        """Return the entries from `from_index` on, up to a total size of `max_bytes`. The first entry is returned even
+        if it is larger.
 
-        On a leader the result may be empty while the entries are being read from disk. The core asks again at the next
-        `IterationEnd`.
+        On a leader, the result may be empty while the entries are being read from disk in the background. The Raft core
+        then asks again on the next `IterationEnd` event.
         """
 
 

@@ -187,10 +187,10 @@ def _addresses(value: object) -> dict[str, Address]:
 
 
 class ConfigHistory:
-    """The recent configurations of a log: the last few committed ones and all uncommitted ones.
+    """The recent membership configurations of a Raft group: the last few committed ones and all uncommitted ones.
 
-    `known` are the CONFIG entries found at startup, in the log or a checkpoint. `bootstrap` is the configuration before
-    the first of them. Raises LocalError unless their indexes ascend.
+    `known` lists the configurations found at startup in the log or a checkpoint, as (log index, members). `bootstrap`
+    is the configuration that preceded them. Raises LocalError if the indexes in `known` do not ascend.
     """
 
     __slots__ = ("_configs",)
@@ -219,8 +219,10 @@ class ConfigHistory:
         return next((members for at, members in reversed(self._configs) if at <= index), self._configs[0][1])
 
     def latest(self, index: int) -> tuple[int, Members] | None:
-        """Return (index, members) of the last CONFIG entry up to `index`, or None if it is no longer known.
-        Thread-safe."""
+        """Return the configuration that applied at log index `index`, as (index of its CONFIG entry, members).
+
+        Returns None if that configuration is too old to be remembered. Thread-safe.
+        """
         return next((config for config in reversed(list(self._configs)) if config[0] <= index), None)
 
     def append(self, index: int, members: Members) -> None:
@@ -234,8 +236,8 @@ class ConfigHistory:
         return self.index != before
 
     def settle(self, commit_index: int) -> None:
-        """Drop old configurations that a committed one has replaced, except the last few, which a checkpoint in
-        progress may still need."""
+        """Forget old configurations that have been replaced by a committed one. The last few are kept, because a
+        checkpoint that is being written may still need them."""
         while (
             len(self._configs) > REPLACED_CONFIGS_KEPT + 1
             and self._configs[REPLACED_CONFIGS_KEPT + 1][0] <= commit_index

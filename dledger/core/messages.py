@@ -24,10 +24,14 @@ class PreVote(msgspec.Struct, frozen=True):
 
 
 class PreVoteReply(msgspec.Struct, frozen=True):
-    """The reply to a PreVote. `term` is the voter's own term, and `proposed` the term of the request.
+    """The reply to a PreVote.
 
-    `has_leader` means that the voter has a live leader. `recovering` is as in `VoteReply`. `removed` means that a
-    committed CONFIG entry excludes the requester, which should stop campaigning until a leader contacts it.
+    - `term` is the voter's own term, and `proposed` is the term from the request.
+    - `has_leader` means that the voter has a live leader.
+    - `recovering` means that the voter may have lost acknowledged entries, so its vote counts only in a unanimous
+      election.
+    - `removed` means that the requester's removal from the group is committed. The requester should stop campaigning
+      until a leader contacts it.
     """
 
     term: int
@@ -57,10 +61,10 @@ class VoteReply(msgspec.Struct, frozen=True):
 
 
 class Append(msgspec.Struct, frozen=True):
-    """AppendEntries (Raft 5.3), or a heartbeat if it has no entries. It always identifies the preceding entry,
-    including its chained checksum.
+    """Raft's AppendEntries request (Raft 5.3). Without entries, it is a heartbeat.
 
-    `seq` numbers the leader's messages to this peer within the term.
+    Even a heartbeat carries the index, term and checksum of the preceding log entry, for the consistency check. `seq`
+    is a sequence number that counts the leader's messages to this follower within the term.
     """
 
     term: int
@@ -73,12 +77,13 @@ class Append(msgspec.Struct, frozen=True):
 
 
 class AppendReply(msgspec.Struct, frozen=True):
-    """A follower's reply to all Appends up to `seq` of this term. `seq` is 0 if the reply only tells a stale leader the
-    newer term.
+    """A follower's reply to all of this term's AppendEntries messages up to the sequence number `seq`.
 
-    If `ok`, the consistency check passed. `written` and `durable` are then the last entries that match the leader's log
-    and are in the page cache and on stable storage, respectively. If not `ok`, `hint_index` and `hint_term` name the
-    last entry that could still match.
+    If `ok` is True, the consistency check passed. `written` is then the index up to which the follower has the leader's
+    entries in its page cache, and `durable` the index up to which it has them on stable storage. If `ok` is False,
+    `hint_index` and `hint_term` identify the follower's last entry that could still match the leader's log.
+
+    `seq` is 0 if the reply only informs a stale leader of the newer term.
     """
 
     term: int
@@ -93,9 +98,11 @@ class AppendReply(msgspec.Struct, frozen=True):
 
 
 class SegmentsOffer(msgspec.Struct, frozen=True):
-    """Tells a peer to fetch whole segments, because the leader replicates only the entries from `first_index` on.
+    """Tells a follower that is far behind to fetch the entries before `first_index` as whole segment files. The leader
+    will replicate only the entries from `first_index` on.
 
-    The offer also serves as a heartbeat. The peer replies with a rejecting `AppendReply` whose hint is its last entry.
+    This message also serves as a heartbeat. The follower responds with an `AppendReply` that has `ok=False` and gives
+    the follower's last entry in `hint_index` and `hint_term`.
     """
 
     term: int

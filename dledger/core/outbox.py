@@ -1,4 +1,5 @@
-"""Collects the effects of a step, and holds back messages until term and vote are durable."""
+"""Collects the output of one `Raft.step` call, and holds back outgoing messages until the node's term and vote are
+durable."""
 
 from __future__ import annotations
 
@@ -8,9 +9,10 @@ from dledger.core.messages import Message
 
 
 class Outbox:
-    """The effects of the current step, and the messages that wait until term and vote are on stable storage.
+    """Collects the effects (actions for the caller) that the current `Raft.step` call will return.
 
-    `effects` starts empty in every step. `is_unsaved` is True until the current term and vote have been saved.
+    `effects` starts empty in every step. `is_unsaved` is True while the node's current term and vote are not yet on
+    stable storage. During that time, outgoing messages are held back.
     """
 
     __slots__ = ("_held", "effects", "is_save_wanted", "is_unsaved")
@@ -22,30 +24,36 @@ class Outbox:
         self._held: dict[tuple[str, type], fx.Send] = {}
 
     def send(self, peer: str, message: Message) -> None:
-        """Emit a message, or hold it until term and vote are durable, since every message carries the term (Raft 5.1,
-        figure 2)."""
+        """Send `message` to `peer`, or hold it back if the node's term and vote are not yet durable.
+
+        Every message carries the term, and a peer must not see a term that a crash could undo (Raft 5.1, figure 2).
+        """
         if self.is_unsaved:
             self._held[peer, type(message)] = fx.Send(peer, message)
         else:
             self.effects.append(fx.Send(peer, message))
 
     def want_save(self) -> None:
-        """Record that term or vote have changed. They are saved once, at the end of the step, so adopting a term and
-        voting in it take one write."""
+        """Record that the node's term or vote has changed and must be saved.
+
+        The save is requested once, at the end of `Raft.step`. Adopting a new term and voting in that term thus need
+        only one disk write.
+        """
         self.is_unsaved = True
         self.is_save_wanted = True
 
     def save(self, term: int, vote: str | None) -> None:
-        """Emit `SaveHardState` ahead of all other effects of the step."""
+        """Ask the caller of `Raft.step` to persist `term` and `vote`, before it performs the step's other effects."""
         self.is_save_wanted = False
         self.effects.insert(0, fx.SaveHardState(term, vote))
 
     def release(self) -> None:
-        """Emit the held messages, now that term and vote are durable."""
+        """Send the messages that were held back while the node's term and vote were being saved."""
         self.is_unsaved = False
         self.effects.extend(self._held.values())
         self._held.clear()
 
     def drop_held(self) -> None:
-        """Drop the held messages, because a newer term has begun."""
+        """Discard the messages that were waiting for the term and vote to be saved. They are obsolete once a newer term
+        has begun."""
         self._held.clear()

@@ -8,11 +8,13 @@ from dledger.core.transitions import PEER_TRANSITIONS, PeerCause, PeerState
 
 
 class Progress:
-    """The replication progress of one peer, kept by the leader for one term.
+    """The replication progress of one follower, kept by the leader for one term.
 
-    `next_index` advances with each send, and moves back only on a rejection. `written` and `durable` are the last
-    matching entries in the peer's page cache and on its stable storage. Replies with a sequence number up to
-    `stale_seq` are ignored, because they predate a rejection or belong to an old connection (copycat#29).
+    - `next_index` is the next entry to send. It advances with each send, and moves back on a rejection.
+    - `written` is the index up to which the follower has the leader's entries in its page cache.
+    - `durable` is the index up to which the follower has them on stable storage.
+    - `stale_seq` is the highest message sequence number whose reply is ignored. Those messages were sent before a
+      rejection or on an old connection (copycat#29).
     """
 
     __slots__ = (
@@ -73,9 +75,11 @@ class Progress:
         self.prev_crc = 0
 
     def change(self, cause: PeerCause) -> None:
-        """Change the peer's replication state in response to `cause`, as listed in `PEER_TRANSITIONS`.
+        """Move the peer to its next replication state (PROBE, REPLICATE or SEGMENTS), which `PEER_TRANSITIONS` gives
+        for `cause`.
 
-        Unless the logs were just found to match (MATCHED), also forget the in-flight messages and ignore their replies.
+        For every cause except MATCHED, the leader also forgets its in-flight messages to the peer and will ignore their
+        replies.
         """
         self.state = PEER_TRANSITIONS[self.state][cause]
         if cause is not PeerCause.MATCHED:
@@ -91,9 +95,10 @@ class Progress:
         self.inflight_bytes += nbytes
 
     def note_replied(self, seq: int) -> None:
-        """Remove the messages up to sequence number `seq` from the in-flight window.
+        """Record that the peer has replied to message number `seq`, so that this message and all earlier ones are no
+        longer in flight.
 
-        A connection delivers messages in order, so one reply covers all earlier ones.
+        One reply covers the earlier messages because a connection delivers messages in order.
         """
         inflight = self.inflight
         while inflight and inflight[0][0] <= seq:

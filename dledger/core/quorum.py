@@ -13,6 +13,10 @@ def majority(voters: int) -> int:
 
 
 def quorum_mark(marks: Iterable[Mark]) -> Mark:
-    """Return the highest value that a majority has reached, given one value (an index or a time) per voter."""
+    """Return the highest value that a majority of the voters has reached.
+
+    `marks` has one value per voter, such as its last log index or the time of its last reply. For [5, 7, 9] the result
+    is 7.
+    """
     ordered = sorted(marks, reverse=True)
     return ordered[len(ordered) // 2]

@@ -136,10 +136,15 @@ if TYPE_CHECKING:
 class Raft:
     """The Raft state machine of one node. Public attributes are read-only.
 
-    `voters` are the initial members. `configs` are the CONFIG entries in the log, in ascending order, preceded by the
-    last trimmed one. `hard_state` and `log` come from stable storage. `commit_index` is any index known to be
-    committed. `recovering` means that the node may have lost acknowledged entries, and `is_new` that it is newly
-    formatted. Raises LocalError if there is no voter or the CONFIG entries do not fit the log.
+    - `voters` are the group's initial members.
+    - `hard_state` (term and vote) and `log` come from stable storage.
+    - `configs` are the log's membership changes (CONFIG entries), oldest first. If retention has deleted any, the last
+      deleted one comes first.
+    - `commit_index` is any index known to be committed.
+    - `recovering` means that the node may have lost entries that it acknowledged.
+    - `is_new` means that the node's data directory is newly formatted.
+
+    Raises LocalError if there is no voter or `configs` do not fit the log.
     """
 
     def __init__(
@@ -210,8 +215,8 @@ class Raft:
 
     @property
     def accepts_proposals(self) -> bool:
-        """Whether this node is the leader and no leadership transfer is in progress. The first proposal must be the
-        no-op."""
+        """Whether this node is the leader and no leadership transfer is in progress. A new leader's first proposal must
+        be a no-op entry."""
         return self.role is Role.LEADER and self._transfers.transfer is None
 
     @property
@@ -241,8 +246,11 @@ class Raft:
         return self._replication.progress
 
     def is_waiting_for(self, peer: str) -> bool:
-        """Return whether commits may depend on `peer` catching up: it is a voter, and too few voters are caught up to
-        form a quorum. Always False on a non-leader."""
+        """Return whether this leader may be unable to commit until `peer` has caught up.
+
+        That is the case if `peer` is a voter, and the voters that are caught up are too few for a quorum. Always False
+        if this node is not the leader.
+        """
         membership = self.membership
         if not self.is_leader or peer not in membership.voting_peers:
             return False
@@ -273,10 +281,10 @@ class Raft:
         return self._heartbeat_due
 
     def step(self, event: Event) -> list[Effect]:
-        """Process one event and return the effects to perform, in order.
+        """Process one event, and return the effects (such as writes and sends) that the caller must perform in order.
 
-        Raises RemoteError for an invalid message of a peer, and LocalError for an invalid event of the driver. Both
-        leave the state unchanged. After `Fatal`, every step returns no effects.
+        Raises RemoteError for an invalid message from a peer, and LocalError for an invalid event from the caller. Both
+        leave the state unchanged. Once a `Fatal` effect has been returned, all later calls return no effects.
         """
         if self.failed is not None:
             return []
@@ -344,7 +352,8 @@ class Raft:
             self._outbox.effects.append(fx.RoleChanged(self.role, self.term, self.leader, cause.value))
 
     def _enter_term(self, term: int, vote: str | None) -> None:
-        """Adopt a new term and vote, have them saved, and drop the messages and follower state of the old term."""
+        """Adopt a new term and vote, and request that they be saved. Drop the old term's unsent messages and follower
+        state."""
         self.term = term
         self.vote = vote
         self._outbox.want_save()
@@ -645,10 +654,11 @@ class Raft:
         self._tally_round(now)
 
     def _receive_vote(self, now: float, peer: str, message: msg.Vote) -> None:
-        """Reply to a vote request (Raft 5.2, 5.4.1), after adopting a higher term.
+        """Reply to a vote request (Raft 5.2, 5.4.1), after adopting the candidate's term if it is higher.
 
-        A live leader is a reason to reject only if the candidate is not a voter (dissertation 4.2.3). Membership is not
-        checked otherwise, because this node's configuration may be outdated (dissertation 4.1).
+        If this node has a live leader, it rejects a candidate that is not a voter, except during a leadership transfer
+        (dissertation 4.2.3). In all other cases the candidate's membership is not checked, because this node's
+        configuration may be outdated (dissertation 4.1).
         """
         self._recover_if_new_and_behind(now, message)
         if peer not in self.membership.voters and not message.ticket and self._has_live_leader(now):
@@ -907,10 +917,10 @@ class Raft:
                 self._confirm_reads()
 
     def _begin_read_round(self, now: float) -> None:
-        """Send heartbeats to confirm leadership for all waiting reads.
+        """Send a round of heartbeats to confirm that this node is still the leader, for all waiting linearizable reads.
 
-        Does nothing until the no-op is committed, because the commit index may lag behind acknowledged entries until
-        then (Raft 5.4.2).
+        Does nothing until the leader has committed the no-op entry that starts its term. Before that, its commit index
+        may not cover all acknowledged entries (Raft 5.4.2).
         """
         if not self._reads.is_round_due or not self._is_noop_committed:
             return

@@ -1,6 +1,8 @@
-"""The core's view of the log: its last, written, durable and commit indexes, and the log matching rules (Raft 5.3).
+"""The Raft core's view of the log: its last, written, durable and commit indexes, and the log matching rules (Raft
+5.3).
 
-`RaftLog` wraps a `LogView`, which reflects only earlier steps, and adds the changes of the current step.
+The underlying `LogView` shows an append or a truncation only after `Raft.step` has returned. `RaftLog` wraps that view,
+and also tracks the changes made during the current step.
 """
 
 from __future__ import annotations
@@ -82,10 +84,11 @@ class RaftLog:
         return low, 0 if low_term is None else low_term
 
     def has_predecessor(self, message: Append) -> bool:
-        """Return whether the log contains the entry that precedes the message's entries (the consistency check, Raft
-        5.3).
+        """Run Raft's consistency check (Raft 5.3): return whether this log has the entry that precedes the entries in
+        `message`.
 
-        Raises SafetyViolation if the message contradicts a committed entry, or only the checksum differs.
+        Raises SafetyViolation if the message contradicts a committed entry, or if the local entry has the expected
+        index and term but a different checksum.
         """
         index = message.prev_index
         term: int | None = self.last_term
@@ -108,10 +111,13 @@ class RaftLog:
         return True
 
     def compare(self, entries: Sequence[Entry]) -> tuple[int, bool]:
-        """Return how many of the leader's `entries` are already in the log, and whether the next one conflicts (Raft
-        5.3).
+        """Compare the leader's `entries` with the local log (Raft 5.3).
 
-        Raises SafetyViolation for an entry with the same term but another checksum, which indicates corruption.
+        Returns (count, has_conflict). The first `count` entries are already in the log. `has_conflict` is True if the
+        log has an entry of another term in place of the next one.
+
+        Raises SafetyViolation if two entries have the same index and term but different checksums, which indicates
+        corruption.
         """
         known = 0
         for entry in entries:

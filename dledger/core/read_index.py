@@ -35,24 +35,31 @@ class ReadRounds:
         self.waiting += 1
 
     def begin(self, commit_index: int, sent: Mapping[str, int]) -> None:
-        """Start a heartbeat round for the waiting reads. `sent` has the last sequence number sent to each peer; only
-        replies to later messages confirm the round."""
+        """Start a round of heartbeats that confirms leadership for the waiting reads.
+
+        `sent` maps each peer to the sequence number of the last message sent to it so far. Only replies to later
+        messages count as confirmation.
+        """
         self._confirming, self._gathering = self._gathering, []
         self._index = commit_index
         self._sent = sent
 
     def begin_again(self) -> None:
-        """Abandon the current heartbeat round and requeue its reads. Called when the voters change, because the peers
-        already asked may no longer form a quorum."""
+        """Abandon the current round of heartbeats, so that its linearizable reads wait for the next round.
+
+        Called when the set of voters changes, because the peers that got the heartbeats may no longer form a quorum.
+        """
         self._gathering = self._confirming + self._gathering
         self._confirming = []
 
     def finish(self, node: str, voters: Iterable[str], replied: Mapping[str, int]) -> tuple[int, list[int]]:
-        """Finish the current heartbeat round if a quorum of `voters` has replied.
+        """Finish the current round of heartbeats if a quorum of `voters` has replied, which confirms leadership.
 
-        Returns the index that must be applied before the round's reads proceed, and the tokens that identify those
-        reads. Returns (0, []) if no round has finished. `node` is this leader's id. `replied` maps each peer to the
-        highest sequence number that it has replied to.
+        `node` is this leader's id. `replied` maps each peer to the highest sequence number that the peer has replied
+        to.
+
+        Returns (read index, tokens). The tokens identify the confirmed reads, which may proceed once the read index is
+        applied. Returns (0, []) if no round has finished.
         """
         if not self._confirming:
             return 0, []
@@ -69,7 +76,8 @@ class ReadRounds:
         return self._index, tokens
 
     def give_up(self) -> list[int]:
-        """Remove and return all waiting tokens, oldest first, after a loss of leadership."""
+        """Drop all unconfirmed reads because leadership was lost. Returns the tokens that identify those reads, oldest
+        first."""
         tokens = self._confirming + self._gathering
         self._confirming, self._gathering = [], []
         self.waiting = 0

@@ -43,9 +43,11 @@ it."""
 
 
 class Replication:
-    """Replicates the leader's log to its peers and tracks their progress. It tracks no peers on a non-leader.
+    """Replicates the leader's log to its peers and tracks their progress. On a follower or candidate, it tracks no
+    peers.
 
-    A leader's term is already on disk, so its messages need not wait in the outbox for a save.
+    A Raft node must normally hold its messages back until its term is on disk. This class need not, because a leader
+    saved its term before it was elected.
     """
 
     __slots__ = ("_config", "_log", "_outbox", "_quorum_since", "_seq_of_gone", "progress", "spares", "term")
@@ -59,10 +61,10 @@ class Replication:
         self._seq_of_gone: dict[str, int] = {}
         self._quorum_since = 0.0
         self.spares = 0
-        """The number of peers that a quorum does not need; 0 unless all members are voters."""
+        """How many followers the leader can do without and still have a quorum. Always 0 if the group has a learner."""
 
     def begin(self, term: int, now: float) -> None:
-        """Start replicating as the leader of `term`. `track` adds the peers."""
+        """Start replicating as the leader of `term`. Call `track` afterwards to add the peers."""
         self.term = term
         self._seq_of_gone = {}
         self._quorum_since = now
@@ -71,7 +73,8 @@ class Replication:
         self.progress = {}
 
     def track(self, wanted: Set[str], unreachable: Set[str], now: float) -> None:
-        """Add and remove `Progress` objects so that exactly the `wanted` peers are tracked."""
+        """Make `wanted` the set of peers that the leader replicates to, by creating and removing their `Progress`
+        objects."""
         for peer in sorted(wanted - self.progress.keys()):
             self.progress[peer] = Progress(
                 peer,
@@ -112,15 +115,21 @@ class Replication:
         return quorum_mark(contacts)
 
     def reset_quorum_timer(self, now: float) -> None:
-        """Restart the timeout after which a leader without replies from a quorum steps down. Called after a pause in
-        which this node could not read replies."""
+        """Restart the check-quorum timeout, after which a leader steps down unless a quorum has replied.
+
+        Called after this process was paused, because it could not read any replies during the pause.
+        """
         self._quorum_since = now
 
     # Connections and replies
 
     def set_connected(self, progress: Progress, is_connected: bool) -> None:
-        """Record a change of a peer's connection, and probe again from the end of the log. In-flight messages may be
-        lost, and the peer may have installed segments or lost its disk since its last reply."""
+        """Record that a peer has connected or disconnected, and restart the search for the point where its log matches
+        the leader's.
+
+        The search starts at the end of the leader's log. The old progress cannot be trusted: in-flight messages may be
+        lost, and the peer may have fetched segment files or lost its disk since its last reply.
+        """
         progress.is_connected = is_connected
         progress.change(PeerCause.CONNECTION)
         progress.next_index = self._log.last_index + 1
@@ -159,8 +168,11 @@ class Replication:
         return has_advanced
 
     def step_back(self, progress: Progress, message: AppendReply) -> None:
-        """Handle a rejection: move `next_index` back to the last entry that can match, using the follower's hint, or
-        offer segments."""
+        """Handle a follower's rejection of an AppendEntries message.
+
+        Uses the hint in the reply to move `next_index` back to where the two logs may still match. If the follower is
+        too far behind, tells it to fetch whole segment files instead.
+        """
         agreed, agreed_term = self._log.last_not_above(message.hint_index, message.hint_term)
         # A follower's written and durable indexes can decrease only across connections, after a power loss.
         progress.written = min(progress.written, message.hint_index)
@@ -195,10 +207,11 @@ class Replication:
     # Sending
 
     def end_iteration(self, now: float, *, can_spare: bool = True) -> None:
-        """Send each peer its due entries, probes, segment offers and commit index updates.
+        """Send each peer the messages that are due: entries, a new commit index, a probe of its log, or a
+        `SegmentsOffer`.
 
-        If `can_spare`, a peer that is not needed for the quorum may get its entries a few milliseconds later, in one
-        batch.
+        If `can_spare` is True, entries for a peer that the quorum does not need may be delayed by a few milliseconds
+        and sent as one batch.
         """
         config, log = self._config, self._log
         is_sparing = can_spare and self.spares and config.spare_pause
@@ -227,10 +240,10 @@ class Replication:
                     self._send_offer(now, progress)
 
     def _without_spared(self, now: float) -> Iterable[Progress]:
-        """Return the peers to send entries to now.
+        """Return the peers that should be sent entries now.
 
-        While only one entry is uncommitted, the slowest peers are left out (*spared*) for up to `spare_pause` seconds
-        if the others form a quorum. This lowers the commit latency.
+        While only one entry is uncommitted, the leader sends it only to the fastest peers that form a quorum, which
+        lowers the commit latency. The slower peers are skipped (*spared*) for up to `spare_pause` seconds.
         """
         log, peers = self._log, self.progress.values()
         if log.last_index != log.commit_index + 1:
@@ -253,7 +266,8 @@ class Replication:
     def send_heartbeats(self, now: float) -> None:
         """Send a heartbeat to every peer that has not recently been sent a message, or has not recently replied.
 
-        Peers reply to a heartbeat at once, but to entries only after writing them.
+        A peer with a slow disk replies late to entries, because it must write them first. It replies to a heartbeat at
+        once, so the leader can tell that it is alive.
         """
         recent = now - self._config.heartbeat / 2
         silent = now - self._config.heartbeat
@@ -262,8 +276,11 @@ class Replication:
                 self.send_heartbeat(now, progress)
 
     def send_heartbeat(self, now: float, progress: Progress) -> None:
-        """Send one heartbeat, even if the in-flight window is full. The heartbeat triggers the consistency check, so
-        that a diverged log is repaired even in an idle group (braft#292)."""
+        """Send a heartbeat to one peer, even if the limit on in-flight messages to that peer is reached.
+
+        The peer runs the consistency check on a heartbeat too, so a diverged log is repaired even in an idle group
+        (braft#292).
+        """
         if progress.state is PeerState.SEGMENTS:
             self._send_offer(now, progress)
         else:

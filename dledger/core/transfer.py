@@ -28,14 +28,18 @@ if TYPE_CHECKING:
 
 
 COMES_BACK = 10
-"""A preferred leader counts as unstable if this node is re-elected within `COMES_BACK * preferred_after` seconds of
-transferring leadership to it."""
+"""A multiple of `preferred_after` that is used to detect an unstable higher-priority peer.
+
+If this node transfers leadership to such a peer and is re-elected within `COMES_BACK * preferred_after` seconds, it
+waits longer before the next transfer.
+"""
 PATIENCE_MAX = 16
 
 
 @define
 class TransferInProgress:
-    """A leadership transfer to `target`, identified by the random `ticket`. The transfer is aborted at `deadline`."""
+    """A running leadership transfer to the node `target`. `ticket` is the transfer's random id. The transfer is aborted
+    at `deadline`."""
 
     target: str
     ticket: int
@@ -44,10 +48,11 @@ class TransferInProgress:
 
 
 def best_successor(voters: Iterable[Progress]) -> str | None:
-    """Return the most up-to-date voter, preferring connected ones with a healthy disk, or None if there is no voter.
+    """Return the id of the voter that is best suited to become the next leader, or None if there is no voter.
 
-    In-flight entries count as received, because they arrive before the TimeoutNow. A less up-to-date successor could be
-    denied votes.
+    Connected voters with a healthy disk are preferred. Among them, the most up-to-date one is chosen, because a less
+    up-to-date one could be denied votes. In-flight entries count as received, since they arrive before the TimeoutNow
+    message that starts the election.
     """
 
     def fitness(voter: Progress) -> tuple[bool, bool, int, int]:
@@ -59,7 +64,8 @@ def best_successor(voters: Iterable[Progress]) -> str | None:
 
 
 def preferred(candidates: Iterable[Progress], priorities: Mapping[str, int], than: str) -> str | None:
-    """Return the candidate with the highest priority, or None unless it has a higher priority than the node `than`."""
+    """Return the candidate with the highest leadership priority. Returns None if no candidate has a higher priority
+    than the node whose id is `than`."""
     best, best_priority = None, priorities.get(than, 0)
     for candidate in candidates:
         priority = priorities.get(candidate.peer, 0)
@@ -78,11 +84,13 @@ def jitter_share(node: str, voters: Iterable[str], priorities: Mapping[str, int]
 
 
 class TransferManager:
-    """Runs a leader's leadership transfers. `transfer` is the one in progress. `undisturbed_since` is the time of the
-    last election, membership change or failed transfer.
+    """Runs a leader's leadership transfers.
 
-    During a transfer, the leader rejects proposals, brings the target up to date and sends it a TimeoutNow. If the
-    target has not taken over after one election timeout, the leader resumes.
+    During a transfer, the leader rejects proposals, brings the target node up to date and sends it a TimeoutNow
+    message. If the target has not taken over after one election timeout, the leader accepts proposals again.
+
+    `transfer` is the transfer in progress, or None. `undisturbed_since` is the time of the last election, membership
+    change or failed transfer.
     """
 
     __slots__ = (
@@ -121,7 +129,7 @@ class TransferManager:
         self.undisturbed_since = 0.0
         self._patience = 1
         self._preferred_at: float | None = None
-        """The time at which this node last transferred leadership to a preferred peer."""
+        """The time at which this node last transferred leadership to a peer because of that peer's higher priority."""
         self._connected_since: dict[str, float] = {}
 
     def begin_transfer(self, now: float, target: str | None) -> str | None:
@@ -143,7 +151,8 @@ class TransferManager:
         return None
 
     def pursue(self, transfer: TransferInProgress) -> None:
-        """Send TimeoutNow to the transfer's target if it has the whole log and has not been sent one yet."""
+        """Send TimeoutNow to the target of a leadership transfer, once the target has the whole log. The message is
+        sent only once per transfer."""
         progress = self._replication.progress[transfer.target]
         if not transfer.is_sent and progress.state is PeerState.REPLICATE and progress.written == self._log.last_index:
             transfer.is_sent = True
@@ -186,8 +195,11 @@ class TransferManager:
         self.undisturbed_since = now
 
     def lost(self, peer: str) -> None:
-        """Record that `peer` has disconnected. This restarts the time for which the peer must stay connected before
-        leadership is transferred to it for its higher priority."""
+        """Record that `peer` has disconnected.
+
+        A higher-priority peer is given leadership only after it has stayed connected for a while. A disconnect restarts
+        that wait.
+        """
         self._connected_since.pop(peer, None)
 
     def prefer_leader(self, now: float, *, has_space: bool) -> None:

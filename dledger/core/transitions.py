@@ -78,9 +78,11 @@ class PeerState(IntEnum):
     PROBE = 0
     """The point where the logs match is unknown, so the leader sends one message at a time."""
     REPLICATE = 1
-    """The logs match, so the leader pipelines entries up to the window."""
+    """The follower's log is known to match, so the leader sends entries without waiting for each reply, up to a limit
+    on in-flight data."""
     SEGMENTS = 2
-    """The peer needs trimmed entries, or too many entries, so the leader offers whole segments."""
+    """The follower is too far behind, or needs entries that retention has deleted. The leader tells it to fetch whole
+    segment files."""
 
 
 class PeerCause(Enum):

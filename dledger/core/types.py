@@ -29,8 +29,8 @@ FRAME_MAGIC = 0x51524C47
 FRAME_VERSION = 1
 HEADER_BYTES = 64
 BODY_BYTES_MAX = 4 * 1024 * 1024 + 256 * 1024
-"""The maximum size of a frame's body: the largest stored message (4 MiB + 64 KiB) plus space for the metadata updates
-that follow it."""
+"""The maximum size of a log entry's body. It fits the largest stored message (4 MiB + 64 KiB), plus the metadata
+updates that may follow the message in the same entry."""
 COUNT_MAX = 0xFFFF
 
 _HEADER = struct.Struct("<IIIIQQQIHBBQH6x")
@@ -50,7 +50,8 @@ class EntryType(IntEnum):
     CONFIG = 3
     """A new configuration of the group (`membership.py`)."""
     TRIM = 4
-    """An entry that allows deleting the log before a position. Its body is: u64 position | u8 flags (1 = forced)."""
+    """An entry that lets every replica delete its log before a given byte position. The body is: u64 position | u8
+    flags (1 = forced)."""
 
 
 class BadFrame(ValueError):
@@ -82,7 +83,7 @@ class Entry(msgspec.Struct, frozen=True, gc=False):
 
     @property
     def body(self) -> memoryview:
-        """The frame's bytes after the header. They begin at log position `position + HEADER_BYTES`."""
+        """The entry's payload, without the header. It begins at byte `position + HEADER_BYTES` of the log."""
         return memoryview(self.frame)[HEADER_BYTES:]
 
 
@@ -117,11 +118,14 @@ def frame_entry(
     prev_crc: int,
     commit_hint: int,
 ) -> Entry:
-    """Build an entry with its frame. The body parts are copied exactly once.
+    """Build a log entry, including its encoded form (the frame). `body_parts` are copied exactly once.
 
-    `count` is the number of records in the body. `position` is where the frame begins in the log (see `next_position`),
-    `prev_crc` the previous entry's `head_crc` (0 for the first entry), and `commit_hint` the leader's current commit
-    index. Raises ValueError if the body exceeds BODY_BYTES_MAX or `count` exceeds COUNT_MAX.
+    - `position` is the byte offset in the log at which the entry begins (see `next_position`).
+    - `count` is the number of records in the body.
+    - `prev_crc` is the previous entry's header checksum (`head_crc`), or 0 for the first entry.
+    - `commit_hint` is the leader's current commit index.
+
+    Raises ValueError if the body exceeds BODY_BYTES_MAX or `count` exceeds COUNT_MAX.
     """
     body_len = sum(map(len, body_parts))
     if body_len > BODY_BYTES_MAX or count > COUNT_MAX:
@@ -146,7 +150,8 @@ def frame_entry(
 
 
 def _join_frame(header: bytes, parts: list[Buffer], _body_len: int) -> tuple[bytes, int]:
-    """Join header and body, fill in both checksums, and return the frame and its `head_crc`."""
+    """Concatenate an entry's header and body `parts`, and fill in the header and body checksums. Returns (encoded
+    entry, header checksum)."""
     body = b"".join(parts)
     covered = crc32(body).to_bytes(4, "little") + header[12:]
     head_crc = crc32(covered)
@@ -179,10 +184,10 @@ def _verified_header(buffer: Buffer, offset: int) -> tuple[int, ...]:
 
 
 def parse_entry(buffer: Buffer, offset: int = 0, *, check_body: bool = True, is_copied: bool = True) -> Entry:
-    """Read one whole frame at `offset`. Raises BadFrame if any byte of it is missing or damaged.
+    """Decode the log entry that starts at `offset` in `buffer`. Raises BadFrame if the entry is incomplete or damaged.
 
-    `check_body=False` skips the body's checksum, for bytes that this process has already verified. With
-    `is_copied=False` the entry refers to `buffer`, which must never change.
+    Pass `check_body=False` to skip the body's checksum, if this process has already verified these bytes. With
+    `is_copied=False` the entry refers to `buffer` instead of a copy, so `buffer` must never change.
     """
     _, head_crc, body_crc, prev_crc, index, term, position, body_len, count, kind, _, hint, _ = _verified_header(
         buffer, offset
@@ -199,10 +204,10 @@ def parse_entry(buffer: Buffer, offset: int = 0, *, check_body: bool = True, is_
 
 
 def next_position(end: int, frame_len: int, segment_bytes: int) -> int:
-    """Return the position of the next frame of `frame_len` bytes in a log that ends at `end`.
+    """Return the log position at which to write an entry of `frame_len` bytes, if the log now ends at position `end`.
 
-    An entry never crosses a segment boundary. If it does not fit, it starts the next segment, and the gap stays zero.
-    Raises ValueError if it is larger than a segment.
+    An entry never crosses a segment boundary. If the entry does not fit into the current segment, it starts the next
+    one, and the skipped bytes stay zero. Raises ValueError if the entry is larger than a segment.
     """
     if frame_len > segment_bytes:
         raise ValueError(f"a frame of {frame_len} bytes does not fit a segment of {segment_bytes}")

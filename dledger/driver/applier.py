@@ -1,8 +1,11 @@
-"""Feeds log entries to the state machine. Entries are staged (added to its uncommitted state) when they arrive, applied
-in log order once they are committed, and discarded if they are truncated (Raft 5.3).
+"""Feeds log entries to the state machine.
 
-The machine sees only DATA entries. A TRIM entry takes effect at its own place in log order, on every replica and in
-every replay. NOOP and CONFIG entries only advance the applied index.
+When an entry arrives, it is *staged*: the state machine records its changes as pending, without making them visible.
+Committed entries are then applied in log order. Truncated entries are discarded (Raft 5.3).
+
+The state machine sees only DATA entries. A TRIM entry, which deletes old segments, is applied in log order too, so it
+takes effect at the same point on every replica and in every replay. NOOP and CONFIG entries only advance the applied
+index.
 """
 
 from __future__ import annotations
@@ -26,7 +29,8 @@ APPLY_CHECK_EVERY = 16
 
 
 class InFlight:
-    """A DATA entry that the state machine holds as uncommitted state, until it is applied or discarded."""
+    """A log entry that has been handed to the state machine but not yet applied. It is applied when it commits, or
+    discarded if the log is truncated."""
 
     __slots__ = ("count", "has_no_waiters", "index", "is_own", "nbytes", "since", "staged", "term")
 
@@ -38,14 +42,14 @@ class InFlight:
         self.staged = staged
         self.is_own = is_own
         self.has_no_waiters = not is_own
-        """Whether no request waits for this entry: another leader proposed it, or its requests have already failed with
-        "outcome unknown"."""
+        """Whether no client request on this node waits for this entry. That is so if another leader proposed the entry,
+        or if its requests have already failed with "outcome unknown"."""
         self.since = since
 
 
 class Applier:
-    """Passes log entries to the state machine: stages them on arrival, applies them on commit, and discards them on
-    truncation."""
+    """Passes log entries to the state machine. A new entry is first recorded as pending. It is applied when it commits,
+    or discarded if it is truncated."""
 
     def __init__(
         self,
@@ -59,8 +63,12 @@ class Applier:
         staged: Iterable[InFlight],
         trims: Iterable[Entry],
     ) -> None:
-        """`trim` applies a committed TRIM entry and raises ValueError if it is malformed. `staged` holds the DATA
-        entries after `applied_index`, and `trims` the TRIM entries after it, both oldest first."""
+        """Continue from a state machine that has applied the log up to `applied_index`.
+
+        `staged` and `trims` are the later, unapplied entries, oldest first: `staged` has the DATA entries, and `trims`
+        the TRIM entries, which delete old segments. The callback `trim` applies one committed TRIM entry, and raises
+        ValueError if the entry is malformed.
+        """
         self._machine = machine
         self._store = store
         self._metrics = metrics
@@ -82,7 +90,7 @@ class Applier:
         return self._staged[0].since if self._staged else math.inf
 
     def stage(self, entries: Sequence[Entry]) -> None:
-        """Add entries received from the leader to the state machine's uncommitted state."""
+        """Pass entries received from the leader to the state machine, which keeps them pending until they commit."""
         now = self._monotonic()
         for entry in entries:
             if entry.type == EntryType.DATA:
@@ -91,13 +99,16 @@ class Applier:
                 self.note(entry)
 
     def note(self, entry: Entry) -> None:
-        """Queue `entry` if it is a TRIM, so that it takes effect when it commits. Other entries are ignored."""
+        """If `entry` is a TRIM entry, which deletes old log segments, remember it so that it is applied when it
+        commits. Other entries are ignored."""
         if entry.type == EntryType.TRIM:
             self._trims.append(entry)
 
     def proposed(self, proposals: Sequence[Proposal], now: float) -> None:
-        """Track this leader's newly logged proposals until they commit. The state machine already holds them as
-        uncommitted state."""
+        """Track the entries that this leader has just appended, so that they are applied when they commit.
+
+        Unlike `stage`, this does not call the state machine, which recorded the pending changes when it proposed them.
+        """
         records = 0
         for proposal in proposals:
             self._staged.append(InFlight(proposal.entry, proposal.staged, True, now))
@@ -107,10 +118,11 @@ class Applier:
         self._counters["records_proposed"] += records
 
     def apply(self, now: float, *, is_sampled: bool = False) -> bool:
-        """Apply as many committed entries as one iteration allows, and return whether more remain.
+        """Apply committed entries to the state machine, up to a limit on bytes and time. Return whether committed
+        entries remain.
 
-        Stops after a TRIM entry, so that later entries see the trimmed state. `now` is the time at which the iteration
-        started. If `is_sampled`, the duration is recorded in the metrics.
+        Also stops after a TRIM entry (a deletion of old segments), so that later entries see its effect. `now` is the
+        start time of the current driver iteration. If `is_sampled`, the duration is recorded in the metrics.
         """
         target = self.commit_index
         if target <= self.applied_index:
@@ -174,19 +186,22 @@ class Applier:
             self._machine.discard(each.staged)
 
     def step_down(self) -> None:
-        """After a loss of leadership, apply the committed entries. Requests that wait for uncommitted ones fail with
-        "outcome unknown", since the next leader may keep or truncate those entries."""
+        """Handle a loss of leadership. Apply the committed entries, and fail the requests that wait for uncommitted
+        entries.
+
+        Those requests fail with "outcome unknown", because the next leader may either keep or truncate their entries.
+        """
         while self.apply(self._monotonic()):
             pass
         self.orphan_all()
 
     def orphan_all(self) -> None:
-        """Complete the waiting requests of all unapplied entries with "outcome unknown"."""
+        """Fail every request that waits for an unapplied entry, with the result "outcome unknown"."""
         for each in self._staged:
             self._orphan(each)
 
     def orphan_before(self, since: float) -> None:
-        """Complete with "outcome unknown" the waiting requests of entries that arrived before the time `since`."""
+        """Fail the requests that wait for entries older than the time `since`, with the result "outcome unknown"."""
         for each in self._staged:
             if each.since > since:
                 break

@@ -1,7 +1,8 @@
-"""The leader's open batch, which combines many small proposals into one log entry.
+"""Combines many small records that are proposed on the leader into one log entry.
 
-All operations are synchronous, so no other task can run between reserving an offset and adding the record. Only
-`reserve` and `add_record` run per record; all other work is per batch.
+The batch that is still collecting records is called the *open batch*. All operations are synchronous, so no other task
+can run between reserving a record's offset and adding the record. For speed, only `reserve` and `add_record` run once
+per record; all other work is done once per batch.
 """
 
 from __future__ import annotations
@@ -18,7 +19,8 @@ BATCH_RECORDS_MAX = 2048
 
 
 class Proposal:
-    """An entry proposed by this leader, with the state machine's pending state for it."""
+    """A log entry that this leader proposes. `staged` holds the state machine's pending changes, which are applied when
+    the entry commits."""
 
     __slots__ = ("entry", "staged")
 
@@ -67,7 +69,7 @@ class OpenBatch:
         self.sealed: list[Proposal] = []
         self.staged: Any = None
         self._parts: list[bytes] = []
-        """The encoded records; an element may hold several."""
+        """The encoded records of the current batch. One list element may hold several concatenated records."""
         self._count = 0
         self._position = 0
         self._end = 0
@@ -81,18 +83,20 @@ class OpenBatch:
         check_capacity: Callable[[], Overloaded | None],
         schedule_iteration: Callable[[], object],
     ) -> None:
-        """Attach the batch to a driver. `check_capacity` returns the error with which a new batch must be rejected, or
-        None."""
+        """Give the batch its size limits and its callbacks into the Raft driver.
+
+        `check_capacity` is called before a new batch is started. It returns an error to raise as backpressure, or None.
+        """
         self._segment_bytes = segment_bytes
         self._entry_bytes_max = entry_bytes_max
         self._check_capacity = check_capacity
         self._schedule_iteration = schedule_iteration
 
     def lead(self, term: int, next_index: int, log_end: int, prev_crc: int) -> None:
-        """Start accepting proposals in `term`.
+        """Start accepting proposals as the leader of `term`.
 
-        The next entry gets index `next_index`. `log_end` is the position where the log's last entry ends, and
-        `prev_crc` is that entry's chained checksum.
+        The other arguments describe the end of the log. `next_index` is the index for the next entry, `log_end` is the
+        byte position after the last entry, and `prev_crc` is the last entry's header checksum.
         """
         self.leading = True
         self.term = term
@@ -101,8 +105,11 @@ class OpenBatch:
         self.prev_crc = prev_crc
 
     def stop(self, leader_id: str | None) -> list[Any]:
-        """Stop accepting proposals. Return the state machine's pending state for each unlogged proposal, newest first,
-        so that the caller can discard it."""
+        """Stop accepting proposals, and drop those that have not been appended to the log yet.
+
+        Returns the state machine's pending changes for the dropped proposals, newest first. The caller must discard
+        those changes.
+        """
         undo = [proposal.staged for proposal in reversed(self.sealed)]
         if self._parts:
             undo.insert(0, self.staged)
@@ -114,7 +121,7 @@ class OpenBatch:
 
     @property
     def is_empty(self) -> bool:
-        """Whether no records or finished entries are waiting to be logged."""
+        """Whether nothing is waiting to be appended to the log."""
         return not self._parts and not self.sealed
 
     def reserve(self, record_bytes: int) -> int:
@@ -173,10 +180,11 @@ class OpenBatch:
         self._end += nbytes
 
     def packed_capacity(self, first_bytes: int) -> tuple[int, int, int]:
-        """Return the next record's physical offset, and how many more bytes and records fit into the batch.
+        """Return the space left in the current batch, as (physical offset of the next record, free bytes, number of
+        records that still fit).
 
         `first_bytes` is the size of the next record, or 0 if unknown. If that record does not fit, a new batch is
-        started. Call `add_packed` before any await. Raises the same errors as `reserve`.
+        started. Add the records with `add_packed` before any await. Raises the same errors as `reserve`.
         """
         if first_bytes:
             self.reserve(first_bytes)
@@ -202,16 +210,18 @@ class OpenBatch:
             self._clear()
 
     def position_for(self, total_bytes: int) -> int:
-        """Turn the open batch into an entry, and return the physical offset at which the next `propose` will store a
-        body of `total_bytes`. Raises the same errors as `reserve`."""
+        """Return the physical offset at which the next call of `propose` will store a body of `total_bytes`.
+
+        The records collected so far are first closed off as an entry of their own. Raises the same errors as `reserve`.
+        """
         self.seal()
         return self._next_position(total_bytes) + HEADER_BYTES
 
     def propose(self, records: Sequence[bytes], ops: bytes, staged: Any) -> int:
-        """Turn the open batch into an entry, then build a separate entry and return its index.
+        """Propose `records` and the encoded metadata updates `ops` as a log entry of their own, and return its index.
 
-        The new entry holds `records`, followed by the encoded metadata updates `ops`. `staged` is the state machine's
-        uncommitted state for that entry. Raises the same errors as `reserve`.
+        Any records collected earlier go into a separate, preceding entry. `staged` holds the state machine's pending
+        changes for the new entry. Raises the same errors as `reserve`.
         """
         self.seal()
         position = self._next_position(sum(map(len, records)) + len(ops))
@@ -229,7 +239,8 @@ class OpenBatch:
         self.sealed.append(Proposal(entry, staged))
 
     def take_sealed(self) -> list[Proposal]:
-        """Turn the open batch into an entry, then remove and return all finished proposals, oldest first."""
+        """Remove and return all proposals that wait to be appended to the log, oldest first. Records that are still
+        being collected become the last proposal."""
         self.seal()
         sealed, self.sealed = self.sealed, []
         return sealed

@@ -71,13 +71,14 @@ from quorate.runtime.env import Env
 from quorate.runtime.logs import Logger
 
 SAMPLE_EVERY = 8
-"""One iteration in this many records write, apply and round-trip times. Timing all of them would slow down single
-sends."""
+"""The driver measures write, apply and round-trip times for the metrics only once in this many iterations. Measuring
+every iteration would add latency to sends."""
 HOUSEKEEPING_SECONDS = 0.25
 DAMAGE_TRANSFER_SECONDS = 0.5
 """How long a leader that has found damage in its log waits for a leadership transfer before it stops."""
 INBOX_MAX = 1024
-"""The number of peer messages that may queue up while a truncation blocks the driver. Further ones are dropped."""
+"""The maximum number of peer messages that are queued while the driver waits for a log truncation. Further messages are
+dropped."""
 APP_MESSAGES_MAX = 4096
 APP_BYTES_MAX = 64 * 1024 * 1024
 
@@ -103,9 +104,14 @@ class Driver:
         leased_position: Callable[[], int | None],
         note_last: Callable[[LogStore, int], None],
     ) -> None:
-        """`need_segments(first_index)` is called when this node must catch up by fetching whole segments.
-        `leased_position` returns the first position that a fetching peer still needs. `note_last` records the last
-        written entry, so that lost writes can be detected after a restart."""
+        """Set up the driver, with these callbacks:
+
+        - `need_segments(first_index)` is called when this node is so far behind that it must fetch the entries before
+          `first_index` as whole segment files.
+        - `leased_position` returns the first log position that a peer is still fetching. Retention keeps the log from
+          there on.
+        - `note_last` records the last written entry, so that lost writes can be detected after a restart.
+        """
         self._env = env
         self._config = config
         self._machine = machine
@@ -143,17 +149,19 @@ class Driver:
         self.term = self.core.term
         self.leader_id: str | None = None
         self.is_ready = False
-        """Whether this node is the leader and has applied the no-op of its term."""
+        """Whether this node is the leader and has applied the no-op entry that starts its term. Its state machine then
+        includes everything that earlier leaders committed."""
         self._inbox: deque[Event] = deque()
         self._app_inbox: deque[tuple[str, bytes]] = deque()
         self._app_bytes = 0
         self._unstaged: list[Entry] = []
-        """Received entries not yet passed to the state machine's `stage`. That happens after the reply to the leader,
-        so as not to delay the reply."""
+        """Entries received from the leader that the state machine has not seen yet. They are passed to the state
+        machine only after replying to the leader, so that the reply is not delayed."""
         self._marked_index = store.written_index
         self._durable_index = store.durable_index
         self._truncation: tuple[int, Sequence[fx.Effect]] | None = None
-        """A pending truncation: its first index, and the effects to perform after it."""
+        """The log truncation that is waiting to run, as (index of the first entry to remove, Raft effects to perform
+        afterwards), or None."""
         self._in_iteration = False
         self._is_stopping = False
         self._leaving: str | None = None
@@ -259,8 +267,10 @@ class Driver:
         self._inbox.append(Receive(self._monotonic(), peer, message))
 
     def on_app_message(self, peer: str, payload: bytes) -> None:
-        """Queue an application message for the next iteration. It is dropped if the queue is full, which happens only
-        while a truncation waits for a stalled disk."""
+        """Queue a peer's application-level (non-Raft) message for the driver's next iteration.
+
+        The message is dropped if the queue is full. That happens only while a log truncation waits for a stalled disk.
+        """
         if len(self._app_inbox) >= APP_MESSAGES_MAX or self._app_bytes + len(payload) > APP_BYTES_MAX:
             self.counters["app_dropped"] += 1
             return
@@ -268,8 +278,8 @@ class Driver:
         self._app_inbox.append((peer, payload))
 
     def on_trim_wanted(self, peer: str, position: int) -> None:
-        """Pass a member's request to trim the log before `position` to `Retention`. Requests of removed members are
-        ignored."""
+        """Handle a peer's request to delete the log before `position`, by passing it to `Retention`. Requests from
+        removed members are ignored."""
         if peer in self.roster.members:
             self.retention.wanted_by(peer, position)
 
@@ -282,9 +292,10 @@ class Driver:
     # Requests of `RaftGroup`. Those that concern only a leader are in `Leadership`.
 
     def read_index(self, done: Done) -> None:
-        """Call `done` once this node has applied everything that was acknowledged before this call.
+        """Start a linearizable read (ReadIndex). `done` is called once this node has applied all writes that were
+        acknowledged before this call.
 
-        All reads of one iteration share one heartbeat round. Fails if this node is not the leader.
+        Concurrent reads share one round of heartbeats. If this node is not the leader, `done` is called with an error.
         """
         if self._has_ended:
             done(STOPS)
@@ -293,7 +304,8 @@ class Driver:
         self.schedule_iteration()
 
     def accept_loss(self) -> None:
-        """Accept a possible loss of entries on the operator's request, so that this node votes and campaigns again."""
+        """Record that the operator accepts that this node may have lost acknowledged entries. The node then votes and
+        campaigns normally again."""
         self._inbox.append(AcceptLoss(self._monotonic()))
         self.schedule_iteration()
 
@@ -315,7 +327,8 @@ class Driver:
         self.retention.ask()
 
     def trimmed_at(self, index: int) -> int:
-        """Return the position up to which the log was trimmed as of entry `index`. Thread-safe."""
+        """Return the log position before which data had been deleted (trimmed) when entry `index` was applied.
+        Thread-safe."""
         return self.retention.trimmed_at(index)
 
     def checkpoint_saved(self, index: int) -> None:
@@ -323,7 +336,8 @@ class Driver:
         self.retention.checkpoint_saved(index)
 
     def damaged(self, error: LogDamaged) -> None:
-        """Handle damage that a read has found: transfer leadership, then stop with `Reopen`."""
+        """Handle corruption that was found while reading the log. The driver transfers leadership if it leads, and then
+        raises `Reopen` from `run`, so that the log is reopened and repaired."""
         self.counters["damage_found"] += 1
         self._log.error("damage found in the log", error=str(error))
         self.reopen(str(error))
@@ -373,13 +387,19 @@ class Driver:
             self._iteration_wake_up.notify()
 
     def defer_iteration(self) -> None:
-        """Keep new proposals from waking the driver's task, which saves a task switch. The caller must call
-        `iterate_now_if_idle` afterwards, before any await."""
+        """Stop new proposals from waking the driver's task, because the caller will process them itself. This saves a
+        task switch.
+
+        After proposing, the caller must call `iterate_now_if_idle` before any await.
+        """
         self._is_deferring = True
 
     def iterate_now_if_idle(self) -> None:
-        """Run an iteration now if no entry is uncommitted, else schedule one. A lone proposal is thus not delayed,
-        while concurrent proposals share an entry."""
+        """Append and send the pending proposals now if no earlier entry is waiting to commit. Otherwise, leave them to
+        the driver's task.
+
+        This way a single proposal is not delayed, while under load several proposals are batched into one entry.
+        """
         self._is_deferring = False
         if self.batch.is_empty:
             if self._is_iteration_due:
@@ -409,7 +429,8 @@ class Driver:
         self.saturation.busy += self._monotonic() - started
 
     def _end_iteration(self) -> None:
-        """Run only the last step of an iteration, in which a leader sends pending entries and its commit index."""
+        """If this node is the leader, send pending entries and the commit index to the followers, without running a
+        full driver iteration."""
         if self.role is Role.LEADER and self._truncation is None and not self._is_broken:
             try:
                 self._perform(self.core.step(IterationEnd(self._monotonic())))
@@ -417,7 +438,11 @@ class Driver:
                 self._break(error)
 
     def _break(self, error: LogDamaged) -> None:
-        """Stop running the Raft core, because log damage interrupted a step and the step's effects are lost."""
+        """Stop using the Raft core after log corruption has interrupted `Raft.step`.
+
+        The core cannot continue safely, because the writes and sends that the interrupted step would have returned are
+        lost.
+        """
         self._is_broken = True
         self.damaged(error)
 
@@ -467,7 +492,8 @@ class Driver:
             self.schedule_iteration()
 
     def _report_marks(self, now: float) -> bool:
-        """Report the written and durable indexes to the core. Returns False if a truncation is now pending."""
+        """Tell the Raft core how far the log has been written and synced. Returns False if processing must pause for a
+        log truncation."""
         store = self.store
         if store.written_index > self._marked_index:
             self._marked_index = store.written_index
@@ -501,8 +527,12 @@ class Driver:
     # Effects.
 
     def _perform(self, effects: Sequence[fx.Effect]) -> bool:
-        """Perform the core's effects in order. At a Truncate, return False and leave the truncation and all later
-        effects to the driver's task."""
+        """Perform the effects (writes, sends and so on) that the Raft core returned, in order. Returns True if all were
+        performed.
+
+        A `Truncate` effect must wait for the disk. This method then returns False, and the driver's task performs the
+        truncation and the remaining effects.
+        """
         for number, effect in enumerate(effects):
             kind = type(effect)
             if kind is fx.Send:
@@ -563,15 +593,18 @@ class Driver:
             self._unstaged.extend(entries)
 
     def _stage(self) -> None:
-        """Add the entries received from the leader to the state machine's uncommitted state. Call this before any other
-        call to the state machine."""
+        """Pass the entries received from the leader to the state machine, which keeps them pending until they commit.
+        Call this before any other call to the state machine."""
         if self._unstaged:
             unstaged, self._unstaged = self._unstaged, []
             self.applier.stage(unstaged)
 
     async def _perform_truncation(self) -> None:
-        """Truncate the log on disk, then perform the effects that follow the Truncate. In the opposite order, a crash
-        could restore entries that were reported to the leader as truncated."""
+        """Truncate the log on disk, then perform the effects that the Raft core returned after `Truncate`.
+
+        Those effects may include a reply to the leader. If the reply were sent first, a crash could bring back entries
+        that the leader believes to be gone.
+        """
         assert self._truncation is not None
         from_index, rest = self._truncation
         store = self.store
@@ -730,8 +763,11 @@ class Driver:
             self.iterate_now()
 
     def _written_by_peers(self) -> dict[str, int]:
-        """Return each peer's written index. A follower does not know these indexes, so it assumes that connected peers
-        are caught up."""
+        """Return the index of the last entry that each peer has written.
+
+        Only the leader knows these indexes. A follower assumes that connected peers have the whole log, and returns -1
+        for disconnected peers.
+        """
         if self.core.is_leader:
             return {peer: each.written for peer, each in self.core.progress.items()}
         last_index = self.store.last_index
@@ -742,9 +778,11 @@ class Driver:
         self.iterate_now()
 
     def _leased_position(self, fetched_position: int | None) -> int | None:
-        """Return the first log position that must not be deleted yet, because a peer or a backup needs it, or None.
+        """Return the log position from which retention must keep data because a peer or a backup still needs it.
+        Returns None if nothing is needed.
 
-        `fetched_position` is the first position that a segment fetch or a backup in progress needs.
+        `fetched_position` is the first position needed by a running backup or by a peer that is fetching segment files.
+        Followers that are catching up also count, unless the disk is nearly full.
         """
         positions = [fetched_position]
         if not self.disk.is_under_pressure:  # otherwise a slow peer would make the leader reject sends

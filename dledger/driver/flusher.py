@@ -1,8 +1,8 @@
-"""Writes accepted entries to the page cache, syncs them, and prepares the next segment.
+"""Writes appended log entries to the page cache, syncs them, and preallocates the next segment file.
 
-Writes normally happen in a driver iteration. Background tasks do the blocking work: they sync the log (group commit),
-create the next segment, and take over the writes while the disk is slow. The driver reads their progress from the store
-in its next iteration, so the core always sees progress and truncations in order.
+The driver normally writes entries directly, on the event loop. Work that can block runs in background tasks: syncing
+the log (group commit), creating the next segment, and writing while the disk is slow. The driver polls the log store
+for their progress, so the Raft core learns of writes, syncs and truncations in the right order.
 """
 
 from __future__ import annotations
@@ -19,10 +19,11 @@ from quorate.runtime.logs import Logger
 
 DISK_FULL_RETRY_SECONDS = 1.0
 SYNCED_AT_ONCE = 8 * 1024 * 1024
-"""With flush = "async", this many unsynced bytes trigger a sync before the interval ends.
+"""With flush = "async", the log is synced early once this many bytes are unsynced.
 
-Short syncs keep failover fast: saving a vote waits for the same disk, and a killed leader's connections stay open until
-its last sync ends.
+This keeps each sync short, which matters for failover in two ways. A vote cannot be saved while a long sync occupies
+the disk. And the connections of a killed leader stay open until its last sync ends, so followers notice its death
+later.
 """
 KEPT_BYTES = 256 * 1024 * 1024
 FORGOTTEN_AT_ONCE = 32 * 1024 * 1024
@@ -48,8 +49,11 @@ class LogFlusher:
         is_truncation_due: Callable[[], bool],
         segment_closed: Callable[[], None],
     ) -> None:
-        """`is_truncation_due` returns True while writes must wait for a truncation. `segment_closed` is called after a
-        segment roll, before the next segment is preallocated."""
+        """Set up the flusher.
+
+        `is_truncation_due` returns True while a log truncation is pending, and writes must then wait. `segment_closed`
+        is called when the log has moved on to a new segment, before the following segment is preallocated.
+        """
         self._clock = env.clock
         self._monotonic = env.clock.monotonic
         self._config = config
@@ -120,7 +124,7 @@ class LogFlusher:
         self._spare_wake_up.notify()
 
     def _watch_write(self) -> None:
-        """Restart the stall timer of the pending writes if they have made progress."""
+        """Restart the timer that detects a stalled disk, if more entries have been written since the last call."""
         written_index = self._store.written_index
         if written_index != self._watched_index:
             self._watched_index = written_index
@@ -209,8 +213,8 @@ class LogFlusher:
                 await self._spare_wake_up.wait()
 
     async def _keep_rows_synced(self) -> None:
-        """Fsync the entry-index files of closed segments. A separate task does this, so that log syncs and segment
-        preallocation need not wait."""
+        """Fsync the index files of closed log segments. This runs as a separate task, so that it does not delay log
+        syncs or the preallocation of segments."""
         while True:
             await self._rows_wake_up.wait()
             await self._store.sync_rows()

@@ -1,6 +1,9 @@
-"""Persists a node's term, vote, recovering flag and durable index in the metadata file.
+"""Persists a node's Raft state in the metadata file.
 
-Term and vote are saved before the core sends any message that depends on them. Otherwise a node could vote twice in one
+The state consists of the term, the vote, the index of the last synced entry, and the `recovering` flag, which means
+that the node may have lost acknowledged entries.
+
+Term and vote are saved before the node sends any message that depends on them. Otherwise a node could vote twice in one
 term after a crash (Raft 5.1, figure 2).
 """
 
@@ -22,7 +25,8 @@ NO_SPACE_RETRY_SECONDS = 0.5
 
 
 class HardStateKeeper:
-    """Saves a node's hard state in background tasks. Newer values supersede those that are still waiting."""
+    """Saves a node's term and vote (Raft's hard state) in background tasks. If several saves are waiting, only the
+    newest values are written."""
 
     def __init__(
         self,
@@ -60,8 +64,8 @@ class HardStateKeeper:
         self._wanted_wake_up.notify()
 
     def recovered(self) -> None:
-        """Clear the on-disk recovering flag in the background, because this node's log is now known to lack no
-        acknowledged entries."""
+        """Clear the `recovering` flag in the metadata file, in the background. The flag means that this node may have
+        lost acknowledged entries; call this once that no longer applies."""
         self._recovered_wake_up.notify()
 
     async def _keep_hard_state(self) -> None:
@@ -76,8 +80,11 @@ class HardStateKeeper:
             self._saved(*wanted)
 
     async def _keep_recovered(self) -> None:
-        """Clear the on-disk recovering flag whenever `recovered` is called. If the node is killed first, it restarts as
-        recovering, which is safe."""
+        """Background task that clears the `recovering` flag (possible loss of entries) in the metadata file after each
+        call of `recovered`.
+
+        If the node is killed before the write, the flag is still set after the restart, which is safe.
+        """
         while True:
             await self._recovered_wake_up.wait()
             await self._retry_while_disk_full(partial(self._meta.save_recovering, False))
@@ -94,8 +101,11 @@ class HardStateKeeper:
                 return
 
     async def _keep_marked(self) -> None:
-        """Save the durable index periodically, so that recovery can tell corruption of synced entries from an
-        incomplete last write (a torn tail)."""
+        """Periodically save the index of the last synced log entry in the metadata file.
+
+        After a crash, recovery uses this index to classify a damaged entry. Damage up to the index is corruption, while
+        damage after it may be just an incomplete last write.
+        """
         while True:
             await self._clock.sleep(self._interval)
             if self._store.durable_index != self._meta.saved.durable_index and not self._is_truncation_due():

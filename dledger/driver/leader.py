@@ -1,8 +1,9 @@
-"""The leader's part of the driver: proposals, control entries, leadership transfers and commit index updates (Raft 5.3,
-dissertation 3.10).
+"""The leader's part of the driver: proposals, membership changes, leadership transfers and commit index updates (Raft
+5.3, dissertation 3.10).
 
-A leader's first entry is a no-op. After that, the open batch accepts client proposals. Each iteration logs that batch
-first, then the control entries (CONFIG and TRIM), and then starts any requested leadership transfer.
+A leader's first entry is a no-op. After that, client proposals are collected in a batch. Each driver iteration first
+appends that batch to the log. It then appends any control entries, which are CONFIG (a membership change) and TRIM (a
+deletion of old segments). Finally it starts any requested leadership transfer.
 """
 
 from __future__ import annotations
@@ -37,18 +38,21 @@ from quorate.runtime.logs import Logger
 
 COMMIT_UPDATE_SECONDS = 0.002
 ENTRIES_FLOW_SECONDS = 0.010
-"""The interval at which a busy leader checks whether the followers need a separate commit index update. They need none
-while new entries keep carrying the index."""
+"""How often a busy leader checks whether it must send the commit index to followers in a separate message.
+
+No such message is needed while new entries keep flowing, because every AppendEntries message carries the commit index.
+"""
 THROTTLE_CHECK_EVERY = 8
 """The leader checks for a lagging follower once per this many commits, or at every commit while it is throttling
 producers."""
 EARLY_SHARE = 8
-"""The limits on uncommitted data are divided by this once the oldest proposal has waited for `busy_after_ms`."""
+"""The divisor by which the limits on uncommitted bytes and records shrink when commits are slow, so that backpressure
+starts earlier. Commits count as slow once a proposal has waited for `busy_after_ms`."""
 STOPS = "this node stops"
 TRANSFER_IN_PROGRESS = "a transfer is already in progress"
 
 WAITING_MAX = 64
-"""The maximum number of control entries that may wait to be logged."""
+"""The maximum number of membership changes and log trims that may wait to be appended to the log."""
 OLD_PEER = "a connected member runs an older version; upgrade it first"
 
 
@@ -77,9 +81,13 @@ class Leadership:
         schedule_iteration: Callable[[], None],
         end_iteration: Callable[[], None],
     ) -> None:
-        """`perform` carries out the effects that the Raft core returned, and returns False if it had to stop at a log
-        truncation. `write` writes newly appended entries to the page cache. `end_iteration` makes the core send its
-        pending messages."""
+        """Set up the leader's logic, with these callbacks into the driver:
+
+        - `perform` carries out the effects (writes, sends and so on) that the Raft core returned. It returns False if
+          it had to pause for a log truncation.
+        - `write` writes newly appended entries to the page cache.
+        - `end_iteration` makes the Raft core send its pending messages.
+        """
         self._clock = env.clock
         self._config = config
         self._machine = machine
@@ -106,7 +114,7 @@ class Leadership:
         self._is_commit_update_due = False
         self._has_ended = False
         self.noop_term = 0
-        """The term whose no-op has yet to be proposed, or 0."""
+        """The term for which this new leader must still propose its initial no-op entry, or 0 if none is due."""
         batch.bind(
             segment_bytes,
             min(config.entry_bytes_max, segment_bytes - HEADER_BYTES),
@@ -131,8 +139,11 @@ class Leadership:
         self.log_control_entry(EntryType.CONFIG, lambda: self._roster.config_body(change), done)
 
     def log_control_entry(self, entry_type: EntryType, make_body: Callable[[], bytes], done: Done) -> None:
-        """Log a CONFIG or TRIM entry, and call `done` when it is committed. `make_body` is called in the iteration that
-        logs it, and raises LocalError if the entry must not be logged."""
+        """Append a CONFIG entry (membership change) or a TRIM entry (deletion of old segments), and call `done` when it
+        is committed.
+
+        `make_body` builds the entry's body just before the append. It can raise LocalError to reject the request.
+        """
         if self._has_ended:
             done(STOPS)
             return
@@ -142,7 +153,8 @@ class Leadership:
     # Called in an iteration.
 
     def propose_noop(self, now: float) -> bool:
-        """Propose the no-op that starts a term. Returns False if a truncation is now pending."""
+        """Propose the no-op entry with which a new leader starts its term. Returns False if the caller must pause for a
+        log truncation."""
         term, self.noop_term = self.noop_term, 0
         core = self._core
         if term == core.term and core.is_leader:
@@ -152,10 +164,10 @@ class Leadership:
         return True
 
     def propose(self, now: float, *, is_sampled: bool) -> None:
-        """Log the open batch and the queued CONFIG and TRIM entries, and start a requested leadership transfer.
+        """Append the pending proposals to the log, and start a leadership transfer if one was requested.
 
-        On a follower, the queued entries and the transfer are rejected. If `is_sampled`, write times are recorded in
-        the metrics.
+        Client records go first, then queued membership changes and log trims. On a follower, queued requests are
+        rejected instead. If `is_sampled`, write times are recorded in the metrics.
         """
         batch = self._batch
         if batch.leading:
@@ -173,8 +185,10 @@ class Leadership:
             self._refuse_asked()
 
     def must_wait(self, now: float) -> bool:
-        """Return whether to throttle producers so that a lagging follower can catch up. If so, the driver delays
-        applying committed entries, which delays the responses."""
+        """Return whether the leader should throttle producers so that a lagging follower can catch up.
+
+        The driver throttles by applying committed entries later, which delays the responses to the producers.
+        """
         self._commits += 1
         if self._is_throttling or not self._commits % THROTTLE_CHECK_EVERY:
             self._is_throttling = self._throttle.must_wait(now, self._core.progress.values(), self._core.log)
@@ -184,14 +198,11 @@ class Leadership:
         self._control.applied(applied_index)
 
     def send_rest(self, now: float, *, is_read_asked: bool, is_sampled: bool) -> None:
-        """Send the followers any pending entries, probes and heartbeats for linearizable reads. Called after responding
-        to producers.
+        """Send pending entries and heartbeats to the followers. Called after the leader has responded to producers.
 
-        If only the commit index has changed, the update is delayed briefly, because under load the next entry carries
-        it.
-
-        `is_read_asked` means that a linearizable read needs heartbeats now. If `is_sampled`, round-trip times are
-        measured.
+        A message that would only update the commit index is delayed briefly, because under load the next entry carries
+        that index anyway. `is_read_asked` means that a linearizable read needs heartbeats now. If `is_sampled`,
+        round-trip times are measured.
         """
         core = self._core
         is_commit_update_only = not is_read_asked
@@ -218,7 +229,8 @@ class Leadership:
         self._transfers.ended(reason)
 
     def role_changed(self, reason: str, leader_id: str | None) -> None:
-        """Stop accepting proposals until this node leads again, and discard those that were not logged."""
+        """Handle a change of this node's Raft role. Proposals not yet appended to the log are discarded, and new ones
+        are rejected until the node leads again."""
         self._transfers.ended(f"the role changed: {reason}")
         self._discard_batch(leader_id)
 
@@ -243,10 +255,11 @@ class Leadership:
         self._control.refuse(STOPS)
 
     async def send_commit_updates(self) -> None:
-        """Send the commit index to followers when no new entry has carried it for a few milliseconds. Followers need
-        the index to serve reads. Runs until cancelled.
+        """Background task that sends the commit index to followers when no new entry has carried it for a few
+        milliseconds. Followers need the index to serve reads.
 
-        Also sends the entries that were held back from *spared* followers, those that the quorum did not need.
+        The leader may delay entries for a follower that the quorum does not need. This task also sends those delayed
+        entries.
         """
         while True:
             await self._commit_update_wake_up.wait()
@@ -296,8 +309,11 @@ class Leadership:
         return None
 
     def _open_batch(self) -> None:
-        """Start accepting proposals if this node is the leader, has logged its no-op and is not transferring
-        leadership. Does nothing if the batch already holds proposals."""
+        """Start accepting client proposals, if this node is the leader, has appended the no-op entry that starts its
+        term, and is not transferring leadership.
+
+        Does nothing if proposals are already waiting in the batch.
+        """
         core, store = self._core, self._store
         if core.accepts_proposals and core.noop_index and self._batch.is_empty:
             self._batch.lead(core.term, store.last_index + 1, store.position_end, store.last_head_crc)
@@ -322,7 +338,8 @@ class Leadership:
         self._open_batch()
 
     def _propose_control_entries(self, now: float) -> None:
-        """Log the queued CONFIG and TRIM entries. All earlier client proposals are already logged."""
+        """Append the queued membership changes (CONFIG) and log trims (TRIM). The caller has already appended all
+        earlier client proposals."""
 
         def propose(entry: Entry) -> str | None:
             effects = self._core.step(Propose(now, [entry]))
@@ -346,7 +363,8 @@ class Leadership:
         self._perform(self._core.step(Transfer(now, self._transfers.begin())))
 
     def _refuse_asked(self) -> None:
-        """Reject queued control entries and transfers if this node is not the leader or is transferring leadership."""
+        """Reject the queued membership changes, log trims and leadership transfers, if this node is not the leader or
+        is already transferring leadership."""
         if not self._core.is_leader:
             reason = str(NotLeader(self._batch.leader_id))
             self._control.refuse(reason)
@@ -358,18 +376,23 @@ class Leadership:
 
 
 class ControlEntries:
-    """Queues and logs control entries (CONFIG and TRIM), and calls each one's completion callback exactly once."""
+    """Queues control entries and appends them to the log. A control entry is a membership change (CONFIG) or a deletion
+    of old segments (TRIM).
+
+    Each request's completion callback is called exactly once.
+    """
 
     def __init__(self, store: LogStore, core: Raft, segment_bytes: int) -> None:
         self._store = store
         self._core = core
         self._segment_bytes = segment_bytes
         self.asked: deque[tuple[EntryType, Callable[[], bytes], Done]] = deque()
-        """The entries that wait to be logged. A plain attribute, because every iteration checks it."""
+        """The control entries that wait to be appended, as (entry type, function that builds the body, completion
+        callback). The leader reads this attribute directly, for speed."""
         self._awaited: deque[tuple[int, Done]] = deque()
 
     def frame(self, entry_type: EntryType, body: bytes) -> Entry:
-        """Build an entry of the current term that continues the log."""
+        """Build a log entry of the current term, with the index and position that follow the log's last entry."""
         store = self._store
         return frame_entry(
             store.last_index + 1,
@@ -383,16 +406,23 @@ class ControlEntries:
         )
 
     def ask(self, entry_type: EntryType, make_body: Callable[[], bytes], done: Done) -> None:
-        """Queue an entry for the next iteration, or reject it at once if the queue is full. `make_body` is called in
-        that iteration, and raises LocalError if the entry must not be logged."""
+        """Queue a control entry, to be appended in the driver's next iteration. If the queue is full, `done` is called
+        with an error at once.
+
+        `make_body` builds the entry's body just before the append. It can raise LocalError to reject the request.
+        """
         if len(self.asked) >= WAITING_MAX:
             done("too many changes wait to be logged")
         else:
             self.asked.append((entry_type, make_body, done))
 
     def log(self, oldest_version: int, propose: Callable[[Entry], str | None]) -> None:
-        """Log all queued entries through `propose`, which returns None or the reason for a rejection. `oldest_version`
-        is the oldest peer protocol among the connected members; version 1 has no CONFIG or TRIM entries."""
+        """Append all queued control entries by calling `propose`, which returns None on success or the reason for a
+        rejection.
+
+        `oldest_version` is the lowest peer protocol version among the connected members. If it is 1, all queued entries
+        are rejected, because that version does not support them.
+        """
         while self.asked:
             entry_type, make_body, done = self.asked.popleft()
             if oldest_version < 2:
@@ -415,13 +445,15 @@ class ControlEntries:
             done(reason)
 
     def applied(self, applied_index: int) -> None:
-        """Complete the callbacks of the entries up to `applied_index`."""
+        """Report success to the callers whose control entries have been applied, which are those up to
+        `applied_index`."""
         awaited = self._awaited
         while awaited and awaited[0][0] <= applied_index:
             awaited.popleft()[1](None)
 
     def lost(self, reason: str) -> None:
-        """Fail the callbacks of all logged entries, because this node will not learn whether they commit."""
+        """Fail the requests whose control entries are in the log but not yet applied. Called when this node can no
+        longer learn whether those entries commit."""
         awaited, self._awaited = self._awaited, deque()
         for _, done in awaited:
             done(reason)

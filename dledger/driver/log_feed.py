@@ -1,7 +1,8 @@
-"""The core's view of the log, with reads of old entries moved off the event loop.
+"""The Raft core's view of the log, with reads of old entries moved off the event loop.
 
-A lagging peer needs entries that are no longer in memory, and reading them from disk would block the event loop. So the
-first request for such entries returns none, a thread reads ahead, and the driver's next iteration asks again.
+A lagging follower needs entries that are no longer in memory, and reading them from disk would block the event loop. A
+request for such entries therefore returns nothing at first, and starts a read in a background thread. The Raft core
+asks again when the read has finished.
 """
 
 from __future__ import annotations
@@ -17,16 +18,21 @@ from dledger.store.log_store import LogStore
 from dledger.wake_up import WakeUp
 
 READ_BYTES = 4 * 1024 * 1024
-"""The size of one background read: half of a peer's in-flight window."""
+"""How many bytes of old entries one background read fetches. This is half of what the leader may have in flight to one
+follower."""
 RUN_ENTRIES_MAX = 2048
-"""The maximum number of entries per background read, because they are parsed on the event loop."""
+"""The maximum number of entries per background read. The entries are parsed on the event loop, so a larger read would
+block the loop for too long."""
 RUNS_MAX = 6
-"""The number of background reads that are cached: one or two for each peer that may lag."""
+"""How many results of background log reads are cached. This allows one or two for each lagging follower."""
 
 
 class LogFeed:
-    """A `LogView` over the store whose `entries` never blocks a leader: it returns () and starts a background read
-    instead."""
+    """Gives the Raft core access to the stored log without blocking a leader on disk reads.
+
+    On a leader, `entries` returns an empty tuple for entries that are not in memory, and starts reading them in the
+    background.
+    """
 
     def __init__(self, store: LogStore, segment_bytes: int, ready: Callable[[], None]) -> None:
         """`ready` is called when a background read has finished."""
@@ -41,7 +47,8 @@ class LogFeed:
         self._wake_up = WakeUp()
         self._generation = 0
         self.is_leading = False
-        """Whether this node is the leader. A follower reads only near the end of its log, and does so synchronously."""
+        """Whether this node is the leader. Only a leader reads in the background. A follower reads synchronously,
+        because it needs only recent entries."""
         self.reads = 0
 
     @property
@@ -109,8 +116,11 @@ class LogFeed:
 
 
 async def read_entries(store: LogStore, segment_bytes: int, index: int, nbytes: int) -> Sequence[Entry]:
-    """Read about `nbytes` of entries from `index` on in a thread, all from one segment, and at least one if it exists.
-    Raises LogDamaged."""
+    """Read about `nbytes` of entries, starting at `index`, in a worker thread. Raises LogDamaged.
+
+    All returned entries come from one segment. If entry `index` exists, it is returned even if it is larger than
+    `nbytes`.
+    """
     position = store.position_of(index)
     if position is None or index > store.written_index:
         await trio.lowlevel.checkpoint()

@@ -22,19 +22,21 @@ class Reads:
 
     def __init__(self) -> None:
         self.asked: list[Done] = []
-        """The reads that wait for the next heartbeat round."""
+        """The completion callbacks of the linearizable reads that wait for the next round of heartbeats to confirm
+        leadership."""
         self.rounds: dict[int, list[Done]] = {}
-        """The reads of each heartbeat round in progress, by the round's token."""
+        """The completion callbacks of the reads whose leadership check (a round of heartbeats) is in progress, keyed by
+        the id of that round."""
         self.is_settled = False
-        """Whether any reads are confirmed or rejected, so that `complete` has work to do."""
+        """Whether any read has been confirmed or rejected and still waits for `complete` to call its callback."""
         self._confirmed: deque[tuple[int, list[Done]]] = deque()
         self._refused: list[tuple[str, list[Done]]] = []
         self._waiting = 0
         self._next_token = 1
 
     def ask(self, done: Done) -> None:
-        """Queue a linearizable read with its completion callback. If too many reads are pending, the next call of
-        `complete` rejects this one."""
+        """Queue a linearizable read with its completion callback `done`. If too many reads are pending, the read is
+        rejected, and the next call of `complete` reports that to `done`."""
         if self._waiting >= READS_WAITING_MAX:
             self._refused.append(("too many reads wait for a confirmation", [done]))
             self.is_settled = True
@@ -52,8 +54,8 @@ class Reads:
         return token
 
     def confirm(self, token: int, index: int) -> None:
-        """Record that heartbeat round `token` has confirmed leadership. Its reads complete once entry `index` is
-        applied."""
+        """Record that a quorum has confirmed leadership for the group of reads identified by `token`. Those reads
+        complete once entry `index` is applied."""
         self._confirmed.append((index, self.rounds.pop(token)))
         self.is_settled = True
 

@@ -16,13 +16,14 @@ REPEATED_SECONDS = 60.0
 
 
 class RoleLog:
-    """Logs the role changes of one driver, without repeating failed pre-votes."""
+    """Logs a node's Raft role changes. Repeated failed pre-votes are summarized instead of being logged one by one."""
 
     def __init__(self, log: Logger, monotonic: Callable[[], float]) -> None:
         self._log = log
         self._monotonic = monotonic
         self._logged: set[Role] = set()
-        """The roles already logged during the current series of failed pre-votes."""
+        """The roles for which a log line was already written since this node's pre-votes began to fail. Used to
+        suppress repeated lines."""
         self._term = 0
         self._rounds = 0
         self._next_line = 0.0

@@ -13,7 +13,8 @@ from dledger.store.log_store import LogStore
 
 class Roster:
     def __init__(self, config: GroupConfig, members: Members, members_index: int) -> None:
-        """`members` come from CONFIG entry `members_index`; 0 means the initial members."""
+        """Start with the given `members`. `members_index` is the log index of the CONFIG entry that defined them, or 0
+        if they are the group's initial members."""
         self._configured = config.peers
         self.members = members
         self.members_index = members_index

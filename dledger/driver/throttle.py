@@ -17,29 +17,34 @@ from dledger.core.transitions import PeerState
 
 BEHIND_BYTES_MAX: Final = 32 * 1024 * 1024
 SILENT_SECONDS_MAX: Final = 1.0
-"""Producers are not throttled for a follower that has been silent this long, since it may be down. The limit must
-exceed 0.8 s, for which a busy disk can silence a live follower while it falls 100 MB behind."""
+"""If a lagging follower has not replied for this long, it may be down, so the leader does not throttle producers for
+it.
+
+The value must exceed 0.8 s. A busy disk can keep a live follower from replying for that long, and the follower falls
+100 MB behind meanwhile.
+"""
 STALLED_SECONDS_MAX: Final = 0.5
-"""Producers are not throttled for a follower that replies but makes no progress for this long. Its disk is full or
-stalled, so throttling would not help."""
+"""If a lagging follower replies but writes nothing for this long, the leader does not throttle producers for it. The
+follower's disk is full or stalled, so throttling would not help."""
 PATIENCE_SECONDS: Final = 10.0
-"""Producers are no longer throttled for a follower that has lagged for this long. Throttling applies again once it has
-caught up."""
+"""If a follower is still lagging after this long, the leader stops throttling producers for it. The follower must catch
+up before it can cause throttling again."""
 HELD_SECONDS_MAX: Final = 1.0
-"""The longest time for which throttling delays a response. It must stay below the 2.5 s after which producers get
-"outcome unknown"."""
+"""The longest time for which throttling delays a response to a producer. The value must stay below `orphan_after_ms`
+(2.5 s by default), after which a send fails with "outcome unknown"."""
 FREE_SECONDS: Final = 0.25
-"""How long throttling pauses after it has delayed responses for `HELD_SECONDS_MAX`."""
+"""After responses have been delayed for `HELD_SECONDS_MAX`, throttling is switched off for this long."""
 
 
 class Throttle:
-    """Decides whether a leader delays its responses for a lagging follower. Use a new one for each term as leader."""
+    """Decides whether the leader should delay its responses to producers so that a lagging follower can catch up.
+    Create a new instance for each term as leader."""
 
     def __init__(self) -> None:
         self._near_at: dict[str, float] = {}
-        """The time at which each connected follower was last within the lag limit."""
+        """For each connected follower, the last time at which its lag was too small to cause throttling."""
         self._grown: dict[str, tuple[int, float]] = {}
-        """Each follower's written index, and the time at which it last changed."""
+        """For each follower, (index of the last entry that it has written, time at which that index last changed)."""
         self._held_since: float | None = None
         self._free_until = 0.0
 

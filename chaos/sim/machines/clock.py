@@ -34,7 +34,7 @@ class VirtualTime(trio.abc.Clock):
     def __init__(self, on_spin: Callable[[], None]) -> None:
         self.now = 0.0
         self.is_over = False
-        """Whether the main function has ended, so that trio is only cleaning up."""
+        """Whether the simulation's main function has ended. From then on, trio is only cleaning up."""
         self._reads = 0
         self._on_spin = on_spin
 
@@ -68,7 +68,8 @@ class EventQueue:
         self._scope = trio.CancelScope()
 
     def call_at(self, when: float, act: Callable[[], None]) -> None:
-        """Call `act` at `when`, after everything that is already due at that time."""
+        """Schedule the callback `act` for the virtual time `when`. Callbacks with equal times run in the order of
+        scheduling."""
         self._count += 1
         heappush(self._due, (when, self._count, act))
         if when < self._scope.deadline:
@@ -122,7 +123,8 @@ class _Timed(AbstractContextManager[trio.CancelScope]):
 
 
 class NodeClock:
-    """One machine's `quorate.runtime.env.Clock`, with its own rate and wall clock offset."""
+    """The clock of one simulated machine. It implements `quorate.runtime.env.Clock`, and has its own speed and wall
+    clock offset."""
 
     def __init__(self, time: VirtualTime, *, rate: float = 1.0, wall_offset_ms: int = 0) -> None:
         self._time = time
@@ -151,7 +153,10 @@ class NodeClock:
 
     @property
     def ahead(self) -> float:
-        """The seconds by which this clock is ahead of the simulation's time, because of simulated blocking calls."""
+        """How many seconds this machine's clock is ahead of the simulation's global time.
+
+        A simulated blocking call advances only this machine's clock (see `spend`), so the clock runs ahead for a while.
+        """
         if self._frozen_at is not None:
             return 0.0
         return max(0.0, self._spent_until - self._own_zero - (self._time.now - self._world_zero) * self._rate)
@@ -197,10 +202,10 @@ class NodeClock:
         self._wall_offset_ms += milliseconds
 
     def pause(self, *, stops: bool) -> None:
-        """Suspend all deadlines until `resume`.
+        """Pause this machine's timers, so that no sleep or timeout ends before `resume`.
 
-        With `stops`, monotonic time freezes too, as in a suspended virtual machine. Otherwise it keeps running, as for
-        a stopped process, and all missed deadlines fire on resume.
+        If `stops` is True, the monotonic clock freezes too, as in a suspended virtual machine. Otherwise the clock
+        keeps running, as after SIGSTOP, and all overdue timers fire on resume.
         """
         if stops:
             self._frozen_at = self.monotonic()
@@ -236,7 +241,8 @@ def repeatable_scheduler(seed: int) -> Iterator[None]:
 
 @contextmanager
 def collecting_later() -> Iterator[None]:
-    """Defer garbage collection until the end of the block, because its timing is not reproducible."""
+    """Disable garbage collection inside the `with` block, because collections at unpredictable times would make a run
+    irreproducible."""
     was_collecting = gc.isenabled()
     gc.disable()
     try:
@@ -266,7 +272,10 @@ def run_virtually(main: Callable[[VirtualTime], Awaitable[None]], seed: int, on_
 
 
 def probe_scheduler() -> None:
-    """Raise NotDeterministic unless trio's task order is the same for equal seeds and differs for different ones."""
+    """Check that a seed controls the order in which trio runs tasks. Raises NotDeterministic if not.
+
+    Equal seeds must give the same order, and different seeds must give different orders.
+    """
     first, second, other = _probe(1), _probe(1), _probe(2)
     if first != second or first == other:
         raise NotDeterministic(f"trio {trio.__version__} does not schedule by the seed")

@@ -1,8 +1,8 @@
 """An in-memory disk that distinguishes stable storage from the page cache.
 
-In a power loss, each sector keeps a random prefix of its unsynced writes, and each directory keeps a prefix of its
-unsynced creations, renames and removals. Syncing a file does not persist its name, and syncing a directory does not
-sync its parent.
+A power loss discards a random part of the unsynced changes. Each sector keeps its unsynced writes up to a random point,
+and loses the later ones. The same holds for each directory's unsynced creations, renames and removals. Syncing a file
+does not persist its name, and syncing a directory does not sync its parent.
 """
 
 from __future__ import annotations
@@ -18,7 +18,8 @@ SECTORS: Final = (512, 4096)
 PAGE: Final = 4096
 NAME_BYTES_MAX: Final = 255
 DIRTY_WRITES_MAX: Final = 2048
-"""The limit of unsynced writes per file. Beyond it, the older half is written back, as the kernel would do."""
+"""The maximum number of unsynced writes per file. When a file has more, the older half becomes durable, which simulates
+the kernel's writeback."""
 
 
 class Inode:
@@ -57,13 +58,15 @@ class Inode:
         del self.dirty[:count]
 
     def forget(self, count: int) -> None:
-        """Mark the oldest `count` changes clean without persisting them, as a failed sync does."""
+        """Simulate a failed fsync: drop the oldest `count` unsynced changes, so that they never reach stable
+        storage."""
         del self.dirty[:count]
 
     def survivor(self, rng: Random, keep: float) -> Inode:
         """Return a copy of the inode as a power loss would leave it.
 
-        Each sector keeps all its unsynced writes with probability `keep`, and otherwise a random prefix of them.
+        `keep` is the probability that a sector keeps all its unsynced writes. Otherwise the sector keeps only the
+        writes before a random point.
         """
         left = Inode(is_folder=self.is_folder)
         left.number = self.number
@@ -121,7 +124,11 @@ class Holder(Protocol):
 
 @frozen
 class _Change:
-    """One namespace change: the new inode of each path (None if removed), and the directories that it affects."""
+    """One file creation, rename or removal.
+
+    `paths` pairs each changed path with its new inode, or with None if the path was removed. `folders` are the
+    directories that contain these paths.
+    """
 
     paths: tuple[tuple[str, Inode | None], ...]
     folders: tuple[str, ...]
@@ -134,17 +141,18 @@ class Disk:
         self.name = name
         self.quota = quota
         self.reserved = 0
-        """The bytes that are unavailable to the node. Raised to simulate a full disk."""
+        """The number of bytes that the node cannot use. A fault increases this number to simulate a full disk."""
         self.sync_seconds = sync_seconds
         self.write_seconds = 0.0
-        """The duration of each write to the page cache. Raised to simulate a slow disk."""
+        """How long each write to the page cache takes. A fault increases this time to simulate a slow disk."""
         self.stalled_until = 0.0
         """The virtual time before which no sync completes."""
         self.was_full_until = 0.0
         self.failing_syncs = 0
         self.failing_writes = 0
         self.has_failed = False
-        """Whether a write or sync has ever failed. If so, the checks allow the node to exit with an error."""
+        """Whether a write or sync has ever failed on this disk. After such a failure, the simulator does not count it
+        as a bug if the node exits with an error."""
         self.cold = 0.0
         """The probability that `pread_nowait` misses the page cache."""
         self.used = 0
@@ -208,7 +216,8 @@ class Disk:
         self._changes.append(_Change(steps, tuple(folders)))
 
     def make_durable(self, folder: str) -> None:
-        """Sync a directory, making all namespace changes in it durable."""
+        """Simulate an fsync of a directory, which makes the file creations, renames and removals in that directory
+        durable."""
         kept = []
         for change in self._changes:
             if folder in change.folders:

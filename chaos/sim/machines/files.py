@@ -159,14 +159,15 @@ class SimFile:
         return True
 
     def unlock_pages(self) -> None:
-        """Do nothing, since `lock_pages` locks nothing."""
+        """Do nothing, because the simulator does not lock pages in memory."""
 
     def close(self) -> None:
         self._is_closed = True
 
 
 def _wait_here(process: BaseProcess) -> None:
-    """If the caller runs in a simulated worker thread, add the duration of one fsync to that thread's time."""
+    """Simulate the latency of one fsync by making the current simulated worker thread finish later. Does nothing
+    outside a worker thread."""
     if process.is_in_thread:
         disk = process.machine.disk
         stall = max(0.0, disk.stalled_until - process.machine.time.now)

@@ -1,7 +1,8 @@
 """A simulated machine, and the lifecycle of the processes that run on it one after another.
 
-A process lasts until it exits, is killed or loses power. Cleanup code that runs after its death has no effect, because
-its files and sockets raise errors. A paused machine receives no events until it resumes.
+A process lasts until it exits, is killed or loses power. The `finally` blocks of a dead process still run, but they
+have no effect, because all its file and socket operations raise errors. A paused machine receives no events until it
+resumes.
 """
 
 from __future__ import annotations
@@ -42,15 +43,17 @@ class Machine:
         self.clock = clock
         self.disk = disk
         self.is_up = True
-        """False from a power loss until the next start. The machine then does not respond on the network."""
+        """Whether the machine has power. False from a power loss until the next start; meanwhile the machine does not
+        respond on the network."""
         self.boots = 1
         self.lives = 0
         self.lost_at = -1.0
-        """The last time at which the machine lost data that its node may have acknowledged."""
+        """The virtual time of the machine's most recent data loss that may have included acknowledged writes."""
         self.restart_at = 0.0
         """The earliest time at which the machine's dead process is restarted."""
         self.is_spare = False
-        """Whether the machine is outside the group, so that no node is started on it."""
+        """Whether this machine is currently not a member of the Raft group. The simulator starts no node on such a
+        machine."""
         self.shared_memory: dict[str, bytes] = {}
         """Memory that outlives processes, but not a power loss."""
         self.process: BaseProcess | None = None
@@ -69,9 +72,10 @@ class Machine:
             act()
 
     def pause(self, *, stops: bool) -> int:
-        """Pause the machine and return a token for `resume`. If pauses overlap, only the latest token resumes it.
+        """Pause the machine, and return a token to pass to `resume`.
 
-        With `stops`, the machine's monotonic clock freezes too.
+        If several pauses overlap, only the token of the latest pause resumes the machine. If `stops` is True, the
+        machine's monotonic clock freezes too.
         """
         self._pauses += 1
         if not self.clock.is_paused:
@@ -126,7 +130,8 @@ class Gate:
 
 
 class BaseProcess:
-    """The lifecycle of one simulated process: its death, its crash points and its worker threads."""
+    """The base class of a simulated process. It provides worker threads, and lets the simulator kill the process at any
+    time, even in the middle of disk I/O."""
 
     def __init__(self, machine: Machine) -> None:
         machine.is_up = True
@@ -137,8 +142,8 @@ class BaseProcess:
         self.is_dead = False
         self.scope = trio.CancelScope()
         self.crash_countdown: int | None = None
-        """The number of disk operations until `on_crash_point` is called. This lets a process die in the middle of disk
-        I/O."""
+        """The number of disk operations left before an injected crash (`on_crash_point`), or None if no crash is
+        scheduled. This lets a process die in the middle of disk I/O."""
         self.on_crash_point: Callable[[], None] = lambda: None
         self.is_in_thread = False
         self.debt = 0.0
@@ -179,8 +184,8 @@ class BaseProcess:
         raise ProcessDead
 
     def shielded(self) -> trio.CancelScope:
-        """Return a shielded cancel scope that is cancelled only if the process dies. Pass it to `release`
-        afterwards."""
+        """Return a cancel scope that ignores outside cancellation, and is cancelled only if this process dies. Pass the
+        scope to `release` when done."""
         shield = trio.CancelScope(shield=True)
         self._shields[shield] = None
         return shield
@@ -191,7 +196,10 @@ class BaseProcess:
     # Crashes
 
     def crash_point(self) -> None:
-        """Count one disk operation. Raises ProcessDead if the process is dead, or is scheduled to crash here."""
+        """Count one disk operation, and crash the process if an injected crash is scheduled for this operation.
+
+        Raises ProcessDead if the process crashes now or was already dead.
+        """
         if self.is_dead:
             raise ProcessDead
         if self.crash_countdown is not None:
@@ -203,7 +211,8 @@ class BaseProcess:
                     raise ProcessDead
 
     def die(self, *, power: bool, rng: Random) -> None:
-        """Kill the process at once. With `power`, the machine also loses its page cache and shared memory."""
+        """Kill the process at once. If `power` is True, simulate a power loss: the machine also loses its page cache
+        and shared memory."""
         if self.is_dead:
             return
         self.is_dead = True

@@ -1,8 +1,8 @@
 """TCP between simulated machines, with bounded buffers, latency, partitions, resets and half-open connections.
 
-It models ordered, lossless byte streams rather than packets. A partition holds bytes back until it heals, so the
-sender's window fills. A killed process's sockets are closed. A machine without power is silent, and sends resets once
-it is up again.
+Connections are modelled as ordered, lossless byte streams rather than packets. During a network partition, sent bytes
+are held back, so the sender's TCP window fills up. When a process is killed, its sockets are closed. A machine without
+power sends nothing, and resets its old connections once it is up again.
 """
 
 from __future__ import annotations
@@ -25,12 +25,13 @@ BACKLOG: Final = 128
 SYN_PAUSE_SECONDS: Final = 0.25
 RETRANSMIT_SECONDS: Final = (0.05, 0.4)
 _END: Final = b""
-"""The marker in a pipe for a graceful close (FIN)."""
+"""The value that is sent through a `Pipe` to signal a graceful close of the connection (TCP FIN)."""
 
 Observer = Callable[[str, bytes], None]
 """A callback that receives the name of a stream and the bytes delivered on it."""
 Tap = Callable[["SimStream", bytes], None]
-"""A callback that receives the sending end of a connection and the bytes that it sends, at the time of sending."""
+"""A callback that observes outgoing traffic. It is called on every send, with the sender's stream and the bytes
+sent."""
 
 
 class Link:
@@ -67,7 +68,8 @@ class Pipe:
         link.pipes[self] = None
 
     def put(self, data: bytes, after: float = 0.0) -> None:
-        """Send `data` after `after` seconds. It arrives in order, and is held back while the link is partitioned."""
+        """Deliver `data` to the receiving end after a delay of `after` seconds. Data arrives in the order sent, and is
+        held back during a network partition."""
         if self.link.is_cut or self.held:
             self.held.append(data)
             return
@@ -200,7 +202,7 @@ class SimStream:
             self._is_sending = False
 
     def acknowledge(self, nbytes: int) -> None:
-        """Open the send window by the `nbytes` that the peer has read."""
+        """Free `nbytes` in this stream's TCP send window, because the peer has read that many bytes."""
         self.taken -= nbytes
         self._wake_writer()
 
@@ -306,7 +308,7 @@ class SimStream:
             self._leave()
 
     def reset(self) -> None:
-        """Reset this end, and discard its unread bytes."""
+        """Simulate a TCP reset of this end of the connection, and discard the bytes that it has not read yet."""
         if not self.is_closed and not self._is_reset:
             self._is_reset = True
             self._in = bytearray()
@@ -434,7 +436,11 @@ class Network:
         )
 
     def acknowledge(self, sender: SimStream, back: Link, nbytes: int) -> None:
-        """Open the sender's TCP window by `nbytes`, once the reverse link `back` can deliver the acknowledgement."""
+        """Deliver a TCP acknowledgement of `nbytes` to `sender`, which frees that much of its send window.
+
+        `back` is the network link from the receiver to the sender. While that link is partitioned, the delivery is
+        retried.
+        """
         if not back.is_cut:
             sender.acknowledge(nbytes)
         else:
@@ -445,7 +451,8 @@ class Network:
             self.event_queue.call_after(link.draw(), stream.reset)
 
     def connect(self, process: BaseProcess, host: str, listener: SimListener) -> SimStream:
-        """Create a connection and return the dialer's end. The other end goes into the listener's backlog."""
+        """Create a connection to `listener`, and return the client's end. The server's end waits in the listener's
+        backlog until it is accepted."""
         here = process.machine.host
         port = self._ports[here] = self._ports.get(here, 40_000) + 1
         local, peer = (here, port), (host, listener.address[1])

@@ -13,8 +13,11 @@ from quorate.runtime.env import Env
 
 
 class SimWriteMarker:
-    """A simulated `WriteMarker`, kept in the machine's shared memory so that it survives a crash but not a power
-    loss."""
+    """A simulated `WriteMarker`: a small record of a data directory's latest writes, which a node uses to detect lost
+    writes.
+
+    The record is kept in the machine's shared memory, so it survives a process crash but not a power loss.
+    """
 
     def __init__(self, process: BaseProcess, folder: str, owner: str) -> None:
         self._process = process
@@ -28,11 +31,12 @@ class SimWriteMarker:
             self._process.machine.shared_memory[self._key] = record
 
     def close(self) -> None:
-        """Do nothing, since the record must outlive the process."""
+        """Do nothing. The marker's content must stay in shared memory after the process ends."""
 
 
 class Process(BaseProcess):
-    """One process on a simulated machine. The program reaches the outside only through `env`."""
+    """One process on a simulated machine. The program under test uses the clock, disk and network only through
+    `env`."""
 
     def __init__(self, machine: Machine, network: Network) -> None:
         super().__init__(machine)
