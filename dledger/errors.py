@@ -8,7 +8,8 @@ class LedgerError(Exception):
 
 
 class NotLeader(LedgerError):
-    """This node does not accept proposals now. Nothing was logged."""
+    """A proposal was rejected because this node is not currently acting as the leader. Nothing was appended to the
+    log."""
 
     def __init__(self, leader_id: str | None) -> None:
         super().__init__("not leader; " + (f"leader={leader_id}" if leader_id is not None else "no leader known"))
@@ -16,11 +17,12 @@ class NotLeader(LedgerError):
 
 
 class Overloaded(LedgerError):
-    """Too many proposals are waiting for a quorum, or the disk cannot take more. Nothing was logged."""
+    """A proposal was rejected because too many are waiting for a quorum, or because the disk cannot keep up or is full.
+    Nothing was appended to the log."""
 
 
 class DiskFull(Overloaded):
-    """The disk is full, or so nearly full that client proposals are rejected. Nothing was logged."""
+    """A proposal was rejected because the disk is full or nearly full. Nothing was appended to the log."""
 
 
 class TooLarge(LedgerError):
@@ -32,7 +34,8 @@ class FormatError(LedgerError):
 
 
 class MetaDamaged(LedgerError):
-    """Term and vote cannot be read. Voting without them could elect two leaders, so the node refuses to start."""
+    """The file that holds the node's term and vote cannot be read. The node refuses to start, because it could vote
+    twice in one term."""
 
 
 class LogDamaged(LedgerError):
@@ -54,5 +57,5 @@ class CoreStopped(LedgerError):
 
 
 class Reopen(LedgerError):
-    """The log must be reopened, because damage was found or segments were installed. The driver stops with this error,
-    and the group recovers and serves again without a process restart."""
+    """Signals that the log must be closed and opened again, because damage was found or a peer's segments replace it.
+    The node handles this error itself, without a process restart."""

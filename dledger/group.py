@@ -56,8 +56,11 @@ LATE = "late"
 
 
 class RaftGroup:
-    """One member of a Raft group. Call its methods on the trio thread. No synchronous method blocks, except
-    `save_checkpoint`, which belongs in a worker thread."""
+    """This node as a member of a Raft group. The broker uses it to append to the log and to read from it.
+
+    Call its methods on the trio thread. They do not wait for the disk, except that `read` and `read_parts` may if the
+    data is not cached. `save_checkpoint` always blocks, and must be called in a worker thread.
+    """
 
     def __init__(
         self, env: Env, config: GroupConfig, machine: StateMachine, log: Logger, *, listener: Listener | None = None
@@ -71,17 +74,18 @@ class RaftGroup:
         self._hot_bytes = max(HOT_BYTES_MIN, env.ids.memory_bytes // HOT_MEMORY_SHARE)
         self._batch = OpenBatch()
         self.reserve: Callable[[int], int] = self._batch.reserve
-        """Reserve space for a record of the given size and return its physical offset. Call `add_record` before any
-        await.
+        """Reserve space in the next log entry for a record of the given size, and return the record's physical offset.
+        Then call `add_record`, with no await in between.
 
         Works only on the leader. Raises NotLeader, Overloaded (nothing was logged) or TooLarge.
         """
         self.add_record: Callable[[bytes], None] = self._batch.add_record
         self.add_records: Callable[[Sequence[bytes]], None] = self._batch.add_records
-        """Add the reserved records to the open batch."""
+        """Add records, for which `reserve` has made space, to the batch that becomes the next log entry."""
         self.packed_capacity: Callable[[int], tuple[int, int, int]] = self._batch.packed_capacity
         self.add_packed: Callable[[bytes, int], None] = self._batch.add_packed
-        """Add concatenated records to the open batch, within the limits that `packed_capacity` returned."""
+        """Add several records, given as concatenated bytes and a count, to the batch that becomes the next log entry.
+        They must fit the limits that `packed_capacity` returned."""
         self._driver: Driver | None = None
         """The driver that runs the Raft core, or None during recovery and repair."""
         self._checkpoints_in_progress = 0
@@ -113,7 +117,7 @@ class RaftGroup:
 
     @property
     def group_uuid(self) -> str:
-        """The group's identity as 32 hex digits. Final once `run` has started."""
+        """The group's UUID as 32 hex digits. The value is final once `run` has finished starting up."""
         return self._life.group_uuid
 
     @property
@@ -124,8 +128,8 @@ class RaftGroup:
 
     @property
     def counters(self) -> Mapping[str, int]:
-        """Event counts, such as log reopens and repairs, since the process started. The running driver's counts are not
-        included."""
+        """Counts of events, such as log reopens and repairs, since the process started. Events counted by the running
+        Raft driver are missing; use `statistics` to include them."""
         return self._life.counters
 
     @property
@@ -142,14 +146,15 @@ class RaftGroup:
 
     @property
     def is_ready_leader(self) -> bool:
-        """Whether this node is the leader and has applied the no-op of its term. False during a leadership transfer."""
+        """Whether this node is the leader and has applied the no-op entry that begins its term, so that its state is up
+        to date. False during a leadership transfer."""
         driver = self._driver
         return driver is not None and driver.is_ready and driver.batch.leading
 
     @property
     def is_serving(self) -> bool:
-        """Whether the log has been replayed and the node participates in the group. False during a repair or an
-        installation."""
+        """Whether the log has been replayed and the node participates in the group. False while the log is being
+        repaired or replaced by a peer's segments."""
         return self._driver is not None
 
     @property
@@ -193,32 +198,40 @@ class RaftGroup:
     # they are bound directly to the batch's methods (see __init__).
 
     def staged_of_open_batch(self) -> Any | None:
-        """Return the state machine's uncommitted state that `set_open_staged` attached to the open batch, or None. Call
-        this after `reserve`."""
+        """Return the state machine's uncommitted changes for the next log entry, as stored by `set_open_staged`, or
+        None.
+
+        Call this after `reserve`, because `reserve` may start a new entry.
+        """
         return self._batch.staged
 
     def set_open_staged(self, staged: Any) -> None:
-        """Attach the state machine's pending (uncommitted) state to the open batch. It is later passed to the machine's
-        `apply`, `discard` or `orphan`."""
+        """Attach `staged`, the state machine's uncommitted changes, to the batch that becomes the next log entry.
+
+        The state machine gets `staged` back in its `apply`, `discard` or `orphan` call for that entry.
+        """
         self._batch.staged = staged
 
     def seal(self) -> None:
-        """Turn the open batch into a log entry now, instead of in the driver's next iteration."""
+        """Turn the records collected so far into a log entry now, instead of waiting for the Raft driver to do so."""
         self._batch.seal()
 
     def propose(self, *, records: Sequence[bytes] = (), ops: bytes = b"", staged: Any) -> int:
-        """Propose a separate DATA entry, made of `records` followed by the metadata updates `ops`, and return its
+        """Propose a log entry that consists of `records` followed by the encoded metadata updates `ops`. Return its
         index.
 
-        `staged` is the state machine's uncommitted state for the entry. First call `position_for` with the total size,
-        and encode the records for the offset that it returns, with no await in between. Raises the same errors as
-        `reserve`.
+        First call `position_for` with the total size, and encode the records for the physical offset that it returns.
+        Do not await between the two calls. `staged` holds the state machine's uncommitted changes for the entry. Raises
+        the same errors as `reserve`.
         """
         return self._batch.propose(records, ops, staged)
 
     def position_for(self, total_bytes: int) -> int:
-        """Return the physical offset at which the next `propose` will store a body of `total_bytes` (records plus
-        metadata updates). Turns the open batch into an entry first. Raises the same errors as `reserve`."""
+        """Return the physical offset at which the next call of `propose` will store its data, of size `total_bytes`.
+
+        Records that were added earlier are first turned into a log entry of their own. Raises the same errors as
+        `reserve`.
+        """
         return self._batch.position_for(total_bytes)
 
     def schedule_iteration(self) -> None:
@@ -226,17 +239,20 @@ class RaftGroup:
             self._driver.schedule_iteration()
 
     def defer_iteration(self) -> None:
-        """Keep new proposals from waking the Raft driver's task while a batch of requests is handled, which saves a
-        task switch. Call `iterate_now_if_idle` afterwards, before any await."""
+        """Stop new proposals from waking the Raft driver's task, to save a task switch.
+
+        Call this before handling a batch of requests. Call `iterate_now_if_idle` after the batch, with no await in
+        between.
+        """
         if self._driver is not None:
             self._driver.defer_iteration()
 
     def iterate_now_if_idle(self) -> None:
-        """Process pending proposals now if no entry is uncommitted, else schedule that. Call this after handling a
-        batch of requests.
+        """Process the waiting proposals now if the whole log is committed. Otherwise schedule the Raft driver to
+        process them.
 
-        A lone send is thus not delayed, while concurrent sends share an entry. The state machine's callbacks may run
-        before this returns.
+        Call this after handling a batch of requests. A single send is then replicated without delay, while under load
+        many sends share one log entry. The state machine's callbacks may run before this method returns.
         """
         if self._driver is not None:
             self._driver.iterate_now_if_idle()
@@ -244,8 +260,8 @@ class RaftGroup:
     # Reading. Only applied entries can be read.
 
     def read(self, physical_offset: int, nbytes: int) -> memoryview | None:
-        """Return bytes of the log, or None if the range is not between the first and the committed position, or crosses
-        a segment boundary."""
+        """Return `nbytes` of the log at `physical_offset`. Returns None if the range has been deleted, is not yet
+        committed and applied, or spans two segment files."""
         driver = self._driver
         if driver is None or physical_offset < 0 or physical_offset + nbytes > driver.applier.committed_position:
             return None
@@ -268,11 +284,11 @@ class RaftGroup:
             return None
 
     def view(self, physical_offset: int, nbytes: int, *, can_verify: bool) -> tuple[memoryview, int] | None:
-        """Return a memory-mapped view that contains the range, and the log position where the view begins. Pass the
-        view only to system calls; do not read it in Python.
+        """Return a memory map that contains the given range of the log, and the log position of the map's first byte.
 
-        Returns None if `read` would, if the file cannot be mapped, or if the range's checksums are still unverified.
-        With `can_verify`, a short range is verified during the call.
+        Pass the map only to system calls, because reading a bad page in Python would kill the process. Returns None if
+        the range cannot be read (see `read`), if the file cannot be mapped, or if the range's checksums have not been
+        verified yet. With `can_verify`, this call verifies the checksums itself if the range is short.
         """
         driver = self._driver
         if driver is None or physical_offset < 0 or physical_offset + nbytes > driver.applier.committed_position:
@@ -358,12 +374,12 @@ class RaftGroup:
         return "the transfer has not ended in time" if outcome is LATE else outcome
 
     def read_index(self, callback: Done) -> None:
-        """Start a linearizable read: call `callback(None)` once this node has applied everything that was acknowledged
-        before this call.
+        """Start a linearizable read (Raft's ReadIndex). `callback(None)` is called once this node has applied every
+        write that was acknowledged before this call.
 
-        If this node is not the leader or cannot confirm its leadership, the callback gets the reason instead, possibly
-        before this returns. Otherwise it runs in a driver iteration. All reads of one iteration share one heartbeat
-        round, and no task is started.
+        If this node is not the leader or cannot confirm its leadership, `callback` receives an error message instead,
+        possibly before this method returns. On success, the Raft driver calls `callback` later. Concurrent reads share
+        one round of heartbeats.
         """
         if self._driver is None:
             callback(str(NotLeader(None)))
@@ -372,7 +388,7 @@ class RaftGroup:
 
     @property
     def members(self) -> Members:
-        """The current configuration. Before the log has been read, the initial members."""
+        """The group's current members. Until the log has been read, these are the initial members from the settings."""
         if self._driver is not None:
             return self._driver.roster.members
         return Members(self.config.first_voters, (), dict(self.config.peers))
@@ -410,11 +426,11 @@ class RaftGroup:
                 ) from error
 
     def accept_loss(self) -> None:
-        """Accept, on the operator's request, that this node lost entries to a power failure or corruption, so that it
-        votes again.
+        """Let this node vote again although it lost log entries to a power failure or corruption. An operator requests
+        this.
 
-        During a repair, this truncates the log at the first entry that no peer can supply. Raises LedgerError if there
-        is no loss that can be accepted.
+        If a repair is running, the log is truncated at the first entry that no peer can supply. Raises LedgerError if
+        there is no loss that can be accepted.
         """
         if self._driver is not None:
             self._driver.accept_loss()
@@ -422,18 +438,26 @@ class RaftGroup:
             self._life.accept_loss()
 
     def hold_segments(self, holder: str, position: int, seconds: float) -> None:
-        """Keep the segments from `position` on from being deleted for `seconds`, for example during a backup. Replaces
-        any earlier hold by `holder`. Held segments can still be trimmed, which hides them from consumers."""
+        """Keep the segment files from log position `position` on from being deleted for `seconds`, for example during a
+        backup.
+
+        `holder` names the caller; a second call with the same name replaces the first. Retention may still hide the
+        messages in these segments from consumers.
+        """
         if self._life.fetch_server is not None:
             self._life.fetch_server.lease(holder, position, seconds)
 
     def trim_to(self, position: int, *, is_forced: bool = False) -> int:
-        """Make all members trim the log before `position`, in whole segments, and return the position that will be
-        used. A forced trim also deletes undelivered delayed messages. Raises NotLeader or LedgerError."""
+        """Make all members delete their log before `position`, and return the position that is actually used.
+
+        Only whole segments are deleted, and never the newest ones. Segments with undelivered delayed messages are kept
+        unless `is_forced` is set. Raises NotLeader or LedgerError.
+        """
         return self._leading().trim_to(position, is_forced=is_forced)
 
     def delete_expired(self) -> None:
-        """Trim all segments that have exceeded the retention time now, ignoring `delete_hour`. Raises NotLeader."""
+        """Delete the segments that are older than the retention time, without waiting for the configured `delete_hour`.
+        Raises NotLeader."""
         self._leading().delete_expired()
 
     def _leading(self) -> Driver:
@@ -443,8 +467,10 @@ class RaftGroup:
         return driver
 
     async def _outcome(self, ask: Callable[[Done], object], seconds: float | None) -> str | None:
-        """Call `ask` with a completion callback, and return what the callback receives: None on success, else the
-        reason for the failure. Returns the reason LATE if the callback is not called within `seconds`."""
+        """Start an operation by calling `ask(callback)`, and wait for the operation to call `callback`.
+
+        Returns None on success, an error message on failure, or the constant LATE if `seconds` pass first.
+        """
         done = trio.Event()
         outcome: list[str | None] = []
 
@@ -461,7 +487,8 @@ class RaftGroup:
         return outcome[0] if outcome else LATE
 
     def manifest(self) -> Manifest | None:
-        """Return the manifest of the closed segments, for a backup, or None if the log is not being served."""
+        """Return the list of full segments for a backup to copy, or None while the log is being recovered or
+        repaired."""
         driver = self._driver
         if driver is None:
             return None
@@ -472,8 +499,8 @@ class RaftGroup:
             return None
 
     def save_checkpoint(self, index: int, blob: bytes) -> bool:
-        """Atomically save `blob`, a snapshot of the state machine after entry `index`. The next start passes it to
-        `restore`.
+        """Atomically save `blob`, a snapshot of the state machine after entry `index`. At the next start,
+        `StateMachine.restore` receives the snapshot.
 
         Blocks on the disk, so call it in a thread (`env.run_in_thread`), one call at a time. Returns False if nothing
         was saved, for example because the log is being reopened.

@@ -1,12 +1,15 @@
-"""Runs one member on its data directory, from taking the lock to the clean shutdown.
+"""Runs one member of a Raft group, from locking its data directory to the clean shutdown.
 
-The life cycle is a loop, because the log may turn out to be damaged, or be replaced by a peer's segments, while the
-process keeps running. Each pass is called a run:
+The member first checks that the directory is its own, and then repeats these steps:
 
-    identify -> finish an installation -> recover the log -> damaged?  yes: repair from peers (`recovery.repair`)
-                                                                       no:  replay, then serve (`driver`)
+1. If segments fetched from a peer are waiting, replace the log with them.
 
-Either branch can raise `Reopen`, which starts the next run after "identify".
+2. Recover the log from disk.
+
+3. If the log is damaged, repair it from the peers (`recovery.repair`). Otherwise replay it and serve (`driver`).
+
+Step 3 raises `Reopen` to return to step 1. This happens after a repair, when new damage is found, and when a peer's
+segments have been fetched.
 """
 
 from __future__ import annotations
@@ -64,8 +67,8 @@ class OpenLog:
 
 
 class LifeCycle:
-    """Opens, repairs and serves the log until the node stops. Single use. The public attributes are for status
-    reports."""
+    """Opens, repairs and serves the log until the node stops. An instance can run only once. Its public attributes feed
+    the node's status report."""
 
     def __init__(
         self,
@@ -92,9 +95,10 @@ class LifeCycle:
         self._before_reopen = before_reopen
         self._state = "recovering"
         self.group_uuid = config.group_uuid
-        """The group's identity. Final once the data directory has been identified."""
+        """The group's UUID. At startup, the value from the settings is replaced by the one stored in the data
+        directory."""
         self.counters: Counter[str] = Counter(dict.fromkeys(COUNTERS, 0))
-        """Event counts since the process started. The running driver's counts are not included."""
+        """Counts of events since the process started. Events in the current `Driver` are added only when it stops."""
         self.power_lost_index: int | None = None
         self.phase: RepairPhase | None = None
         self._installer: Installer | None = None
@@ -103,13 +107,14 @@ class LifeCycle:
         self._failed_installs = 0
         """The number of consecutive segment transfers that failed verification."""
         self._served_index: int | None = None
-        """The last index that was written, and so may have been acknowledged, before the log was reopened."""
+        """The log's last written index when the log was closed for reopening. Entries up to it may have been
+        acknowledged."""
         self._lacks_tables = False
         self._lost_writes: LostWriteDetector
         self._last_written: LastEntry | None = None
         """The last entry that this process wrote before it reopened the log."""
         self.fetch_server: FetchServer | None = None
-        """The fetch server, while the log is being served."""
+        """Serves peers' requests for entries and segments. None unless the node is in normal operation."""
         self._stopped = trio.Event()
         self._stop_wanted = trio.Event()
         self._is_started = False
@@ -126,8 +131,8 @@ class LifeCycle:
         return self._catch_up.installer if self._catch_up is not None else self._installer
 
     def accept_loss(self) -> None:
-        """Let a running repair give up the entries that no peer can supply. Raises LedgerError if no repair can do
-        so."""
+        """Allow the running repair to drop the damaged entries that no peer can supply. Raises LedgerError if no repair
+        is running, or if the node could not continue without those entries."""
         if self._lacks_tables or self.phase is None:
             raise LedgerError(f"there is no loss to accept while the log is {self.state}: {self.waits_for}")
         self.phase.accept_loss()
@@ -258,8 +263,8 @@ class LifeCycle:
                     await self._stop_wanted.wait()
 
     async def _finish_install(self, meta: MetaFile) -> None:
-        """Replace the log with the fetched segments, if there are any. The driver has stopped, so nothing is
-        acknowledged meanwhile."""
+        """Replace the log with the segments fetched from a peer, if there are any. Called only while Raft is stopped,
+        so that no entry is acknowledged during the replacement."""
         pulled, self._pulled = self._pulled, None
         if pulled is None:
             return
@@ -281,8 +286,8 @@ class LifeCycle:
         self._log.info("segments installed", last_index=pulled.last_index)
 
     async def _listen(self) -> Listener:
-        """Return a listener for peer connections, to be used while the log is repaired or served. The port is closed in
-        between, so that peers fail fast."""
+        """Open the port for peer connections, and return its listener. The caller closes the listener whenever the log
+        is reopened, so that peers are refused at once instead of timing out."""
         listener, self._listener = self._listener, None
         if listener is not None:
             self._listen_address = listener.address
@@ -308,7 +313,8 @@ class LifeCycle:
     # A damaged log.
 
     def _is_alone(self, log: OpenLog) -> bool:
-        """Return whether this node has no peer to repair from, in the settings or in the log."""
+        """Return whether this node is the group's only member, according to both the settings and the log. Such a node
+        has no peer to repair from."""
         config = self._config
         if len(config.peers) > 1 or config.joined:
             return False
@@ -316,7 +322,8 @@ class LifeCycle:
         return members is None or members.all == (config.node_id,)
 
     def _members_of(self, log: OpenLog) -> Members | None:
-        """Return the latest configuration in a damaged log, or None if a CONFIG entry is unreadable."""
+        """Return the latest group membership recorded in a damaged log, or None if a membership (CONFIG) entry is
+        unreadable."""
         config = self._config
         checkpoint = read_checkpoint(self._env.files, config.data_dir, up_to=log.recovered.last.index)
         try:
@@ -383,8 +390,8 @@ class LifeCycle:
             raise Reopen(reason)
 
     async def _fetch_whole_log(self, log: OpenLog, client: FetchClient, phase: RepairPhase) -> bool:
-        """Fetch a peer's segments to replace a log that cannot be repaired. Returns False if the operator accepts the
-        loss instead."""
+        """Fetch a peer's segments to replace a log that cannot be repaired, and return True. Returns False if an
+        operator meanwhile chooses to drop the damaged entries instead."""
         self._state = "installing"
         # This node may have acknowledged entries that the segments do not hold.
         await log.meta.save_recovering(True)
@@ -576,8 +583,11 @@ class LifeCycle:
 
 
 def identify(env: Env, config: GroupConfig, log: Logger) -> Format:
-    """Return the data directory's identity after checking it against the settings. Formats an empty directory if the
-    settings allow it. Blocks. Raises FormatError if this node must not use the directory."""
+    """Return the cluster, group and node that the data directory belongs to, after checking them against the settings.
+
+    Formats an empty directory if the settings allow it. Blocks. Raises FormatError if this node must not use the
+    directory.
+    """
     folder = config.data_dir
     wanted = Format(
         cluster=config.cluster,
@@ -624,8 +634,11 @@ def _last_written(store: LogStore) -> LastEntry | None:
 
 
 def _cause(failure: BaseException) -> BaseException | None:
-    """Return the LedgerError or OSError that stopped the node, unwrapping exception groups. Returns None if there is
-    any other kind of exception. A LocalError becomes CoreStopped."""
+    """Return the LedgerError or OSError that stopped the node, unwrapping `failure` if it is an exception group.
+
+    A LocalError from the Raft core is converted to CoreStopped. Returns None if `failure` contains an exception of any
+    other type.
+    """
     leaves: list[BaseException] = []
     waiting = [failure]
     while waiting:

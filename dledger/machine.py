@@ -12,7 +12,8 @@ from dledger.metrics import Distribution
 
 
 class EntryView:
-    """A DATA entry as passed to the state machine. A reference to `body` keeps the whole frame in memory."""
+    """A log entry with broker data, as passed to the state machine. `body` is a view into a larger buffer, so keeping a
+    reference to it keeps that whole buffer in memory."""
 
     __slots__ = ("body", "count", "index", "position", "term")
 
@@ -20,7 +21,7 @@ class EntryView:
         self.index = entry.index
         self.term = entry.term
         self.position = entry.position
-        """The log position of the entry's 64-byte header, which `body` follows."""
+        """The log position where the entry starts. A 64-byte header comes first, then `body`."""
         self.count = entry.count
         self.body = memoryview(entry.frame)[HEADER_BYTES:]
 
@@ -36,26 +37,27 @@ class StateMachine(Protocol):
     All calls are synchronous and come from the Raft driver, except `restore`, which is called before the driver starts.
     An exception stops the node, because its state could no longer be trusted.
 
-    The machine sees only DATA entries. Each is first staged (added to the uncommitted state), and then gets one `apply`
-    or `discard`, preceded by at most one `orphan`. Entries still staged when the driver stops get neither.
+    The machine sees only entries with broker data. Each entry is first staged, which means added to the machine's
+    uncommitted state. Later the entry gets either `apply` or `discard`, unless the driver stops first. Before that, it
+    may get one `orphan` call.
 
-    After a repair or an installation of segments, the same process calls `stopped` and then `restore` again.
+    If the log is repaired or replaced while the process runs, the machine gets `stopped` and then `restore` again.
     """
 
     def stage(self, entry: EntryView) -> Any:
-        """Parse an entry received from the leader or replayed from disk, and add it to the pending (uncommitted) state.
+        """Parse an entry received from the leader or replayed from disk, and add it to the uncommitted state.
 
-        The result is passed to `apply` or `discard` later. Not called for the leader's own proposals, which the broker
-        stages before proposing them.
+        The return value is later passed to `apply` or `discard`. This method is not called for entries that this node
+        proposes, because the broker has already added those to its uncommitted state.
         """
 
     def apply(self, index: int, term: int, staged: Any) -> None:
-        """Apply a committed entry: commit its pending state, dispatch its messages and complete its waiting requests.
-        Called in index order."""
+        """Apply a committed entry: make its changes final, add its messages to their queues, and respond to the
+        requests that wait for it. `staged` is the entry's result from `stage`. Called in index order."""
 
     def discard(self, staged: Any) -> None:
-        """Undo the pending state of an entry that was truncated or rejected, and fail its waiting requests as not
-        stored. Called newest first."""
+        """Undo the uncommitted changes `staged` of an entry that was truncated or rejected. Requests that wait for the
+        entry fail as "not stored". Called for the newest entry first."""
 
     def orphan(self, staged: Any) -> None:
         """Complete an entry's waiting requests with "outcome unknown", after a loss of leadership or a commit timeout.
@@ -63,22 +65,23 @@ class StateMachine(Protocol):
 
     def role_changed(self, role: Role, term: int, leader_id: str | None, ready: bool) -> None:
         """Handle a change of role, term or leader. `ready` is True once this node is the leader and has applied the
-        no-op of its term."""
+        no-op entry that begins its term."""
 
     def app_message(self, peer_id: str, payload: bytes) -> None:
         """Handle a message that a peer sent with `send_app`."""
 
     def iteration_done(self) -> None:
-        """Flush buffered responses. Called at the end of each driver iteration."""
+        """Send any buffered responses. Called each time the Raft driver has finished processing a batch of events."""
 
     def restore(self, checkpoint: bytes | None, *, first_index: int, first_position: int) -> int:
-        """Load a checkpoint before the log is replayed. Return the index after which the replay starts (0 for the whole
-        log).
+        """Load a snapshot of the state machine, and return the index after which log replay should start (0 for the
+        whole log).
 
-        That index may be lower than the checkpoint's; the entries in between are then staged and applied again.
-        `checkpoint` is None if there is none or it is ahead of the log. The log begins with entry `first_index` at
-        `first_position`; everything before was trimmed. A call after `stopped` must first drop all earlier tables,
-        pending state and derived files.
+        The returned index may be lower than the snapshot's. The entries in between are then applied a second time.
+
+        `checkpoint` is the snapshot, or None if there is no usable one. `first_index` and `first_position` locate the
+        first entry that retention has not deleted. If this call follows `stopped`, the machine must first drop all its
+        earlier state, including its derived files.
         """
 
     def stopped(self) -> None:
@@ -88,27 +91,30 @@ class StateMachine(Protocol):
     # Retention. Except for `checkpoint_soon`, the results must depend on the applied entries alone.
 
     def trim(self, first_position: int) -> None:
-        """Apply a committed TRIM entry: hide everything before `first_position`, a segment boundary, because it will
-        soon be deleted.
+        """Hide all messages before `first_position`, a segment boundary, because retention will soon delete them.
 
-        Must be idempotent, since a replay may repeat a TRIM.
+        Must be idempotent, because log replay may repeat the call.
         """
 
     def trim_floor(self) -> int:
         """Return the log position of the oldest data that the broker still needs, such as an undelivered delayed
-        message. Only a forced trim deletes such data."""
+        message. Retention keeps the log from there on, unless a full disk or an operator forces a deletion."""
 
     def reappend_before(self, position: int) -> None:
-        """Copy still-needed messages before `position` to the end of the log, as far as possible. Called on the leader
-        when only those messages prevent a trim up to `position`."""
+        """Copy the messages before `position` that are still needed, such as undelivered delayed messages, to the end
+        of the log.
+
+        Called on the leader when only those messages keep retention from deleting the log up to `position`. The copying
+        is best effort.
+        """
 
     def store_time_ms(self, entry: EntryView) -> int | None:
         """Return the wall-clock time in milliseconds at which an entry's messages were stored, or None if it has none.
         Has no side effects."""
 
     def checkpoint_soon(self) -> None:
-        """Request a checkpoint, because trimmed segments cannot be deleted until one covers them. May be called
-        often."""
+        """Ask the state machine to save a snapshot soon. Retention needs one before it can delete old segments. May be
+        called often."""
 
 
 @frozen(kw_only=True)
@@ -143,31 +149,33 @@ class GroupStatistics:
     """The node's phase: "recovering" (reading the log from disk), "repairing" (fetching damaged entries), "installing"
     (fetching a peer's segments) or "serving"."""
     waits_for: str = ""
-    """A description of what a running repair or installation is waiting for."""
+    """A description of what the node is waiting for while it repairs its log or fetches a peer's segments."""
     damaged: Sequence[tuple[int, int]] = ()
     """First and last entry of each range of the log that is damaged and not repaired yet."""
     flush_interval_ms: int = 500
     """With flush = "async", how often acknowledged entries are synced in the background."""
     power_lost_index: int | None = None
-    """The log's last index at startup if unsynced writes may have been lost with flush = "async", else None.
-    Acknowledged entries after this index may be missing."""
+    """The log's last index at startup, if a power loss with flush = "async" may have dropped acknowledged entries after
+    it. Otherwise None."""
     members: tuple[str, ...] = ()
     """The voters of the current configuration."""
     learners: tuple[str, ...] = ()
     addresses: Mapping[str, tuple[str, int]] = field(factory=dict)
-    """The addresses of all members, from the CONFIG entry if it has them, else from the node's settings."""
+    """The address of each member. An address recorded in the log takes precedence over the one in the node's
+    settings."""
     members_index: int = 0
-    """The index of the CONFIG entry that defines the members; 0 for the initial members."""
+    """The index of the log entry that set the current membership; 0 if the membership has never changed."""
     priorities: Mapping[str, int] = field(factory=dict)
     peer_state: Mapping[str, str] = field(factory=dict)
-    """For each peer: "probe", "replicate" or "segments". Only on a leader."""
+    """How the leader replicates to each peer: "probe" (searching for the last matching entry), "replicate" (streaming
+    entries) or "segments" (the peer fetches whole segments). Empty on a follower."""
     inflight: Mapping[str, int] = field(factory=dict)
     """For each peer, the number of in-flight messages that carry entries. Only on a leader."""
     lag_seconds: Mapping[str, float] = field(factory=dict)
     """For each peer, how long it has been behind; 0.0 if it is caught up. Only on a leader."""
     trimmed_position: int = 0
-    """The log position up to which the log is trimmed. Segment files before it are deleted once a checkpoint covers
-    them."""
+    """The log position before which retention has removed all messages. The segment files may be deleted somewhat
+    later."""
     disk_ok: bool = True
     disk_usage: float = 0.0
     """The share of the log's file system that is in use."""
@@ -175,7 +183,7 @@ class GroupStatistics:
     is_disk_slow: bool = False
     """Whether log writes currently run in a thread because a recent one was slow."""
     loop_saturation: float = 0.0
-    """The fraction of the last second that the event loop spent in this group's driver."""
+    """The fraction of the last second that the event loop spent running Raft for this group."""
     counters: Mapping[str, int] = field(factory=dict)
     histograms: Mapping[str, Distribution] = field(factory=dict)
     """Latency histograms in seconds, by name: write, fsync, replicate, commit, apply."""

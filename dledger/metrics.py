@@ -1,6 +1,6 @@
 """The counters, latency histograms and periodic samples of a Raft group.
 
-A histogram costs one bisection per batch. Its bounds are fixed, from 50 us to 10 s, in steps of a factor of 2 to 2.5.
+All histograms have the same fixed buckets, from 50 us to 10 s. Each bucket's bound is 2 to 2.5 times the previous one.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ class Distribution:
     """An immutable snapshot of a histogram."""
 
     bounds: tuple[float, ...]
-    """Upper bounds in seconds. `counts` has one more bucket for everything above."""
+    """The buckets' upper bounds in seconds. `counts` has one extra bucket, for values above the last bound."""
     counts: tuple[int, ...]
     total: float
     """Sum of all values, in seconds."""
@@ -104,10 +104,11 @@ class GroupMetrics:
         self.replicate = Histogram()
         """The round-trip time of an Append with entries. One message per peer is sampled at a time."""
         self.commit = Histogram()
-        """The time from proposal to apply. Sampled for the oldest entry that each driver iteration applies."""
+        """The time from proposing an entry to applying it. When several entries are applied together, only the oldest
+        is measured."""
         self.apply = Histogram()
-        """The time that the state machine spent applying entries in one iteration. Sampled in every eighth
-        iteration."""
+        """The time that the state machine takes to apply one batch of committed entries. Measured in every eighth
+        iteration of the Raft driver's loop."""
         self.steps_down: dict[str, int] = {}
         self.pre_votes_refused: dict[str, int] = {}
 
@@ -135,7 +136,7 @@ class LagHistory:
     def __init__(self) -> None:
         self._ends: deque[tuple[float, int]] = deque(maxlen=LAG_SAMPLES_MAX)
         self._caught_up_at: dict[str, float] = {}
-        """When each peer was last known or presumed to have the whole log."""
+        """The time at which each peer was last caught up. A newly seen peer starts as caught up."""
 
     def note(self, now: float, last_index: int) -> None:
         """Record the log's last index. Call it periodically."""
@@ -165,11 +166,12 @@ class LagHistory:
 
 
 class Saturation:
-    """Measures the fraction of the last second that the event loop spent in a group's driver."""
+    """Measures the fraction of the last second that the event loop spent running Raft for one group."""
 
     def __init__(self, now: float) -> None:
         self.busy = 0.0
-        """Seconds spent in driver iterations since `share` was last computed."""
+        """The seconds spent in the Raft driver since the last measurement. `update` turns them into a fraction and
+        resets them."""
         self.share = 0.0
         self._since = now
 
@@ -191,8 +193,11 @@ class RoundTrips:
         """For each peer, the sequence number of the sampled message and the time it was first seen in flight."""
 
     def update(self, progress_of: Mapping[str, Progress], now: float) -> None:
-        """Record the round-trip time of each timed message that has been acknowledged, and start timing the next one.
-        `progress_of` maps each peer to its replication progress."""
+        """Record the round-trip time of each peer's sampled Append message once the peer has replied. For a peer
+        without a sampled message, start timing its latest one in flight.
+
+        `progress_of` maps each peer to its replication progress.
+        """
         in_flight = self.in_flight
         for peer, progress in progress_of.items():
             sample = in_flight.get(peer)

@@ -1,16 +1,19 @@
-"""Deletes old messages: the leader decides, a TRIM entry replicates the decision, and each node deletes its segments.
+"""Deletes old messages. The leader decides how much to delete, and replicates the decision as a TRIM entry in the log.
 
-A TRIM entry names a log position. When it is applied, every replica's state machine hides what lies before that
-position. The segment files are deleted later, under two conditions. The last two checkpoints must cover them, because a
-restart replays from either one. And the TRIM entry must be durable, because a power loss could undo the entry but not
-the deletion. Checkpoints record the trimmed position, because a replay skips the TRIM entries before its checkpoint.
+A TRIM entry names a log position. When a node applies the entry, its state machine hides the messages before that
+position. The node deletes the segment files later, once two conditions hold:
 
-A follower whose disk is nearly full asks the leader for a trim, since the leader's disk may be larger. A node trims
-locally, without a TRIM entry, only if there is no leader or its disk is too full to store the entry. It records the
-local trim on disk, and does not lead until the group has trimmed as far.
+- Both of its checkpoints cover the segments, because a restart may replay the log from either checkpoint.
+- The TRIM entry is on stable storage. Otherwise a power loss could undo the entry after the files are gone.
 
-With a size limit or a nearly full disk, each closed segment triggers a retention decision and a checkpoint, so that
-deletions need not wait for one.
+Each checkpoint records the trimmed position, because replay skips the TRIM entries before the checkpoint.
+
+A follower whose disk is nearly full asks the leader for a trim, since the leader's disk may be larger. If there is no
+leader, or no space to store a TRIM entry, the follower trims its own log. It records this on disk, and does not become
+leader until the group has trimmed as far.
+
+Near the log's size limit, or on a nearly full disk, a node saves a checkpoint each time a segment fills up. Deletions
+then do not have to wait for the next periodic checkpoint.
 """
 
 from __future__ import annotations
@@ -38,23 +41,25 @@ from quorate.runtime.logs import Logger
 
 DECIDE_SECONDS = 10.0
 REMOVE_SECONDS = 0.25
-"""The retry interval of a deletion that waits for a checkpoint, or for its TRIM entry to become durable."""
+"""How often to retry deleting old segments that must wait for a checkpoint, or for the deletion's log entry to be
+synced."""
 AHEAD = 2
-"""The number of preallocated segments that count toward the size limit: the next segment, and one more that may be
-created during a deletion."""
+"""The number of empty, preallocated segments that count toward the log's size limit. One is the next segment, and a
+second may be created while old segments are being deleted."""
 KEPT_CLOSED = 2
-"""The number of newest closed segments that are never trimmed, so that a briefly absent peer can catch up by normal
+"""How many of the newest full segments are never deleted, so that a briefly absent peer can catch up by normal
 replication."""
 SCAN_BYTES = 256 * 1024
-"""How many bytes of a segment are scanned for its first message."""
+"""How many bytes at the start of a segment are searched for its first message. That message's timestamp is used to
+compute segment ages."""
 ALONE_AFTER_SECONDS = 10.0
-"""How long a node must be without a leader, or without disk space, before it trims locally."""
+"""How long a node must be without a leader, or without disk space, before it deletes old segments on its own."""
 PRESSURE_DECIDE_SECONDS = 2.0
-"""The interval between retention decisions while the disk is nearly full, or while delayed messages are copied forward
-to allow a trim."""
+"""The shorter interval between retention checks that applies while the disk is nearly full. It also applies while
+undelivered delayed messages are being copied out of expired segments."""
 ALONE_LEADS_AFTER_SECONDS = 30.0
-"""How long a node that trimmed its log without a TRIM entry waits for a leader before it may lead itself. Without this
-limit, a group in which every node trimmed locally would have no leader."""
+"""How long the group must be without a leader before a node that deleted segments on its own may become leader. Without
+this limit, a group in which every node deleted segments on its own would never elect a leader."""
 FLAG_FORCED = 1
 _BODY = struct.Struct("<QB")
 _HOUR_MS = 3_600_000
@@ -78,10 +83,10 @@ def decode_trim(body: bytes | memoryview) -> tuple[int, bool]:
 
 
 def trim_base(entry: Entry, segment_bytes: int) -> int:
-    """Return the first log position that a TRIM entry keeps.
+    """Return the log position before which the TRIM entry `entry` deletes the log.
 
-    This is the start of the segment that contains the entry's trim position. A TRIM entry never trims the segment that
-    it is stored in.
+    This is the position that the entry requests, rounded down to the start of a segment. It is capped so that the entry
+    never deletes its own segment.
     """
     position = min(decode_trim(entry.body)[0], entry.position)
     return position - position % segment_bytes
@@ -89,7 +94,8 @@ def trim_base(entry: Entry, segment_bytes: int) -> int:
 
 @frozen
 class Plan:
-    """A decision to trim the log before `position`. A forced trim also deletes data that the broker still needs."""
+    """A decision to delete the log before `position`. With `is_forced`, even data that the broker still needs, such as
+    undelivered delayed messages, is deleted."""
 
     position: int
     is_forced: bool
@@ -98,7 +104,8 @@ class Plan:
 
 @frozen
 class Closed:
-    """A closed segment, as input to `decide`. `closed_ms` is the store time of the first message after the segment."""
+    """A full segment that retention may delete. `closed_ms` estimates when it filled up, from the timestamp of the
+    first message after it."""
 
     base: int
     end: int
@@ -112,7 +119,8 @@ class Situation:
     now_ms: int
     hour: int
     segments: Sequence[Closed]
-    """The closed and applied segments that may be deleted, oldest first. The newest `KEPT_CLOSED` are left out."""
+    """The segments that may be deleted, oldest first: those that are full and completely applied, except the newest
+    `KEPT_CLOSED`."""
     first_position: int
     """The start of the log, not counting segments that are trimmed but not yet deleted."""
     files_end: int
@@ -121,14 +129,16 @@ class Situation:
     disk: Usage
     """The disk usage, not counting segments that are trimmed but not yet deleted."""
     are_ages_certain: bool = True
-    """Whether the wall clock is plausible. If not, segments are deleted by age only on request."""
+    """Whether the wall clock can be trusted to tell the segments' ages. If not, expired segments are deleted only when
+    an operator asks."""
 
 
 def decide(config: GroupConfig, now: Situation, *, is_manual: bool = False) -> Plan | None:
-    """Return the trim that disk usage, age or log size calls for, or None.
+    """Decide how much of the log to delete because of disk usage, age or log size. Returns None if nothing should be
+    deleted.
 
-    `is_manual` means that an operator asked for the trim, so expired segments are trimmed at any hour instead of only
-    at `config.delete_hour`.
+    Expired segments are normally deleted at `config.delete_hour`. `is_manual` means that an operator asked to delete
+    them now.
     """
     segments = [segment for segment in now.segments if segment.end > now.first_position]
     if not segments:
@@ -164,8 +174,11 @@ def decide(config: GroupConfig, now: Situation, *, is_manual: bool = False) -> P
 
 
 class Retention:
-    """Runs retention on one node: decides on trims while the node leads, and deletes trimmed segments. If the node's
-    own disk fills up, it asks the leader for a trim or trims locally."""
+    """Deletes old log segments on one node.
+
+    On the leader, it also decides how much the group deletes. On a follower whose disk is nearly full, it asks the
+    leader to delete more, or as a last resort deletes segments on its own.
+    """
 
     def __init__(
         self,
@@ -211,23 +224,30 @@ class Retention:
         self._leaderless_since: float | None = env.clock.monotonic()
         self._full_since: float | None = None
         self._applied_trims: tuple[tuple[int, int], ...] = ((0, 0),)
-        """(index, position) of the recently applied TRIM entries, ascending. They reach back to the older of the last
-        two checkpoints, or to the durable index if that is lower."""
+        """The recently applied TRIM entries, oldest first, as (entry index, log position trimmed to).
+
+        `trimmed_at` uses this history to look up how far the log was trimmed at a checkpoint or at the last synced
+        entry.
+        """
         self._local_trim: int | None = None
-        """The position up to which this node trimmed locally, until a TRIM entry covers it."""
+        """The position up to which this node trimmed its log on its own, without the leader. None again once the group
+        has trimmed as far."""
         self._saved_local_trim: int | None = None
         self._asked_for = 0
         """The position that this node last asked the leader to trim to."""
         self.is_leader = False
         self.trimmed_position = 0
-        """The position up to which the log is trimmed, by TRIM entries or locally."""
+        """The position up to which the log is trimmed, whether the leader or this node decided it."""
         self.is_unfit = False
-        """Whether this node must not lead, because it has trimmed further than the group."""
+        """Whether this node must not become leader, because it has deleted log segments that the rest of the group
+        still keeps."""
         self.counters = {"trims": 0, "trimmed_bytes": 0, "lost_to_trim": 0, "trimmed_alone": 0}
 
     def restored(self, trimmed_position: int) -> None:
-        """Initialize from the trimmed position that log replay found, and load the record of any trim that this node
-        made without a TRIM entry."""
+        """Initialize after log replay, which found the log trimmed up to `trimmed_position`.
+
+        If this node had trimmed further on its own before the restart, it is again barred from becoming leader.
+        """
         self._applied_trims = ((0, trimmed_position),)
         self.trimmed_position = trimmed_position
         owed = self._saved_local_trim = read_lone_trim(
@@ -260,8 +280,8 @@ class Retention:
         self._advance_trim(base)
 
     def free_space_for_segments(self, position: int) -> None:
-        """Trim this node's log before `position` to make space for fetching a peer's segments, which begin at
-        `position`."""
+        """Trim this node's log before `position`, to free disk space for segments that it is fetching from a peer. The
+        peer's segments begin at `position`."""
         end = self._store.position_end
         base = min(position, end - end % self._segment_bytes)
         if base > self.trimmed_position:
@@ -303,8 +323,8 @@ class Retention:
         self._checkpoints = (self._checkpoints[1], index)
 
     def segment_closed(self) -> None:
-        """Handle a segment roll. If the log is near its size limit or the disk is nearly full, request a checkpoint and
-        evaluate retention at once."""
+        """Handle a segment filling up. If the log is near its size limit or the disk is nearly full, request a
+        checkpoint and check at once what can be deleted."""
         limit = self._config.retention_bytes
         is_large = limit is not None and self._files_end() + self._segment_bytes - self.begin_position > limit
         if is_large or self._disk.is_under_pressure:
@@ -319,7 +339,7 @@ class Retention:
             self._decide_soon()
 
     def ask(self) -> None:
-        """Trim all expired segments now, ignoring `delete_hour`."""
+        """Trim all expired segments now, without waiting for the configured `delete_hour`."""
         self._is_manual = True
         self._decide_soon()
 
@@ -328,8 +348,8 @@ class Retention:
         self._wake_up.notify()
 
     def limit(self, position: int) -> int:
-        """Return the highest segment boundary up to `position` to which the log may be trimmed, or 0. The newest closed
-        segments are always kept."""
+        """Round `position` down to a segment boundary up to which the log may be trimmed, or return 0 if there is none.
+        The newest `KEPT_CLOSED` full segments may never be trimmed."""
         allowed = [segment.base + self._segment_bytes for segment in self._candidates(self._store.closed_segments())]
         return max((end for end in allowed if end <= position), default=0)
 
@@ -403,7 +423,8 @@ class Retention:
             self._propose(plan)
 
     def _request_reappend(self, now: Situation, plan: Plan | None, *, is_manual: bool) -> None:
-        """Have the state machine copy delayed messages to the end of the log if only those messages prevent a trim."""
+        """If undelivered delayed messages are all that keeps old segments from being deleted, have the state machine
+        copy those messages to the end of the log."""
         wanted = decide(self._config, evolve(now, floor=self._store.position_end), is_manual=is_manual)
         self._is_reappending = wanted is not None and (plan is None or wanted.position > plan.position)
         if self._is_reappending and wanted is not None:
@@ -438,9 +459,10 @@ class Retention:
             self._request_trim(plan.position)
 
     async def _times_after(self, closed: Sequence[SegmentSpan], newest_ms: int | None) -> list[int | None]:
-        """Estimate when each closed segment was closed.
+        """Estimate when each segment in `closed` filled up, in wall-clock milliseconds.
 
-        The estimate is the store time of the first message in the next segment, or `newest_ms` for the last segment.
+        The estimate is the timestamp of the first message in the following segment. For the last segment, the caller
+        supplies that timestamp as `newest_ms`.
         """
         times = [newest_ms]
         for follower in reversed(closed[1:]):
@@ -448,10 +470,10 @@ class Retention:
         return times[::-1]
 
     async def _time_of(self, first_index: int, later_ms: int | None = None) -> int | None:
-        """Return the store time of the first message at or after `first_index`. The result is cached.
+        """Return the timestamp of the first message in or shortly after entry `first_index`. The result is cached.
 
-        Returns `later_ms`, the store time of a later message, if there is no message near that index, as in a stretch
-        of log that holds only consumer acknowledgements.
+        That part of the log may hold no messages, for example only consumer acknowledgements. The result is then
+        `later_ms`, which the caller sets to the timestamp of a later message.
         """
         if first_index not in self._times:
             found_ms = later_ms
@@ -466,8 +488,11 @@ class Retention:
         return self._times.get(first_index)
 
     async def _remove(self) -> None:
-        """Delete the files of trimmed segments. A segment is kept until its trim is durable, the last two checkpoints
-        cover it, and no peer or backup needs it."""
+        """Delete the files of the segments that retention has trimmed.
+
+        A file stays until the decision to trim it is on stable storage, both checkpoints cover its entries, and no peer
+        or backup is reading it.
+        """
         store = self._store
         position = max(self.trimmed_at(store.durable_index), self._local_trim or 0)
         covered = min(self._checkpoints)
@@ -495,8 +520,11 @@ class Retention:
             self._machine.checkpoint_soon()
 
     async def _trim_locally(self) -> None:
-        """Trim the oldest checkpointed segments without a TRIM entry from the leader. This happens only if the disk is
-        nearly full, and there is either no leader or no space to store such an entry."""
+        """Trim this node's oldest segments without waiting for the leader to decide it.
+
+        This happens only if the disk is nearly full, and either there is no leader or the disk has no space to store
+        the leader's decision. Only segments that both checkpoints cover are trimmed.
+        """
         now = self._env.clock.monotonic()
         if not self._disk.is_full:
             self._full_since = None
@@ -531,7 +559,8 @@ class Retention:
         self._advance_trim(base)
 
     async def _persist_local_trim(self) -> None:
-        """Save or delete the on-disk record of a local trim, so that it survives a restart. Raises StoreFailed."""
+        """Update the file that records how far this node trimmed its log without the leader, so that a restart
+        remembers it. The file is deleted once the group has trimmed as far. Raises StoreFailed."""
         owed = self._local_trim
         if owed == self._saved_local_trim:
             return
@@ -549,7 +578,8 @@ class Retention:
 
 
 def write_lone_trim(files: Files, folder: str, position: int) -> None:
-    """Record on disk that this node trims its log before `position` without a TRIM entry. Blocks. Raises OSError.
+    """Record on disk that this node trims its log before `position` on its own, without the leader. Blocks. Raises
+    OSError.
 
     The record is little endian: magic u32 | version u32 | position u64 | crc u32. It is replaced atomically.
     """
@@ -558,10 +588,11 @@ def write_lone_trim(files: Files, folder: str, position: int) -> None:
 
 
 def read_lone_trim(files: Files, folder: str, first_position: int) -> int | None:
-    """Return the position up to which this node trimmed without a TRIM entry, or None if no such trim is recorded.
+    """Return the position up to which this node trimmed its log on its own, without the leader. Returns None if no such
+    trim is recorded on disk.
 
-    The result is capped at `first_position`, the current start of the log. An unreadable record yields
-    `first_position`, the safe assumption.
+    The result is at most `first_position`, the current start of the log. If the record is unreadable, the safe
+    assumption `first_position` is returned.
     """
     path = f"{folder}/{LONE_TRIM_FILE}"
     if not files.exists(path):
@@ -579,7 +610,8 @@ def read_lone_trim(files: Files, folder: str, first_position: int) -> int | None
 
 
 def drop_lone_trim(files: Files, folder: str) -> None:
-    """Delete the record that this node trimmed without a TRIM entry. Blocks. Raises OSError."""
+    """Delete the file that records that this node trimmed its log on its own, without the leader. Blocks. Raises
+    OSError."""
     path = f"{folder}/{LONE_TRIM_FILE}"
     if files.exists(path):
         files.unlink(path)

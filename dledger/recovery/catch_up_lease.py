@@ -31,9 +31,11 @@ class CatchUpLease:
         }
 
     def position(self, now: float) -> int | None:
-        """Return the first log position that a catching-up peer still needs, or None. Raises LogDamaged.
+        """Return the first log position that is still needed by a peer that is fetching whole segments, or None. Raises
+        LogDamaged.
 
-        Peers with a full disk are ignored, because they cannot catch up until the log is trimmed.
+        Peers with a full disk are ignored. They cannot catch up until retention frees space, so they must not block
+        retention.
         """
         ends = [max(each.written, each.segments_until - 1) for each in self._holders(now).values() if each.disk_ok]
         return self._store.end_of(min(ends)) if ends else None

@@ -40,7 +40,7 @@ ENTRIES_BYTES_MAX = 1024 * 1024
 """The size limit of a response with entries. A single entry may exceed it."""
 CHUNK_BYTES_MAX = 1024 * 1024
 RESPONSE_BYTES_MAX = 8 * 1024 * 1024
-"""The size limit of any response. It fits the largest entry, or the manifest of about 100,000 segments."""
+"""The size limit of any response. It is large enough for the largest entry, or for a list of about 100,000 segments."""
 PER_PEER_MAX = 4
 """The maximum number of queued requests per peer."""
 SILENT_SECONDS_MAX = 10.0
@@ -51,7 +51,8 @@ LEASE_AWAY_SECONDS = 120.0
 """How long segments are kept from deletion for a fetching peer whose connection has closed."""
 LEASES_MAX = 64
 CHECKPOINTS_MAX = 2
-"""The maximum number of distinct checkpoints that are held in memory for fetching peers. Further peers must wait."""
+"""The maximum number of different checkpoints that are kept in memory while peers download them. A peer that would need
+one more must retry later."""
 CHECKPOINT_IDLE_SECONDS = 30.0
 """A checkpoint is dropped from memory if its next piece is not requested within this time."""
 
@@ -88,8 +89,10 @@ class _Sent:
 
 
 class LogSource:
-    """Serves fetch requests from an open log. Requests for segments get only committed data, up to the index
-    `committed()`. Requests for entries may get uncommitted ones too."""
+    """Reads the data for peers' fetch requests from the local log.
+
+    Segments are served only up to the commit index. Individual entries are served even if they are uncommitted.
+    """
 
     def __init__(
         self,
@@ -102,9 +105,12 @@ class LogSource:
         is_sure: Callable[[], bool],
         faults: Sequence[FaultyRange] = (),
     ) -> None:
-        """`is_sure` returns whether this node still has everything that it ever acknowledged. `committed` returns the
-        index up to which segments may be served. `faults` are the damaged ranges of the log; if there are any, only
-        entries outside them are served."""
+        """Create a source that reads from the log `store`.
+
+        `committed()` returns the index up to which segments may be served. `is_sure()` returns whether this node
+        certainly still has every entry that it acknowledged. `faults` lists the log's damaged ranges. A damaged log
+        serves its intact entries, but no segments or checkpoints.
+        """
         self._env = env
         self._folder = folder
         self._segment_bytes = segment_bytes
@@ -202,7 +208,8 @@ class LogSource:
         return FetchResponse(FetchStatus.OK, piece, total=len(content), identity=sent.identity)
 
     async def _begin_checkpoint(self, peer: str) -> FetchResponse | None:
-        """Load the newest checkpoint for a peer. Returns an error response if that is not possible, else None."""
+        """Load the newest checkpoint into memory so that `peer` can download it. Returns None on success, or the error
+        response to send."""
         content, identity = await self._env.run_in_thread(self._read_checkpoint)
         idle_since = self._monotonic() - CHECKPOINT_IDLE_SECONDS
         for other, sent in list(self._checkpoints.items()):
@@ -223,11 +230,11 @@ class LogSource:
 
 
 def committed_manifest(store: LogStore, segment_bytes: int, committed: int) -> Manifest | None:
-    """Return the manifest that a lagging node should install: the closed segments and the committed part of the active
-    one. `committed` is the last committed index. Returns None if nothing is committed.
+    """Return the list of segments that a lagging node should fetch to get all entries up to the commit index
+    `committed`. Returns None if nothing is committed.
 
-    The active segment is included so that the receiver's log covers any checkpoint it fetches, even if no further
-    writes close that segment.
+    The list includes the committed part of the segment that is still being written. Without that part, the fetched log
+    could end before the checkpoint that the node fetches with it.
     """
     manifest = store.manifest()
     segments = [segment for segment in manifest.segments if segment.last_index <= committed]
@@ -252,11 +259,14 @@ class _Lease:
 
 
 class FetchServer:
-    """Serves peers' fetch requests, in order for each peer. A shared rate limit leaves bandwidth for normal traffic. It
-    is lifted for a peer that must catch up before the group can commit.
+    """Serves peers' requests for log entries, segments and checkpoints. Each peer's requests are served in order.
 
-    A peer that receives a manifest gets a lease, which keeps the listed segments from being deleted. Each chunk request
-    extends the lease and releases the segments before that chunk. A request for zero bytes ends the lease.
+    All peers share a rate limit, which leaves bandwidth for normal traffic. The limit does not apply to a peer that
+    must catch up before the group can commit.
+
+    A peer that fetches the list of segments gets a lease, which keeps those segments from being deleted. Each request
+    for a chunk of a segment renews the lease and releases the earlier segments. A request for zero bytes ends the
+    lease.
     """
 
     def __init__(
@@ -309,7 +319,8 @@ class FetchServer:
         self._wake_ups[peer].notify()
 
     def leased_position(self) -> int | None:
-        """Return the lowest leased position, or None if there is no lease. Drops expired leases."""
+        """Return the lowest log position that a fetching peer or a backup has protected from deletion, or None. Expired
+        protections are dropped."""
         now = self._monotonic()
         for holder, lease in list(self._leases.items()):
             if lease.link is not None and lease.link.is_closed:
@@ -319,9 +330,10 @@ class FetchServer:
         return min([lease.position for lease in self._leases.values()], default=None)
 
     def lease(self, holder: str, position: int, seconds: float, link: Link | None = None) -> None:
-        """Protect the segments from `position` on from deletion for `seconds`. Replaces the holder's previous lease.
+        """Protect the segments from `position` on from deletion for `seconds`. `holder` names the peer or backup that
+        needs them, and a new call replaces its previous protection.
 
-        If `link`, the holder's connection, is given, the lease expires early once that connection has closed.
+        If `link` is given, the protection expires early after that connection closes.
         """
         self._leases.pop(holder, None)
         while len(self._leases) >= LEASES_MAX:
@@ -329,8 +341,11 @@ class FetchServer:
         self._leases[holder] = _Lease(position, self._monotonic() + seconds, link)
 
     def _lease_for(self, link: Link, fetch: Fetch, response: FetchResponse) -> None:
-        """Grant, extend or release the lease that keeps the requester's segments from being deleted, depending on the
-        request."""
+        """Update which segments are protected from deletion for the peer that sent `fetch`.
+
+        A request for the segment list starts the protection, a request for a chunk renews it, and a request for zero
+        bytes ends it.
+        """
         peer = link.peer
         if response.leased_position is not None:
             self.lease(peer, response.leased_position, LEASE_SECONDS, link)
@@ -409,12 +424,12 @@ class FetchClient:
         return self.peers.fetchable() if self.peers is not None else []
 
     def too_old(self) -> list[str]:
-        """Return the connected peers whose protocol version has no fetches."""
+        """Return the connected peers whose protocol version is too old to support fetch requests."""
         return self.peers.unfetchable() if self.peers is not None else []
 
     def release_lease(self, peer: str, position: int) -> None:
-        """Tell a peer that this node has fetched its segments before `position`, so that the peer may delete them. No
-        response is awaited."""
+        """Tell a peer that this node has finished fetching segments, so that the peer no longer protects them from
+        deletion. Does not wait for a response."""
         self._last_id += 1
         if self.peers is not None:
             self.peers.send_fetch(peer, Fetch(self._last_id, FetchKind.CHUNK, position))

@@ -43,7 +43,7 @@ REQUESTS_IN_FLIGHT = 2
 """The number of concurrent requests for segment data. It is small so that at most 256 KiB can be queued ahead of a
 heartbeat."""
 TABLES_FILE = "tables"
-"""The name of the file in `incoming/` that holds the transfer's checkpoint."""
+"""The name of the file in `incoming/` that holds the checkpoint fetched from a peer."""
 CHECKPOINT_BYTES_MAX = 2 * 1024 * 1024 * 1024
 PAUSE_SECONDS_MIN = 0.05
 PAUSE_SECONDS_MAX = 2.0
@@ -54,12 +54,14 @@ class _Failed(Exception):
 
 
 class _Outdated(_Failed):
-    """No peer has the segments of the current transfer any more, so a new transfer must begin."""
+    """The peers have deleted the segments that this node was fetching, so it must start over with a new list of
+    segments."""
 
 
 @frozen
 class FetchedLog:
-    """A completed transfer that is ready to install: its manifest and checkpoint. The segments are in `incoming/`."""
+    """A log that has been completely fetched from peers and can now replace the local log. This object holds the
+    segment list and the checkpoint; the segment files are in `incoming/`."""
 
     manifest: Manifest
     checkpoint: bytes | None
@@ -70,11 +72,11 @@ class FetchedLog:
 
 
 def adds_to(own: LogStore, manifest: Manifest) -> bool:
-    """Return whether the manifest's segments should replace the local log `own`, because they extend or contradict that
-    log. Raises LogDamaged.
+    """Return whether the peer's segments listed in `manifest` should replace the local log `own`. Raises LogDamaged.
 
-    The segments are committed, so they win any conflict. A mere prefix of the local log must not replace it, because
-    the later local entries may have been acknowledged.
+    The result is True if the segments reach further than the local log or conflict with it. The peer's entries win a
+    conflict because they are committed. The result is False if the segments are only a prefix of the local log, because
+    replacing the log could then lose acknowledged entries.
     """
     end = manifest.segments[-1]
     if end.last_index > own.last_index:
@@ -97,9 +99,13 @@ class Installer:
         failed_installs: int = 0,
         needs_space: Callable[[int], None] = lambda _position: None,
     ) -> None:
-        """`own` is this node's log, if it is readable. `failed_installs` counts consecutive transfers that failed
-        verification. Each failure selects another peer, and after two failures all fetched data is discarded. If the
-        disk is full, `needs_space(position)` is called to trim the local log before the first fetched segment."""
+        """Prepare to fetch segments into `folder`.
+
+        `own` is this node's log, if it is readable. `failed_installs` is the number of consecutive earlier attempts
+        whose segments failed verification. After each such failure a different peer is tried, and after two the fetched
+        data is discarded. If the disk fills up, `needs_space(position)` is called to delete the local log before
+        `position`, where the peer's segments begin.
+        """
         self._env = env
         self._folder = folder
         self._segment_bytes = segment_bytes
@@ -113,7 +119,8 @@ class Installer:
         self.missing_bytes = 0
         self.waits_for = ""
         self._lease_holders: set[str] = set()
-        """The peers that keep segments from deletion for this transfer, and are notified when it ends."""
+        """The peers that are protecting segments from deletion for this node. They are notified when all segments have
+        arrived."""
 
     async def pull(self, wanted_index: Callable[[], int], is_needed: Callable[[], bool]) -> FetchedLog | None:
         """Fetch segments that reach at least entry `wanted_index()`, retrying until they are complete.
@@ -193,8 +200,11 @@ class Installer:
         return pulled
 
     def _validate_offer(self, pulled: FetchedLog, wanted_index: int) -> FetchedLog:
-        """Return `pulled`, a peer's manifest and checkpoint, if the segments reach `wanted_index` and the checkpoint
-        lies within them. Raises _Failed otherwise."""
+        """Check the segment list and checkpoint that a peer offered in `pulled`, and return `pulled`.
+
+        Raises _Failed if the segments end before entry `wanted_index`, or if the checkpoint is damaged or its index
+        lies outside the segments.
+        """
         covers = 0
         if pulled.checkpoint is not None:
             content = unpack_checkpoint(pulled.checkpoint)
@@ -209,7 +219,8 @@ class Installer:
         return pulled
 
     def _begun(self) -> FetchedLog | None:
-        """Return the interrupted transfer in `incoming/` if it is intact and still useful, else None."""
+        """Return the segment list and checkpoint of an interrupted download in `incoming/`, so that it can be resumed.
+        Returns None if there is none, or if it is damaged or outdated."""
         files = self._env.files
         try:
             manifest = staged_manifest(files, self._folder)
@@ -241,8 +252,12 @@ class Installer:
         self._env.files.remove_tree(f"{self._folder}/{INCOMING_FOLDER}")
 
     def _common(self, manifest: Manifest) -> frozenset[int]:
-        """Return the start positions of the manifest's segments that the local log already has. A segment matches if
-        its last entry has the same chained checksum in both logs."""
+        """Return the start positions of the segments in `manifest` that the local log already has, and that need not be
+        fetched.
+
+        It is enough to compare the checksum of each segment's last entry, because that checksum also covers all earlier
+        entries.
+        """
         own = self._own
         if own is None:
             return frozenset()
@@ -317,8 +332,8 @@ class Installer:
 
 
 class SegmentCatchUp:
-    """Fetches whole segments in the background for a follower that is too far behind. Runs one transfer at a time, even
-    across leader changes."""
+    """Fetches whole segments in the background for a follower that is too far behind for normal replication. Only one
+    download runs at a time, and it continues if the leader changes."""
 
     def __init__(
         self, store: LogStore, make_installer: Callable[[], Installer], verified_index: Callable[[], int]
@@ -332,13 +347,18 @@ class SegmentCatchUp:
         self.installer: Installer | None = None
 
     def need(self, first_index: int) -> None:
-        """Request a transfer, because the leader replicates only the entries from `first_index` on."""
+        """Start fetching segments in the background, because the leader will send only the entries from `first_index`
+        on."""
         self._needed = first_index
         self._need.notify()
 
     async def run(self) -> FetchedLog:
-        """Wait for `need`, fetch the segments, and return once they should replace the log. Raises LogDamaged if the
-        local segments are damaged, and OSError if the disk fails."""
+        """Wait until `need` is called, fetch a peer's segments, and return them so that the caller can replace the log
+        with them.
+
+        Goes back to waiting if normal replication catches up first. Raises LogDamaged if the local segments are
+        damaged, and OSError if the disk fails.
+        """
         while True:
             await self._need.wait()
             self.installer = self._make_installer()
@@ -350,8 +370,8 @@ class SegmentCatchUp:
                 return pulled
 
     def _is_needed(self) -> bool:
-        """Return whether the local log still lacks entries that the leader will not replicate. Only entries known to
-        match the leader's log count."""
+        """Return whether segments must still be fetched. They must while there is a gap between the last local entry
+        known to match the leader's log and the first entry that the leader will send."""
         return self._verified_index() + 1 < self._needed
 
 
@@ -380,10 +400,11 @@ async def finish_install(env: Env, folder: str, pulled: FetchedLog, meta: MetaFi
 
 async def end_switch(env: Env, folder: str, meta: MetaFile) -> None:
     """Finish replacing the log with fetched segments, if a replacement has begun. Call this before every recovery.
+    Raises OSError or StoreFailed if the disk fails.
 
-    If the new log ends before the saved durable index, that index is lowered first, or recovery would report a damaged
-    tail. This is safe because the dropped entries were either never committed, or the node is already marked as
-    recovering. Raises OSError or StoreFailed if the disk fails.
+    The metadata file records up to which index the log is durable. If the new log is shorter, that index is lowered
+    first, so that recovery does not report the missing entries as damage. This is safe: either those entries were never
+    committed, or the node is already marked as recovering.
     """
     new_end = await env.run_in_thread(_end_of_switch, env.files, folder)
     if new_end is not None and meta.durable_mark > new_end:

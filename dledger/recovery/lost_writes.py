@@ -26,32 +26,39 @@ from quorate.runtime.env import Env, File, Files
 
 STAMP_FILE = "stamp"
 _RECORD = struct.Struct("<QIQI")
-"""The layout of the write marker, which records the last written entry: (index + 1, head_crc), stored twice to detect a
-torn write."""
+"""The layout of the record that identifies the last written entry: the entry's index plus 1, and its checksum. The pair
+is stored twice, to detect a torn write."""
 _STAMP = struct.Struct("<QQ")
 
 
 class LostWriteDetector:
-    """Checks at startup whether the log has lost acknowledged entries. For the next start's check, it keeps a record of
-    the last written entry (the write marker) outside the data volume."""
+    """Checks at startup whether the log has lost acknowledged entries.
+
+    While the node runs, the detector records the last written entry outside the data volume. The next start compares
+    the log with that record.
+    """
 
     def __init__(self, env: Env, folder: str, identity: Format, *, is_doubtful: bool) -> None:
-        """`is_doubtful` means that the last run may have acknowledged unsynced entries and did not stop cleanly.
-        Blocks. Create the detector before the log is read."""
+        """Collect the evidence that the previous process left behind. Blocks.
+
+        Create the detector before the log is read, because reading changes the page cache that it inspects.
+        `is_doubtful` means that the previous process may have acknowledged unsynced entries and did not stop cleanly.
+        """
         self._files = env.files
         self._folder = folder
         self._memory = env.write_marker(folder, identity_of(identity).hex()) if env.write_marker is not None else None
         self._is_async = False
         self.is_copy = _is_copy(env.files, folder)
         self._claim: tuple[int, int] | None = None
-        """(index, head_crc) of the last entry that the previous process may have acknowledged, or None if unknown."""
+        """The index and checksum of the last entry that the previous process may have acknowledged, or None if
+        unknown."""
         self._is_cold = False
         if self._memory is not None:
             self._claim = _unpack(self._memory.read())
             self._is_cold = is_doubtful and self._claim is None and not _is_end_cached(env.files, folder)
 
     def is_whole(self, log: LogStore) -> bool:
-        """Return whether the log has every entry that an earlier run may have acknowledged."""
+        """Return whether the log has every entry that an earlier process may have acknowledged."""
         if self.is_copy or self._is_cold:
             return False
         if self._claim is None:
@@ -80,12 +87,13 @@ class LostWriteDetector:
             self._memory.write(_pack(index, log.head_crc_at(index) or 0))
 
     def end(self) -> None:
-        """At a clean stop, replace the stamp file, which lets the next start detect a copied data directory. The record
-        of the last written entry is kept. Blocks."""
+        """Prepare for a clean stop by writing a new stamp file. The file stores its own inode number, so the next start
+        can tell whether the data directory is a copy. Blocks."""
         _renew_stamp(self._files, self._folder)
 
     def close(self) -> None:
-        """Close the record of the last written entry (the write marker), keeping its content for the next process."""
+        """Close the record that identifies the last written entry. Its content stays, so that the next process can
+        check for lost writes."""
         if self._memory is not None:
             self._memory.close()
 
@@ -107,8 +115,11 @@ def _stamp_of(file: File) -> bytes:
 
 
 def _is_copy(files: Files, folder: str) -> bool:
-    """Return whether the directory is a copy, in which case the inode number stored in its stamp file is not the file's
-    own. False if there is no stamp file."""
+    """Return whether the data directory is a copy of the original.
+
+    The directory's stamp file stores its own inode number, which no longer matches after copying. Returns False if
+    there is no stamp file.
+    """
     path = f"{folder}/{STAMP_FILE}"
     if not files.exists(path):
         return False

@@ -1,24 +1,28 @@
-"""Repairs a damaged log from the peers' logs before it is served again.
+"""Repairs a damaged log with entries from the peers' logs.
 
-Meanwhile the node neither votes nor accepts appends, because it does not know what it once acknowledged. It does serve
-fetches of its intact entries, so that two nodes with damage in different places can repair each other. The cases are:
+During the repair the node neither votes nor accepts appends, because it does not know what it once acknowledged. It
+still serves its intact entries to peers, so that two nodes with damage in different places can repair each other.
 
-- Damage between two intact frames: a peer's entries are accepted only if their checksum chain links the two frames.
-  Then they are identical to the lost ones.
-- A damaged tail whose last entry is known, from its index row or from this process's memory: a peer's entries that
-  chain to that entry are the lost ones. Unless the node certainly acknowledged nothing after it, the node is first
-  marked *recovering*: its votes do not complete a majority until a leader has confirmed its log
+Each entry's checksum also covers the previous entry's checksum. One known checksum therefore verifies all entries
+before it. The cases are:
+
+- Intact entries follow the damage. A peer's entries are accepted only if their checksums link the intact entries on
+  both sides, which proves that they are the lost ones.
+- The end of the log is damaged, but the last entry's checksum is known from the index file or from memory. A peer's
+  entries are verified against that checksum. If the node may have acknowledged later entries too, it is first marked
+  *recovering*: its vote does not complete a majority until a leader has confirmed its log
   (docs/decisions/0010-repairing-a-corrupt-tail.md).
-- A damaged tail of which nothing is known: no replacement can be verified. Once a peer is known to have as many
-  entries, the node is marked recovering, the tail is truncated, and ordinary replication restores it.
-- Damage next to an older copy of a segment: no peer has the preceding entry. The range is widened to begin after the
-  last shared entry, and to end where a later range does (see `widened`).
-- So many voters certainly lack the entries that no quorum can have them: they were never committed, and are truncated
-  as above. If one of these voters has a prefix of the range, that prefix may be committed, and is written first. A
-  voter that has the intact entry after the range never counts as lacking it.
-- The peers have trimmed the entries: whole segments and a checkpoint replace the log (`dledger.recovery.install`).
-- Otherwise no peer can supply the entries now. The node keeps asking, logs an error once a minute, and never skips an
-  entry. Only an operator can accept the loss; the log is then truncated at the first damaged entry.
+- The end of the log is damaged, and no checksum is known. Once a peer is known to have at least as many entries, the
+  node is marked recovering and truncates the damage. Ordinary replication then restores the entries.
+- The entries next to the damage come from an outdated copy of a segment, so no peer has them. The range to repair is
+  widened to include those entries (see `widened`).
+- So many voters lack the damaged entries that they cannot have been committed. The node is marked recovering and
+  truncates them. If one of those voters has the first few of the entries, these may be committed and are restored
+  first. A voter that has the intact entry after the damage never counts as lacking the entries.
+- Retention has deleted the entries on the peers. A peer's segments and checkpoint then replace the whole log
+  (`dledger.recovery.install`).
+- No peer can supply the entries now. The node keeps asking, logs an error once a minute, and never skips an entry. Only
+  an operator can accept the loss; the log is then truncated at the first damaged entry.
 """
 
 from __future__ import annotations
@@ -49,8 +53,8 @@ ROUND_SECONDS_MIN = 0.05
 ROUND_SECONDS_MAX = 2.0
 ALARM_SECONDS = 60.0
 INSTALL_AFTER_SECONDS = 2.0
-"""How long to wait for the remaining members to respond, once a peer has reported that it trimmed the damaged entries.
-After that, the whole log is replaced."""
+"""How long a repair waits for all peers to respond, if one peer reports that retention has deleted the needed entries.
+After this time, the node replaces its whole log with a peer's segments."""
 
 _NOT_THERE = (FetchStatus.ABSENT, FetchStatus.UNSURE)
 
@@ -64,21 +68,26 @@ class RepairOutcome(Enum):
 
 @define
 class _Found:
-    """The peers' responses about one damaged range, with the entries if a peer had them all."""
+    """The peers' responses to a request for one damaged range of the log. `entries` is filled if a peer supplied the
+    whole range."""
 
     entries: list[Entry] = field(factory=list)
     supplier: str | None = None
     """The peer that supplied `entries`, which are verified to be the lost ones."""
     has_as_much: str | None = None
-    """A peer whose log is long enough to cover this node's damaged tail, but whose entries cannot be proven identical
-    to the lost ones."""
+    """The id of a peer whose log is long enough to replace the damaged end of this node's log. Set only if the peer's
+    entries could not be verified to be the lost ones."""
     differing: list[str] = field(factory=list)
-    """The peers that reported lacking the damaged entries, including peers that may have lost them."""
+    """The peers that reported not having the damaged entries. Unlike `absent`, this includes peers that may once have
+    had the entries and lost them."""
     absent: dict[str, str] = field(factory=dict)
     """The peers that certainly lack some of these entries, with their reasons."""
     front: list[Entry] = field(factory=list)
-    """The most up-to-date prefix of the damaged range among the peers that lack the rest; `front_of` is its peer. It
-    includes all entries of the range that may have been committed (Raft 5.4.1, 5.4.3)."""
+    """The first entries of the damaged range, from a peer that has only part of the range. `front_of` names that peer.
+
+    Among such peers, the one with the most up-to-date log is chosen, so the list includes every entry of the range that
+    may have been committed (Raft 5.4.1, 5.4.3).
+    """
     front_of: str | None = None
     gone: set[str] = field(factory=set)
     others: dict[str, str] = field(factory=dict)
@@ -104,9 +113,12 @@ class RepairPhase:
         last_written: LastEntry | None = None,
         own: LogStore | None = None,
     ) -> None:
-        """`voters` is empty if the configuration is unknown; then no entry is assumed to be uncommitted. `own` is this
-        node's damaged log, and `first_index` its first index. `last_written` is the last entry that this process wrote,
-        if it was serving when it found the damage."""
+        """Prepare to repair the damaged ranges `faults` of this node's log `own`, which starts at `first_index`.
+
+        `voters` are the group's voting members. If they are unknown, pass an empty list; the repair then never
+        concludes that an entry was uncommitted. `last_written` is the last entry that this process wrote, if the damage
+        was found while the node was running.
+        """
         self._env = env
         self._folder = folder
         self._segment_bytes = segment_bytes
@@ -120,7 +132,8 @@ class RepairPhase:
         self._last_written = last_written
         self._own = own
         self._ends: dict[int, FaultyRange] = {}
-        """Damaged log tails whose last entry has been identified, with the range's end filled in, by first index."""
+        """The damaged ranges at the end of the log, completed with their last entry's end position and checksum. A
+        range is listed, under its first index, only if those values could be found."""
         self._obstacles: dict[int, str] = {}
         self._obstacle = ""
         """Why the log cannot be truncated at the first unrepaired range; empty if it can."""
@@ -136,14 +149,14 @@ class RepairPhase:
 
     @property
     def damaged(self) -> tuple[tuple[int, int], ...]:
-        """The (first, last) index of each unrepaired range, ascending. For a damaged tail, `last` is the highest index
-        known."""
+        """The first and last index of each damaged range that is not repaired yet, in log order. If the damage reaches
+        the end of the log, the last index is the highest one known to have existed."""
         return tuple((fault.first_index, fault.last_index or fault.first_index) for fault in self._pending)
 
     def accept_loss(self) -> None:
-        """Allow truncating the entries that no peer can supply, after asking the peers once more.
+        """Allow the repair to drop the damaged entries if the peers still cannot supply them in one more attempt.
 
-        Raises LedgerError if the node could not continue from the truncated log.
+        Raises LedgerError if the node could not rebuild its state from the shortened log.
         """
         if self._obstacle:
             raise LedgerError(self._obstacle)
@@ -190,7 +203,11 @@ class RepairPhase:
         }
 
     async def _find_last_entry(self, fault: FaultyRange) -> None:
-        """Try to identify the last entry of a damaged log tail, from memory or from the entry-index file."""
+        """Look up the checksum and end position of the log's last entry, which is part of the damaged range `fault`.
+
+        They come from memory or from the segment's index file. If found, they are saved in `_ends` to verify a peer's
+        entries.
+        """
         last = self._last_written
         if last is not None and last.index == fault.last_index:
             self._ends[fault.first_index] = evolve(fault, end=last.end, next_crc=last.head_crc)
@@ -200,7 +217,8 @@ class RepairPhase:
             self._ends[fault.first_index] = evolve(fault, end=row.end, next_crc=row.head_crc)
 
     async def _round(self) -> RepairOutcome | None:
-        """Try once to repair each range. Returns the next step, or None to try again later."""
+        """Try once to repair each damaged range. Returns whether to reopen or to replace the log, or None if the caller
+        should try again later."""
         left: list[tuple[FaultyRange, _Found]] = []
         is_trimmed = is_everybody_asked = False
         now = self._env.clock.monotonic()
@@ -272,11 +290,14 @@ class RepairPhase:
         return found
 
     async def _classify_absence(self, peer: str, fault: FaultyRange) -> FetchStatus:
-        """Decide whether to trust a peer's response that a damaged range is ABSENT from its log.
+        """Double-check a peer's claim that it does not have the damaged range `fault`, by asking it for the entry after
+        the range.
 
-        Returns ABSENT if the response can be trusted. A peer that has the entry after the range must have the range
-        too, which means that this node's entries before the range are wrong. The result is then UNSURE, or GONE if the
-        peer has trimmed too much to find a common entry.
+        Returns ABSENT if the claim holds, and UNSURE if the peer gives no definite response.
+
+        A peer that has the following entry must have the range too. In that case this node asked with a wrong checksum,
+        because its own entries before the range are wrong. The result is then UNSURE, or GONE if the peer has already
+        deleted the start of this node's log.
         """
         if fault.last_index is None or fault.next_crc is None:
             return FetchStatus.ABSENT
@@ -288,8 +309,11 @@ class RepairPhase:
         return FetchStatus.GONE if first.status is FetchStatus.GONE else FetchStatus.UNSURE
 
     async def _fetch(self, peer: str, fault: FaultyRange) -> tuple[list[Entry], FetchStatus, str]:
-        """Fetch a range from a peer, verifying the checksum chain from its start. Returns the entries received, the
-        status and the reason for a failure."""
+        """Fetch the damaged range `fault` from a peer, and verify that each entry's checksum continues the previous
+        entry's.
+
+        Returns (entries received so far, status, error message). The message is empty on success.
+        """
         entries: list[Entry] = []
         index, crc, end, term = fault.first_index, fault.prev_crc, fault.position, 0
         last = max(index, fault.last_index or index)
@@ -317,8 +341,12 @@ class RepairPhase:
         return entries, FetchStatus.OK, ""
 
     async def _write_wider(self, fault: FaultyRange, found: _Found) -> bool:
-        """Try to repair a damaged range together with adjacent entries that are intact but differ from the peers' logs.
-        Returns whether that succeeded."""
+        """Try to replace the damaged range `fault` together with its neighbouring entries, and return whether that
+        succeeded.
+
+        This helps if the neighbours look intact but differ from the peers' logs, for example because they come from an
+        outdated copy of a segment.
+        """
         own = self._own
         if own is None:
             return False
@@ -338,8 +366,11 @@ class RepairPhase:
         return False
 
     async def _from_divergence(self, fault: FaultyRange, found: _Found) -> FaultyRange:
-        """Return the range to truncate: `fault`, extended backwards over the entries that are missing on all peers that
-        lack `fault`. Those entries cannot have been committed either."""
+        """Return the range to truncate, given that the damaged range `fault` was never committed.
+
+        The peers in `found.absent` lack `fault`. If they all lack some entries just before it too, those entries were
+        not committed either, and the returned range includes them.
+        """
         own = self._own
         if own is None or found.has_as_much is not None:
             return fault
@@ -347,8 +378,11 @@ class RepairPhase:
         return max(wide, key=lambda each: each.first_index)
 
     async def _keep_prefix(self, fault: FaultyRange, found: _Found) -> FaultyRange | None:
-        """Restore the first entries of a damaged range from a peer, since they may have been committed. Returns the
-        rest of the range, which is to be truncated, or None if the write fails for now."""
+        """Before the damaged range `fault` is truncated, restore its first entries if a peer has them, because they may
+        have been committed.
+
+        Returns the rest of the range for the caller to truncate, or None if the entries could not be written.
+        """
         if not found.front or found.has_as_much is not None:
             return fault
         last = found.front[-1]
@@ -410,8 +444,11 @@ class RepairPhase:
         return never > 0 and len(self._voters) - never < majority(len(self._voters))
 
     async def _truncation_obstacle(self, fault: FaultyRange) -> str:
-        """Return why the log cannot be truncated at `fault`, or "" if it can. If the log's start has been trimmed, a
-        checkpoint from before `fault` is needed to rebuild the state."""
+        """Return the reason why the log cannot be truncated at the damaged range `fault`, or "" if it can.
+
+        Once retention has deleted the start of the log, the state can be rebuilt only from a checkpoint. Truncation
+        then requires a checkpoint that is older than the damage.
+        """
         if fault.first_index not in self._obstacles:
             covers = 0
             if self._first_index > 1:
@@ -441,11 +478,12 @@ class RepairPhase:
 
 
 async def widened(client: FetchClient, peer: str, own: LogStore, fault: FaultyRange) -> FaultyRange | None:
-    """Extend a damaged range back to the last entry that this log shares with `peer`, found by binary search.
+    """Return the damaged range `fault`, extended backwards to just after the last entry that the local log `own` shares
+    with `peer`.
 
-    This is needed if the intact entries before the range are wrong, for example because a segment was replaced by an
-    older copy. The wider repair is just as safe, because its checksums must still chain to the intact frame after the
-    range.
+    This is needed if the entries before the damage look intact but are wrong, for example because a segment was
+    replaced by an older copy. Repairing the wider range is safe, because the replacement is still verified against the
+    intact entry that follows it.
 
     Returns None if the range needs no widening or the peer gives no definite response. Raises LogDamaged if more local
     damage is found; the log must then be recovered again.
@@ -491,7 +529,8 @@ async def _has(client: FetchClient, peer: str, own: LogStore, index: int) -> boo
 
 
 async def _follows(client: FetchClient, peer: str, own: LogStore, index: int) -> bool:
-    """Return whether `peer` has an entry `index + 1` whose checksum chains to entry `index` of the local log `own`."""
+    """Return whether the log of `peer` continues the local log `own` after entry `index`: the peer has entry `index +
+    1`, and the checksums of entry `index` match."""
     crc = own.head_crc_at(index)
     assert crc is not None
     return (await client.ask(peer, FetchKind.ENTRIES, index + 1, index + 1, crc)).is_ok

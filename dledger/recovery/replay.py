@@ -20,12 +20,13 @@ REPLAY_BYTES = 1024 * 1024
 
 
 class TablesLost(LogDamaged):
-    """No checkpoint covers the trimmed part of the log, so the state can be rebuilt only from a peer's checkpoint."""
+    """The state machine cannot be rebuilt locally, because retention has deleted the start of the log and no checkpoint
+    covers the deleted part. A peer's checkpoint is needed."""
 
 
 class Replay:
-    """Feeds log entries to the state machine at startup. Entries not known to be committed are staged (held as
-    uncommitted state) but not applied."""
+    """Feeds log entries to the state machine at startup. Entries known to be committed are applied. Later entries are
+    only added to the machine's uncommitted state."""
 
     def __init__(
         self, machine: StateMachine, segment_bytes: int, applied_index: int, checkpoints: tuple[int, int]
@@ -39,7 +40,8 @@ class Replay:
         self.checkpoints = checkpoints
         self.staged: deque[InFlight] = deque()
         self.trims: deque[Entry] = deque()
-        """TRIM entries that are not known to be committed."""
+        """The replayed TRIM entries (decisions to delete old segments) that cannot be applied yet, because they may be
+        uncommitted."""
         self.trimmed_position = 0
 
     def show(self, entry: Entry) -> None:
@@ -61,7 +63,7 @@ class Replay:
             self.trim(base)
 
     def trim(self, position: int) -> None:
-        """Apply a trim of everything before `position`, unless it has been applied already."""
+        """Tell the state machine that the log before `position` is being deleted, unless it has been told already."""
         if position > self.trimmed_position:
             self.trimmed_position = position
             self._machine.trim(position)
@@ -76,11 +78,11 @@ async def replay_log(
     segment_bytes: int,
     commit_hint: int,
 ) -> tuple[Replay, Checkpoint | None]:
-    """Restore the state machine from a checkpoint and replay the log. Entries not known to be committed are staged
-    (held as uncommitted state) but not applied.
+    """Restore the state machine from a checkpoint, and replay the log entries that follow.
 
-    `commit_hint` is an index known to be committed. Returns the replay's state and the checkpoint that was used. Raises
-    TablesLost, or LogDamaged if an entry cannot be read.
+    Entries up to the checkpoint or up to the index `commit_hint` are known to be committed, and are applied. Later
+    entries are only added to the machine's uncommitted state. Returns the finished `Replay` and the checkpoint that was
+    used, if any. Raises TablesLost, or LogDamaged if an entry cannot be read.
     """
     stock = scan_checkpoints(env.files, folder, last_index=store.last_index)
     for covers in stock.dropped:

@@ -1,9 +1,9 @@
-"""The base record, which holds the index, term and checksum of the last trimmed entry. The rest of the log is verified
-against it.
+"""Stores the base record: the index, term and checksum of the last entry that retention deleted.
 
-It is kept in two files, so that one damaged sector cannot make a trimmed log look like a log with a hole. Both are
-written before the first segment is removed. Record, little endian: magic u32 | version u32 | index u64 | term u64 |
-position u64 | head_crc u32 | crc u32.
+Recovery uses the record to verify that the remaining log starts with the right entry. Without the record, the deleted
+segments would look like damage, so it is kept in two files. Both files are written before any segment is deleted.
+
+Record, little endian: magic u32 | version u32 | index u64 | term u64 | position u64 | head_crc u32 | crc u32.
 """
 
 from __future__ import annotations

@@ -122,9 +122,11 @@ def read_checkpoint(files: Files, folder: str, *, up_to: int | None = None) -> C
 
 
 def scan_checkpoints(files: Files, folder: str, *, last_index: int) -> CheckpointInventory:
-    """Read both checkpoint files at startup, and delete any that is ahead of `last_index`. Blocks.
+    """Read both checkpoint files at startup, and delete any checkpoint whose index is beyond `last_index`, the end of
+    the log. Blocks.
 
-    Such a checkpoint reflects entries that the log has lost, and would be wrong once other entries take their indexes.
+    Such a checkpoint includes the effects of entries that the log has lost. It would be wrong once different entries
+    are appended at those indexes.
     """
     newest: Checkpoint | None = None
     covered: list[int] = []

@@ -14,8 +14,8 @@ from quorate.runtime.env import Files
 
 FAILED_FILE = "failed"
 NOT_OPENED = frozenset({errno.EMFILE, errno.ENFILE, errno.EACCES, errno.EPERM, errno.ENOENT})
-"""The errno values of a failure to open a file. After these, nothing was written or synced, so the page cache can still
-be trusted."""
+"""The errno values that mean that a file could not be opened. Such an error loses no written data, so it is not
+recorded as a failed write or sync."""
 
 
 def mark_failed(files: Files, folder: str, text: str) -> None:
@@ -28,7 +28,8 @@ def mark_failed(files: Files, folder: str, text: str) -> None:
 
 
 def has_failed(files: Files, folder: str) -> bool:
-    """Return whether a marker file records a failed log write or sync, so that the last writes may be lost."""
+    """Return whether a write or sync of the log failed before the node last stopped, as recorded by a marker file. If
+    so, the last writes may be lost."""
     return files.exists(f"{folder}/{FAILED_FILE}")
 
 

@@ -1,7 +1,7 @@
-"""Faults: ranges of the log that are damaged or missing.
+"""Describes faults: ranges of log entries that were once on stable storage but are now damaged or missing.
 
-Unlike a torn tail, a fault covers entries that are known to have been on stable storage. A log with faults is neither
-served nor silently truncated. `dledger.store.repair` fills the range with a peer's entries.
+An incomplete write at the end of the log is not a fault; recovery simply truncates it. A log with faults is neither
+served nor silently truncated. `dledger.store.repair` replaces the damaged entries with a peer's.
 """
 
 from __future__ import annotations
@@ -29,12 +29,12 @@ class FaultyRange:
     position: int
     """The log position where the last intact entry before the damage ends."""
     end: int | None
-    """The start of the next intact frame; None if nothing intact follows."""
+    """The log position of the first intact entry after the damage, or None if there is none."""
     prev_crc: int
-    """`head_crc` of entry `first_index - 1`."""
+    """The checksum (`head_crc`) of the entry just before the damage."""
     next_crc: int | None
-    """The `head_crc` that entry `last_index` must have, taken from the next intact frame. None if no intact frame
-    follows."""
+    """The checksum (`head_crc`) that the last damaged entry had, as recorded in the intact entry after it. None if no
+    intact entry follows."""
     reason: str
 
     @property

@@ -20,8 +20,8 @@ CHECKPOINT_FILE = "checkpoint"
 
 @frozen(kw_only=True)
 class Format:
-    """The identity and segment size of a data directory. `segment_bytes` determines the entries' positions, so it never
-    changes."""
+    """The cluster, group and node that a data directory belongs to, and its segment size. The segment size can never
+    change, because the entries' log positions depend on it."""
 
     cluster: str
     cluster_uuid: str

@@ -1,9 +1,9 @@
-"""Stages segments that are fetched from a peer, and replaces the log with them.
+"""Collects the segments that are fetched from a peer, and then replaces the log with them.
 
-The segments and the fetch's progress are stored in `incoming/`, so a fetch resumes after a restart. When all have
-arrived, they are verified and synced, and a marker file commits the replacement. `complete_install` then moves them
-into place, at once or at the next start. Each step is idempotent, so a crash leaves either the old log or the new one.
-Term and vote are not touched.
+The segments and the download's progress are stored in `incoming/`, so the download resumes after a restart. When all
+segments have arrived, they are verified and synced, and a marker file is written. From then on, `complete_install`
+moves them into place, at once or at the next start. Each step is idempotent, so a crash leaves either the old log or
+the new one. Term and vote are not touched.
 """
 
 from __future__ import annotations
@@ -64,13 +64,14 @@ def decode_manifest(data: bytes) -> Manifest:
 
 
 def staged_manifest(files: Files, folder: str) -> Manifest:
-    """Read the manifest in `incoming/`. Raises OSError if there is none, and ValueError if it is damaged."""
+    """Read the list of segments that are being fetched into `incoming/`. Raises OSError if there is no list, and
+    ValueError if it is damaged."""
     return decode_manifest(files.read_bytes(f"{folder}/{INCOMING_FOLDER}/{_MANIFEST_FILE}"))
 
 
 class IncomingLog:
-    """Stores the segments fetched from a peer in the staging directory `incoming/`. All methods block, but `put` only
-    writes to the page cache."""
+    """Stores the segments fetched from a peer in the directory `incoming/` until they replace the log. All methods do
+    blocking file I/O."""
 
     def __init__(self, files: Files, folder: str, manifest: Manifest, progress: bytearray) -> None:
         self._files = files
@@ -89,9 +90,10 @@ class IncomingLog:
 
     @classmethod
     def open(cls, files: Files, folder: str, manifest: Manifest) -> Self:
-        """Start a transfer, or resume an earlier one with the same manifest. Blocks briefly.
+        """Prepare to receive the segments listed in `manifest`. Chunks from an interrupted download of the same list
+        are kept.
 
-        Raises ValueError if the manifest is invalid or empty.
+        Blocks briefly. Raises ValueError if the manifest is invalid or empty.
         """
         encoded = encode_manifest(manifest)
         decode_manifest(encoded)
@@ -154,11 +156,13 @@ class IncomingLog:
         return self._open_file[1]
 
     def finish(self, checkpoint: bytes | None) -> None:
-        """Verify and sync the fetched segments, then write a marker file that commits to replacing the log with them.
-        Blocks for a long time. Afterwards, close the store and call `complete_install`.
+        """Verify and sync the fetched segments, then mark them as ready to replace the log. Blocks for a long time.
 
-        `checkpoint` is the content of a peer's checkpoint file. Raises LogDamaged if a segment does not match the
-        manifest, and OSError if it cannot be synced. Either way, the segment must be fetched again.
+        `checkpoint` is the content of the peer's checkpoint file. After this call, close the log and call
+        `complete_install`.
+
+        Raises LogDamaged if a segment does not match the manifest, and OSError if a segment cannot be synced. In both
+        cases that segment must be fetched again.
         """
         if self.missing():
             raise LogDamaged("not all of the log has been received yet")
@@ -227,7 +231,7 @@ class IncomingLog:
         self._progress_file.close()
 
     def discard(self) -> None:
-        """Abort the transfer and delete its files. Blocks."""
+        """Abort the download of segments and delete its files. Blocks."""
         self.close()
         self._files.remove_tree(self._incoming)
 
@@ -237,10 +241,11 @@ def _chunks(info: SegmentInfo) -> int:
 
 
 def complete_install(files: Files, folder: str) -> bool:
-    """Replace the log with the segments in `incoming/` if a marker file says that they are complete. Returns whether
-    the log was replaced. Blocks; call it before every recovery, with the store closed.
+    """Replace the log with the segments in `incoming/` if they are marked as complete, and return whether the log was
+    replaced.
 
-    The saved durable index is not changed. If it lies beyond the new log, recovery reports a damaged tail.
+    Blocks. Call this before every recovery, while the log is closed. If the new log ends before the durable index in
+    the metadata file, the caller must lower that index. Otherwise recovery reports the missing entries as damage.
     """
     if not files.exists(f"{folder}/{INSTALL_MARK}"):
         return False

@@ -1,4 +1,4 @@
-"""Reads an open log: entries by index for the core and the peers, and bytes by position for the broker."""
+"""Reads an open log. Raft reads entries by index, and the broker reads bytes by log position."""
 
 from __future__ import annotations
 
@@ -24,8 +24,8 @@ from quorate.runtime.files import join_parts
 SCRUB_EVERY_SECONDS = 24 * 3600.0
 WATCH_EVERY_SECONDS = 60.0
 CHUNKS_ON_LOOP_MAX = 2
-"""The maximum number of 1 MiB chunks whose checksums a read verifies on the event loop. That takes a few milliseconds
-if they are in the page cache."""
+"""The maximum number of 1 MiB chunks whose checksums one read may verify on the event loop. Verifying this many takes a
+few milliseconds if they are in the page cache."""
 _WALK_BYTES = 1 << 20
 AHEAD_BYTES = 1 << 20
 """The number of bytes to prefetch after a consumer's read from disk, since the consumer will ask for the following
@@ -57,8 +57,8 @@ class LogReader:
         self.first_position = self._segments[0].base
         self.last_index = recovered.last.index
         self.last_term = recovered.last.term
-        """The term of the last *stored* entry. Elections must compare this term, or an outdated log could win
-        (dledger#52)."""
+        """The term of the log's last entry. Elections must compare this term, not the node's current term, or a node
+        with an outdated log could win (dledger#52)."""
         self.last_head_crc = recovered.last.head_crc
         self.position_end = recovered.last.end
         self.written_index = self.last_index
@@ -70,8 +70,10 @@ class LogReader:
     # Reading by index (dledger.core.log.LogView).
 
     def term_at(self, index: int) -> int | None:
-        """Return the term of an entry in `first_index - 1 .. last_index` (0 at index 0), else None. Raises
-        LogDamaged."""
+        """Return the term of entry `index`, or None if the entry is not in the log. Raises LogDamaged.
+
+        `index` may also be `first_index - 1`, the entry just before the log begins. The term at index 0 is 0.
+        """
         entry = self._recent.get(index)
         if entry is not None:
             return entry.term
@@ -82,8 +84,11 @@ class LogReader:
         return self._row(index).term if self.first_index <= index < self.last_index else None
 
     def head_crc_at(self, index: int) -> int | None:
-        """Return the chained checksum of an entry in `first_index - 1 .. last_index` (0 at index 0), else None. Raises
-        LogDamaged."""
+        """Return the checksum of entry `index`, or None if the entry is not in the log. Raises LogDamaged.
+
+        The checksum also covers all earlier entries. `index` may also be `first_index - 1`, the entry just before the
+        log begins. The checksum at index 0 is 0.
+        """
         entry = self._recent.get(index)
         if entry is not None:
             return entry.head_crc
@@ -104,9 +109,10 @@ class LogReader:
         return index in self._recent
 
     def entries(self, from_index: int, max_bytes: int) -> Sequence[Entry]:
-        """Return entries from `from_index` on, up to `max_bytes` of frames, but at least one if it exists.
+        """Return consecutive entries, starting at `from_index`, of at most `max_bytes` in total. The first entry is
+        returned even if it is larger.
 
-        Entries from disk are verified. Raises LogDamaged.
+        The checksums of entries read from disk are verified. Raises LogDamaged.
         """
         recent = self._recent
         entry = recent.get(from_index)
@@ -126,7 +132,8 @@ class LogReader:
         return taken
 
     def end_of(self, index: int) -> int:
-        """Return the position just after an entry, or the start of the log for a trimmed entry."""
+        """Return the log position where entry `index` ends. If retention has deleted the entry, return the start of the
+        log."""
         if index == self.last_index:
             return self.position_end
         if index < self.first_index:
@@ -149,10 +156,10 @@ class LogReader:
         return row if row is not None else self._find_row(index)
 
     def _find_row(self, index: int) -> Row:
-        """Find an entry whose record in the entry-index file is damaged, by scanning its segment.
+        """Locate entry `index` by scanning its segment, because its record in the segment's index file is damaged.
 
-        The scan rewrites every record that it passes, because a power loss may have damaged many, and one scan for each
-        would take minutes.
+        The scan also rewrites the index records of all entries that it passes. A power loss may have damaged many
+        records, and a separate scan for each would take minutes.
         """
         segment = self._segment_of(index)
         position = segment.base
@@ -191,9 +198,11 @@ class LogReader:
         return entries
 
     def config_entries(self, after_index: int) -> list[tuple[int, bytes]]:
-        """Return (index, body) of the CONFIG entries after `after_index`, ascending. Raises LogDamaged.
+        """Return the index and body of each membership (CONFIG) entry after `after_index`, in log order. Raises
+        LogDamaged.
 
-        Blocks while it scans the entry-index files. Pass the checkpoint's index to keep the scan short.
+        Blocks while it scans the segments' index files. Pass the latest checkpoint's index as `after_index` to keep the
+        scan short.
         """
         found = {index: body for index, body in self._configs.items() if index > after_index}
         index = max(after_index + 1, self.first_index)
@@ -215,7 +224,8 @@ class LogReader:
         return sorted(found.items())
 
     def manifest(self) -> Manifest:
-        """Return the manifest of the closed segments. Raises LogDamaged."""
+        """Return a list of all segments except the one being written, with each segment's index range and last
+        checksum. Raises LogDamaged."""
         segments: list[SegmentInfo] = []
         for span in self.closed_segments():
             crc = self.head_crc_at(span.last_index)
@@ -225,7 +235,8 @@ class LogReader:
         return Manifest(self._base, self._segment_bytes, tuple(segments))
 
     def closed_segments(self) -> tuple[SegmentSpan, ...]:
-        """Return the closed segments, ascending. Unlike `manifest`, this does not read from the disk."""
+        """Return the start position and index range of all segments except the one being written, oldest first. Does
+        not read from the disk."""
         return tuple(
             SegmentSpan(segment.base, segment.first_index, self._last_of(number, self.written_index))
             for number, segment in enumerate(self._segments[:-1])
@@ -236,7 +247,7 @@ class LogReader:
         return max(0, bisect_right(self._segments, index, key=lambda segment: segment.first_index or beyond) - 1)
 
     def _last_of(self, number: int, last: int) -> int:
-        """Return the index of the last entry in `self._segments[number]`, capped at the index `last`."""
+        """Return the index of the last entry in the segment `self._segments[number]`, or `last` if that is lower."""
         following = self._segments[number + 1].first_index if number + 1 < len(self._segments) else 0
         return min(last, following - 1) if following else last
 
@@ -284,11 +295,12 @@ class LogReader:
         return data
 
     def view(self, position: int, nbytes: int, *, can_verify: bool) -> tuple[memoryview, int] | None:
-        """Return a memory-mapped view of the segment that contains the range, and the segment's start position. Pass
-        the view only to system calls (see `RealFile.view`).
+        """Return a memory map of the segment that contains the given range of the log, and the segment's start
+        position.
 
-        Returns None if the file cannot be mapped, or if the range's checksums are still unverified. With `can_verify`,
-        a short range is verified during the call. Raises EntryDamaged.
+        Pass the map only to system calls (see `RealFile.view`). Returns None if the file cannot be mapped, or if the
+        range's checksums have not been verified yet. With `can_verify`, this call verifies the checksums itself if the
+        range is short. Raises EntryDamaged.
         """
         offset = position % self._segment_bytes
         base = position - offset
@@ -354,8 +366,11 @@ class LogReader:
     async def _read_verified(
         self, segment: Segment, offset: int, span: int, nbytes: int, read: Callable[[], Awaitable[bytes]]
     ) -> bytes | None:
-        """Verify the checksums of `span` bytes at `offset`, then call `read`, which must return `nbytes` bytes. Returns
-        those bytes, or None if the segment is removed meanwhile."""
+        """Verify the checksums of the `span` bytes at `offset` in `segment`, then return the result of the callback
+        `read`.
+
+        A result shorter than `nbytes` counts as damage. Returns None if the segment is removed from the log meanwhile.
+        """
         segment.enter()
         try:
             if segment.unverified is not None:
@@ -444,8 +459,8 @@ class LogReader:
         return {number: reason for number, reason in found if reason}
 
     def _is_gone(self, segment: Segment) -> bool:
-        """Return whether a segment has left the log through a trim, a truncation or a close. Its file is then allowed
-        to be missing."""
+        """Return whether a segment is no longer in use, because it was trimmed or truncated away or the log was closed.
+        A missing file is then not damage."""
         return self._by_base.get(segment.base) is not segment
 
     def _refuse_unreadable(self, segment: Segment, error: OSError) -> None:
@@ -509,9 +524,10 @@ def _read_ahead(file: File, parts: Sequence[tuple[int, int]], base: int, nbytes:
 
 
 def _agree(rows: bytes, first_index: int, known: Mapping[int, bytes] | None) -> bool:
-    """Return whether two sets of encoded entry-index records agree wherever they overlap.
+    """Return whether `rows` and `known` hold the same index record for every entry that appears in both.
 
-    `rows` holds consecutive records from entry `first_index` on. `known` maps entry indexes to records.
+    `rows` is part of a segment's index file, starting with the record of entry `first_index`. `known` maps entry
+    indexes to encoded records.
     """
     for index, row in (known or {}).items():
         start = (index - first_index) * ROW_BYTES

@@ -38,8 +38,11 @@ from quorate.runtime.fd_cache import SharingFiles
 SLOW_WRITE_SECONDS = 0.050
 FAST_WRITES_TO_TRUST = 1000
 RECENT_BYTES_MAX = 40 * 1024 * 1024
-"""The size of the in-memory cache of recent entries. It covers the follower lag at which producers are throttled, plus
-the in-flight window, so a busy leader need not read entries back from disk."""
+"""The size of the in-memory cache of recent entries.
+
+Producers are throttled before a follower falls this far behind, so a busy leader can replicate without reading entries
+back from disk.
+"""
 RECENT_ENTRIES_MAX = 4096
 
 
@@ -101,10 +104,11 @@ def _load(
 
 
 class LogStore(LogReader):
-    """An open log. One task appends and truncates; any task may read between two awaits.
+    """An open, writable log. Only one task may append and truncate, but any task may read.
 
-    `accept` adds entries in memory. `write` writes them to the page cache, or leaves them for a later call if the next
-    segment does not exist yet (`needs_spare`). No file is created on the event loop.
+    Appending takes two steps: `accept` adds entries in memory, and `write` writes them to the page cache. `write` never
+    creates a segment file, because that would block the event loop. Entries that need a new segment stay in memory
+    until `prepare_spare` has created it.
     """
 
     def __init__(
@@ -185,10 +189,10 @@ class LogStore(LogReader):
         self._recent_bytes += added
 
     def write(self) -> int:
-        """Write accepted entries to the page cache, as far as their segments exist, and return `written_index`.
+        """Write the entries that so far exist only in memory to the page cache, and return the last written index.
 
-        On a full disk, `disk_full` is set and the rest stays in memory. Other errors raise StoreFailed (fatal). Does
-        nothing while `write_in_thread` is running.
+        Entries stay in memory if their segment file does not exist yet, or if the disk is full, which sets `disk_full`.
+        Other errors raise StoreFailed (fatal). Does nothing while `write_in_thread` is running.
         """
         if self._writing.locked():
             return self.written_index
@@ -231,9 +235,9 @@ class LogStore(LogReader):
         return self.written_index
 
     async def write_in_thread(self) -> int:
-        """Like `write`, but in a thread, for a slow disk. A truncation waits until it has finished.
+        """Like `write`, but in a thread, so that a slow disk does not block the event loop.
 
-        Clears `is_slow` after a thousand fast writes in a row.
+        Clears `is_slow` after a thousand fast writes in a row. `truncate` waits for this method to finish.
         """
         async with self._writing:
             while self._unwritten:
@@ -257,8 +261,10 @@ class LogStore(LogReader):
         return self.written_index
 
     def _next_write(self) -> tuple[Segment | None, list[Buffer], int]:
-        """Return the segment, the contiguous frames and the file offset of the next write. The segment is None if it
-        does not exist yet."""
+        """Plan the next file write. Returns (segment, encoded entries to write, offset in the segment).
+
+        The segment is None if its file has not been created yet.
+        """
         unwritten = self._unwritten
         segment = self._segments[-1]
         first = unwritten[0]
@@ -420,7 +426,7 @@ class LogStore(LogReader):
             return self.durable_index
 
     def _share_closed(self) -> None:
-        """Move closed segments that need no further writes or syncs to the shared file descriptor cache."""
+        """Hand the files of full, synced segments over to the shared descriptor cache, which closes idle files."""
         kept_until = next(iter(self._rows), self.durable_index + 1)
         for number in range(len(self._segments) - 2, -1, -1):
             if self._segments[number].is_shared:
@@ -430,8 +436,10 @@ class LogStore(LogReader):
                 self._unsynced_rows.add(self._segments[number].base)
 
     def _flush_rows(self) -> None:
-        """Add the newly durable entries to the entry-index files. Unsynced entries must wait, because recovery treats
-        an indexed entry as durable."""
+        """Add the newly synced entries to their segments' index files.
+
+        Unsynced entries are left out, because recovery takes an index record as proof that its entry was synced.
+        """
         rows = self._rows
         index = next(iter(rows), self.durable_index + 1)
         while index <= self.durable_index:
@@ -451,8 +459,8 @@ class LogStore(LogReader):
         """Durably remove entry `from_index` and all later ones, by overwriting them with zeros. Raises StoreFailed
         (fatal).
 
-        The saved durable index and the entry-index files are cut back first, so that after a crash, recovery sees a
-        torn tail instead of damage.
+        The metadata file and the index files record which entries were synced, so they are updated first. Otherwise,
+        after a crash, recovery would report the half-removed entries as damage.
         """
         async with self._creating, self._writing, self._disk:
             old_end = self.position_end
@@ -513,8 +521,8 @@ class LogStore(LogReader):
     async def trim(self, position: int) -> None:
         """Delete the segments that end at or before `position`. Appends continue meanwhile. Raises StoreFailed (fatal).
 
-        The last two segments always stay, because a truncation may reach back into them. The last trimmed entry's
-        checksum is saved first, so that the checksum chain can still be verified.
+        The last two segments always stay, because Raft may still truncate entries in them. The checksum of the last
+        deleted entry is saved first, because it is needed to verify the first remaining entry.
         """
         async with self._creating:
             count = sum(1 for segment in self._segments[:-2] if segment.end <= position)
@@ -539,7 +547,8 @@ class LogStore(LogReader):
             raise self._trim_failed(error) from error
 
     def _forget_before(self, count: int, base: BaseRecord) -> list[Segment]:
-        """Drop the first `count` segments from memory, so that the log begins after `base`. Closes and returns them."""
+        """Remove the oldest `count` segments from the in-memory state, close their files, and return the segments.
+        `base` describes their last entry."""
         last = base.index
         removed, self._segments[:count] = self._segments[:count], []
         self._base = base

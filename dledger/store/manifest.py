@@ -1,4 +1,4 @@
-"""The manifest: a list of a log's segments, used for catch-up by segments and for backups."""
+"""The manifest: a list of a log's segments. It tells a lagging node or a backup which segments to copy."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class SegmentInfo(SegmentSpan):
     end_position: int
     """The position where the last entry ends. The rest of the segment is zeros."""
     last_crc: int
-    """`head_crc` of the last entry."""
+    """The checksum (`head_crc`) of the segment's last entry."""
 
     @property
     def used_bytes(self) -> int:

@@ -1,17 +1,17 @@
-"""The metadata file: a node's term, vote, durable index and flags, in two alternating pairs of 64-byte slots.
+"""The metadata file, which holds a node's term, vote, last synced index and flags.
+
+The file has two pairs of 64-byte slots. Each slot has its own page, so a torn write cannot damage two. A save writes
+the same data to both slots of one pair and syncs once; the next save uses the other pair. At startup, the valid slot
+with the highest sequence number is used. The last completed save therefore survives a torn save or one damaged slot.
+
+If no slot is valid, the node does not start, because a forgotten vote can elect two leaders in one term. It also does
+not start if one slot of a pair gives an I/O error and the other is invalid, because that pair may hold the last
+completed save.
 
 Slot, little endian: magic u32 | crc u32 | version u8 | flags u8 | vote length u16 | sequence u64 | term u64 | durable
 index u64 | identity 8 bytes | boot 4 bytes | vote 16 bytes. The checksum covers everything after it.
 
-Each slot has its own page, so a torn write cannot hit two. A save writes the same data to both slots of one pair with
-one sync, and the next save uses the other pair. The valid slot with the highest sequence number wins. So the last
-completed save survives both a torn save and one damaged slot.
-
-If no slot is valid, the node does not start, because a forgotten vote can elect two leaders in one term. Nor does it
-start if one slot of a pair gives an I/O error and the other is invalid, because that pair may hold the last completed
-save.
-
-Version 1 had single slots on the first two pages. It is still read, and saves replace it slot by slot.
+Version 1 had single slots on the first two pages. Such a file is still read, and saves convert it slot by slot.
 """
 
 from __future__ import annotations
@@ -56,14 +56,15 @@ class Meta:
     term: int = 0
     vote: str | None = None
     durable_index: int = 0
-    """Every entry up to this index has been on stable storage, so recovery must never discard it as a torn tail."""
+    """An index up to which all entries were synced. If one of them is unreadable, recovery must report damage instead
+    of discarding it as an incomplete write."""
     clean: bool = False
     """Whether the node shut down cleanly, after a final sync."""
     boot: bytes = bytes(4)
     """A short hash of the machine's boot id when the slot was written."""
     recovering: bool = False
-    """Whether the log may lack entries that this node acknowledged. If so, the node's vote counts only in a unanimous
-    election."""
+    """Whether the log may lack entries that this node acknowledged. If so, the node's vote helps to elect a candidate
+    only if all voters vote for that candidate."""
     is_async: bool = False
     """Whether the process that last wrote the log ran with flush = "async", so that acknowledged entries may have been
     unsynced. Older versions do not set this flag."""
@@ -72,7 +73,8 @@ class Meta:
     versions ignore this flag."""
 
     def is_of_boot(self, boot_id: str) -> bool:
-        """Return whether the machine has not rebooted since this slot was written."""
+        """Return whether this metadata was saved since the machine last booted. `boot_id` identifies the current
+        boot."""
         return self.boot == boot_tag(boot_id)
 
 
@@ -218,7 +220,8 @@ class MetaFile:
 
     @property
     def durable_mark(self) -> int:
-        """The durable index that is saved or being saved, whichever is higher."""
+        """The index up to which the metadata file says that the log is synced. While a save is in progress, this is the
+        higher of the old and the new value."""
         return max(self._saved.durable_index, self._wanted.durable_index)
 
     async def save_hard_state(self, term: int, vote: str | None) -> None:
@@ -227,8 +230,11 @@ class MetaFile:
         await self._save()
 
     async def save_mark(self, durable_index: int, *, clean: bool = False) -> None:
-        """Save the durable index and the clean-shutdown flag. The index may be lowered before a truncation. Raises
-        StoreFailed."""
+        """Record that the log is synced up to `durable_index`, and whether the node is shutting down cleanly. Raises
+        StoreFailed.
+
+        The index may be lower than the saved one, if the log is about to be truncated.
+        """
         self._wanted = evolve(self._wanted, durable_index=durable_index, clean=clean)
         await self._save()
 
@@ -237,9 +243,10 @@ class MetaFile:
     ) -> None:
         """Record that this process now writes to the log, and clear the clean-shutdown flag.
 
-        `boot` is a short hash of the machine's boot id. If `recovering` is None, the saved recovering flag stays
-        unchanged. `is_async` means that this process acknowledges unsynced entries. Call this only after the recovered
-        log is durable, because it overwrites the flags that show whether the previous process may have lost entries.
+        The arguments set the `Meta` fields of the same names; `recovering=None` keeps the saved value.
+
+        Call this only after the recovered log has been synced. The call overwrites the flags that show whether the
+        previous process may have lost entries.
         """
         if recovering is None:
             recovering = self._wanted.recovering

@@ -14,10 +14,12 @@ class StoreOptions:
     mlock: bool = False
     """Keep the active segment's pages in memory, if the limits allow it."""
     advise: bool = True
-    """Tell the kernel which files are read sequentially (scrub, recovery) and not needed again."""
+    """Give the kernel page-cache hints: which parts of the log will be read soon, and which are no longer needed."""
     is_cache_kept: bool = False
-    """Whether there was no reboot or failed write since the log was written, so that no write can have been lost. Bad
-    bytes before an intact frame are then damage, not a torn tail."""
+    """Whether the page cache has kept every write to the log, because there was no reboot and no failed write.
+
+    If so, invalid bytes before an intact entry cannot be an incomplete write, and recovery reports them as damage.
+    """
     hint_is_evidence: bool = False
-    """Whether recovery may assume that entries up to a commit index found in a frame header were durable. True only
-    with flush = "sync"."""
+    """Whether recovery may assume that committed entries were synced on this node. Each entry's header records a commit
+    index, which then shows how far the log was durable. True only with flush = "sync"."""

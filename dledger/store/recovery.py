@@ -1,15 +1,15 @@
 """Recovers a log at startup, after a clean stop, a kill or a power loss.
 
-A closed segment is trusted if its entry-index file is complete and the next segment continues its checksum chain; reads
-verify it later. All other segments are scanned frame by frame (`dledger.store.walk`). A hole in the log is one of two
-things:
+A full segment is not scanned if its index file is complete and its last checksum matches the start of the next segment.
+Its entries are verified later, when they are read. All other segments are scanned entry by entry
+(`dledger.store.walk`). A gap that the scan finds is one of two things:
 
-- *Damage*, if its first entry was once on stable storage, as shown by the entry index, the saved durable index or, with
-  flush = "sync", the commit index in a later frame. It is also damage if the bytes are unreadable, if the first segment
-  is missing, or if an intact frame follows and the machine has not rebooted. Damage is reported but not truncated,
-  because this node may have acknowledged the entries.
+- *Damage*, if the first missing entry was once on stable storage. The evidence is an index record, the durable index in
+  the metadata file or, with flush = "sync", the commit index in a later entry. A gap is also damage if its bytes are
+  unreadable, if the first segment is missing, or if an intact entry follows and the machine has not rebooted. Damage is
+  reported but not truncated, because this node may have acknowledged the entries.
 - A *torn tail* of unacknowledged writes, in all other cases. It is overwritten with zeros and synced. After a power
-  loss this is done even if intact frames follow, because pages may reach the disk in any order.
+  loss this is done even if intact entries follow, because pages may reach the disk in any order.
 
 Everything that is kept is synced, because after a kill it may be only in the page cache.
 """
@@ -57,7 +57,7 @@ class RecoveredLog:
     faults: list[FaultyRange] = field(factory=list)
     """The damaged or missing ranges, ascending. The log may be served only if there are none."""
     base: BaseRecord = field(factory=BaseRecord)
-    """The last entry before the first retained one."""
+    """The last entry that retention deleted. The log begins right after it."""
 
 
 def recover_log(
@@ -69,12 +69,14 @@ def recover_log(
     hint_is_evidence: bool = False,
     is_cache_kept: bool = False,
 ) -> RecoveredLog:
-    """Recover the log in a directory. `durable_index` comes from the metadata file; the keyword arguments are as in
-    `StoreOptions`. Blocks.
+    """Scan the log in `folder` after a restart, discard incomplete writes at its end, and return what was found.
+    Blocks.
 
-    Damage is returned in `faults`. Losing the record of the last trimmed entry also counts as damage, because peers can
-    supply the missing entries. Raises LogDamaged for a frame of a newer version, and OSError if the directory cannot be
-    used.
+    `durable_index` is the index up to which the metadata file says that the log was synced. `StoreOptions` explains the
+    keyword arguments.
+
+    Damaged or missing entries raise no error, because peers can supply them. They are listed in the result's `faults`.
+    Raises LogDamaged for an entry in a newer format, and OSError if the directory cannot be used.
     """
     base = read_base(files, folder) or BaseRecord()
     segments = _open_all(files, folder, segment_bytes, base)
@@ -186,8 +188,11 @@ def _rows_evidence(files: Files, folder: str, segments: list[Segment], first_bas
 
 
 def _is_complete(segment: Segment, following: Segment | None, walk: Walk) -> bool:
-    """Accept a closed segment without scanning it if its entry-index file is complete and its checksum chain continues
-    in the next segment. Returns whether it was accepted."""
+    """Try to accept `segment` as valid without scanning it, and return whether that succeeded.
+
+    It succeeds if the segment's index file is complete, and its last checksum matches the start of the next segment,
+    `following`.
+    """
     if following is None or following.base != segment.end or walk.hole is not None:
         return False
     try:
@@ -217,8 +222,11 @@ def _is_complete(segment: Segment, following: Segment | None, walk: Walk) -> boo
 
 
 def _classify_holes(walk: Walk) -> tuple[list[FaultyRange], LastEntry, bool]:
-    """Classify each gap in the log as damage or as a torn tail. Returns the damaged ranges between intact entries, the
-    log's last entry, and whether damage follows that entry."""
+    """Decide for each gap that the recovery scan found whether it is damage, or an incomplete write at which the log
+    ends.
+
+    Returns (damaged ranges between intact entries, last intact entry, whether damage follows that entry).
+    """
     evidence = walk.evidence
     for number, fault in enumerate(walk.faults):
         if fault.first_index > evidence and not (walk.unreadable[number] or walk.is_cache_kept):
@@ -286,9 +294,10 @@ def _truncate_tail(files: Files, folder: str, segments: list[Segment], last: Las
 
 
 def zero_rest(segment: Segment, offset: int) -> int:
-    """Durably zero a segment from `offset` on, and return how many bytes were in use there.
+    """Overwrite a segment with zeros from `offset` on, sync it, and return the number of data bytes that were erased.
 
-    Zeroing starts at the end, so that a crash leaves an intact prefix and a torn tail.
+    Zeroing proceeds backwards from the end. After a crash, the remaining data then looks like an incomplete write, not
+    like damage.
     """
     used = segment.used_from(offset)
     if used:

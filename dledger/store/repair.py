@@ -1,8 +1,8 @@
-"""Writes a repair to disk: replaces damaged entries with a peer's, or truncates a damaged tail.
+"""Writes a repair to disk: replaces damaged entries with a peer's, or truncates the log at the damage.
 
-Entries are accepted only if their checksum chain links the intact entries before and after the range. Each affected
-segment is rewritten to a temporary file and renamed, so a crash leaves either the damage or the repair. The next
-recovery scans the segment and completes its index rows.
+A peer's entries are accepted only if their checksums link the intact entries before and after the damage. Each affected
+segment is rewritten to a temporary file and renamed, so a crash leaves either the old or the repaired segment. The next
+recovery scans the segment and completes its index file.
 """
 
 from __future__ import annotations
@@ -34,10 +34,10 @@ _CHUNK = 1 << 20
 
 
 def write_repair(files: Files, folder: str, segment_bytes: int, fault: FaultyRange, entries: Iterable[Entry]) -> None:
-    """Replace a damaged range with `entries`, which must be complete and in order. Blocks.
+    """Replace the damaged range `fault` with `entries`, which must cover the whole range in order. Blocks.
 
-    The log must be recovered again afterwards. Raises LogDamaged, with nothing changed, unless the entries link the
-    intact entries before and after the range. Raises OSError if they cannot be written.
+    Run recovery again afterwards. Raises LogDamaged, with nothing changed, unless the checksums of `entries` match the
+    intact entries on both sides of the range. Raises OSError if the entries cannot be written.
     """
     if fault.end is None:
         raise LogDamaged(f"{fault}: no intact entry follows, so no replacement can be verified")
@@ -74,8 +74,8 @@ class _Repair:
         return max(self._fault.position - base, 0), min(self._end - base, self._segment_bytes)
 
     def _advance_to(self, base: int) -> None:
-        """Create the repair copies of all affected segments up to `base`, syncing and closing each before starting the
-        next."""
+        """Create a temporary copy of each damaged segment, up to and including the one that starts at position `base`.
+        The last copy stays open for writing; the earlier ones are synced and closed."""
         while self._to_begin and self._to_begin[0] <= base:
             self._finish()
             self._begin(self._to_begin.popleft())
@@ -172,9 +172,10 @@ class _Repair:
 
 
 def row_of_last(files: Files, folder: str, segment_bytes: int, fault: FaultyRange) -> Row | None:
-    """Return the entry-index record of the last entry in a damaged log tail, or None if that record is lost too.
+    """Return the index record of the log's last entry, which is part of the damaged range `fault`. Returns None if that
+    record is lost too.
 
-    Its chained checksum can prove that a peer's entries are identical to the lost ones. Blocks. Raises OSError.
+    The checksum in the record can prove that a peer's entries are identical to the lost ones. Blocks. Raises OSError.
     """
     for base in row_bases(files, folder):
         row = last_row_at(files, folder, base)
@@ -184,12 +185,14 @@ def row_of_last(files: Files, folder: str, segment_bytes: int, fault: FaultyRang
 
 
 async def drop_open_fault(env: Env, folder: str, segment_bytes: int, meta: MetaFile, fault: FaultyRange) -> None:
-    """Truncate the log at the start of a damaged range, so that ordinary replication restores the entries. The log must
-    be recovered again afterwards. Raises StoreFailed.
+    """Truncate the log at the start of the damaged range `fault`, so that ordinary replication restores the entries.
+    Run recovery again afterwards. Raises StoreFailed.
 
-    If the range reaches the end of the log, the caller must first durably mark the node as recovering, because it may
-    have acknowledged the entries. Any other range must be known to be uncommitted. The saved durable index and the
-    entry-index files are cut back first, so that a crash leaves a torn tail.
+    If the range reaches the end of the log, the node may have acknowledged the entries, so the caller must first
+    durably mark the node as recovering. Any other range must be known to be uncommitted.
+
+    The metadata file and the index files are updated first, so that recovery after a crash does not report the
+    half-removed entries as damage.
     """
     if meta.durable_mark >= fault.first_index:
         await meta.save_mark(fault.first_index - 1)
@@ -235,8 +238,11 @@ def _drop(files: Files, folder: str, segment_bytes: int, fault: FaultyRange) -> 
 
 
 def _drop_rows(files: Files, folder: str, base: int, from_index: int) -> None:
-    """Remove the entry-index records from entry `from_index` on in the segment at `base`. A repair can leave such stale
-    records behind, and every start would report them as damage."""
+    """Truncate the index file of the segment that starts at position `base`, removing the records of entry `from_index`
+    and later.
+
+    A repair can leave such records behind without their entries, and every start would then report damage.
+    """
     file = files.open(f"{folder}/{ROWS_FOLDER}/{segment_name(base)}")
     try:
         file.truncate(min(number for index, (number, _) in read_rows(file).items() if index >= from_index) * ROW_BYTES)

@@ -1,8 +1,11 @@
-"""The entry index: one file per segment, with one 40-byte row per entry, for locating an entry without a scan.
+"""The entry index: one file per segment, with one 40-byte record (a row) per entry, for locating an entry without a
+scan.
 
-Row, little endian: index u64 | term u64 | position u64 | frame length u32 | head_crc u32 | crc u32 | mark u32. The mark
-is nonzero for a CONFIG entry, so those are found without reading the frames. A row is written only after its frame has
-been synced, so it also proves that the entry was durable and must not be discarded as a torn tail.
+Row, little endian: index u64 | term u64 | position u64 | frame length u32 | head_crc u32 | crc u32 | mark u32. `mark`
+is nonzero for a membership (CONFIG) entry, so such entries can be found without reading the segment.
+
+A row is written only after its entry has been synced. A row therefore proves that the entry was durable, and that
+recovery must not discard it as an incomplete write.
 """
 
 from __future__ import annotations
@@ -50,8 +53,8 @@ def row_of(entry: Entry) -> bytes:
 
 
 def marked_rows(data: bytes, first_index: int) -> list[int] | None:
-    """Return the indexes of the CONFIG entries in `data`, the content of an entry-index file. Returns None unless its
-    rows count up from `first_index`."""
+    """Return the indexes of the membership (CONFIG) entries listed in `data`, the content of a segment's index file.
+    Returns None unless the file lists consecutive entries starting at `first_index`."""
     count = len(data) // ROW_BYTES
     words = memoryview(data)[: count * ROW_BYTES].cast("Q")
     if words[0 :: ROW_BYTES // 8].tolist() != list(range(first_index, first_index + count)):
@@ -63,7 +66,7 @@ def marked_rows(data: bytes, first_index: int) -> list[int] | None:
 
 
 def unpack_row(data: bytes, offset: int = 0) -> Row | None:
-    """Decode an index row, or return None if it is damaged, zeroed or incomplete."""
+    """Decode the index-file record at `offset` in `data`, or return None if it is damaged, zeroed or incomplete."""
     if len(data) - offset < ROW_BYTES:
         return None
     index, term, position, length, head_crc, crc = _ROW.unpack_from(data, offset)
@@ -73,12 +76,12 @@ def unpack_row(data: bytes, offset: int = 0) -> Row | None:
 
 
 def read_row(file: File, number: int) -> Row | None:
-    """Read row `number` of a file, counted from 0. Returns None if it is missing or damaged."""
+    """Read record `number`, counted from 0, of a segment's index file. Returns None if it is missing or damaged."""
     return unpack_row(_read(file, ROW_BYTES, number * ROW_BYTES))
 
 
 def read_rows(file: File) -> dict[int, tuple[int, Row]]:
-    """Return every valid row of an entry-index file, as a mapping from entry index to (row number in the file, row)."""
+    """Read all valid records of a segment's index file. Returns {entry index: (record number in the file, record)}."""
     data = _read(file, file.size(), 0)
     found: dict[int, tuple[int, Row]] = {}
     for number in range(len(data) // ROW_BYTES):
@@ -100,7 +103,7 @@ def _read(file: File, nbytes: int, offset: int) -> bytes:
 
 
 def last_row(file: File) -> Row | None:
-    """Return the last valid row of a file, or None."""
+    """Return the last valid record of a segment's index file, or None."""
     chunk_rows = 1024
     count = file.size() // ROW_BYTES
     while count > 0:

@@ -1,10 +1,10 @@
-"""Segments: fixed-size files of consecutive frames, named by the log position of their first byte.
+"""Segments: the fixed-size files that hold the log's entries. Each is named by the log position of its first byte.
 
 A segment is fully allocated before its first write, so a full disk is detected at allocation. Its length never changes:
-a truncation of the log overwrites with zeros, and a trim removes the file. Positions come from `next_position`.
+truncating the log overwrites entries with zeros, and retention removes whole files.
 
-Writable segments have their own descriptors; all others share a cache (`quorate.runtime.fd_cache`). Python never reads
-through a memory map, because an unreadable or missing page would kill the process with SIGBUS.
+Writable segments keep their files open. All others share a cache of file descriptors (`quorate.runtime.fd_cache`).
+Python never reads through a memory map, because an unreadable or missing page would kill the process with SIGBUS.
 """
 
 from __future__ import annotations
@@ -102,8 +102,8 @@ class Segment:
         """One flag per 1 MiB chunk: 1 if the chunk's checksums have not been verified since startup. None once all are
         verified."""
         self.known: dict[int, bytes] | None = None
-        """The packed entry-index records of the intact entries, by index, if damage makes the index file unusable.
-        Otherwise None."""
+        """An in-memory replacement for the segment's index file while the segment is damaged, otherwise None. It maps
+        the index of each intact entry to its encoded index record."""
         self.is_readable = True
         """False if reading some of the segment's pages gave an I/O error."""
         self._readers = 0
@@ -124,9 +124,9 @@ class Segment:
         self.rows.pwrite(rows, (first_index - self.first_index) * ROW_BYTES)
 
     def read_frames(self, position: int, end: int, max_bytes: int) -> list[Entry]:
-        """Read and verify the entries between the positions `position` and `end`, up to `max_bytes` but at least one.
+        """Read and verify consecutive entries from log position `position` up to position `end`.
 
-        Raises LogDamaged if the first one is not intact.
+        Reads at most `max_bytes`, but always the whole first entry. Raises LogDamaged if the first entry is not intact.
         """
         limit = min(end, self.end)
         offset = position - self.base
@@ -150,10 +150,10 @@ class Segment:
         return entries
 
     def _read_one(self, position: int, limit: int, error: BadFrame) -> bytes:
-        """Read the single frame at log position `position`, without reading beyond position `limit`.
+        """Return the bytes of the single entry at log position `position`, without reading beyond position `limit`.
 
-        This is the fallback after parsing a buffer failed with `error`, perhaps only because the buffer was too short.
-        Raises LogDamaged if the frame is not intact.
+        `read_frames` calls this after it failed to parse the entry, since its buffer may just have been too short. If
+        the entry really is damaged, raises LogDamaged with that first parse error, `error`.
         """
         head, _ = read_around(self.file, HEADER_BYTES, position - self.base)
         length = HEADER_BYTES + int.from_bytes(head[40:44], "little") if len(head) == HEADER_BYTES else 0
@@ -183,7 +183,8 @@ class Segment:
         return None
 
     def used_from(self, offset: int) -> int:
-        """Return the number of bytes in use from `offset` on, not counting the zeros around them. Blocks."""
+        """Return how many bytes of data the segment holds from `offset` on, not counting runs of zeros before and after
+        the data. Blocks."""
         used = 0
         start: int | None = offset
         while start is not None and (start := self.nonzero_from(start)) is not None:
@@ -195,8 +196,8 @@ class Segment:
     def zero(self, start: int, end: int) -> None:
         """Overwrite the file offsets [start, end) with zeros, without a sync. Blocks.
 
-        Zeroing starts at the end, so that a crash leaves an intact prefix and a torn tail. Each page is a separate
-        write, because a kill could interrupt a longer write and break that order.
+        Pages are zeroed one at a time, from the last to the first. If the process is killed midway, the remaining data
+        then looks like an incomplete write, not like damage.
         """
         while end > start:
             step = min(end % _PAGE or _PAGE, end - start)
@@ -204,8 +205,8 @@ class Segment:
             end -= step
 
     def displacement(self, folder: str) -> str:
-        """Describe how the segment's files were removed, replaced or truncated since they were opened; "" if they are
-        intact. Blocks."""
+        """Check that the segment's files have not been removed, replaced or truncated since they were opened. Returns a
+        description of the problem, or "" if there is none. Blocks."""
         name = segment_name(self.base)
         gone = f"segment {name} was removed or replaced"
         if not self.file.is_at(f"{folder}/{LOG_FOLDER}/{name}"):
@@ -232,15 +233,20 @@ class Segment:
         return isinstance(self.file, SharingFile)
 
     def share(self, files: SharingFiles, folder: str) -> None:
-        """Move the segment's files to the shared descriptor cache. The segment must be fully synced, and never written
-        again through these files."""
+        """Hand the segment's files over to the shared descriptor cache `files`, which closes idle files.
+
+        The segment must be fully synced. To write to it again, call `own` first.
+        """
         name = segment_name(self.base)
         self.file = files.share(f"{folder}/{LOG_FOLDER}/{name}", self.file)
         self.rows = files.share(f"{folder}/{ROWS_FOLDER}/{name}", self.rows)
 
     def own(self, files: Files, folder: str) -> None:
-        """Reopen the segment's files outside the shared descriptor cache, for writing. The cache closes idle files, and
-        a closed descriptor would miss write-back errors. Raises OSError."""
+        """Reopen the segment's files with descriptors of their own, so that the segment can be written. Raises OSError.
+
+        The shared descriptor cache is unsafe for writing: it closes idle files, and a later fsync could then miss a
+        write error.
+        """
         name = segment_name(self.base)
         shared = self.file, self.rows
         file = files.open(f"{folder}/{LOG_FOLDER}/{name}")
@@ -250,7 +256,7 @@ class Segment:
                 each.release_descriptor()
 
     def enter(self) -> None:
-        """Register a reader in a thread. The files stay open until the matching `leave`."""
+        """Keep the segment's files open until the matching `leave` call, so that a worker thread can read them."""
         self._readers += 1
 
     def leave(self) -> None:

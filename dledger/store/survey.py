@@ -1,8 +1,8 @@
-"""Decides which segment files belong to the log if they contradict each other, working backwards from the end.
+"""Decides which segment files belong to the log when they contradict each other, working backwards from the newest.
 
-A frame's `prev_crc` authenticates all entries before it. So the first frame of a trusted segment determines the entry
-with which the previous segment must end. A segment file or entry-index file that ends with that entry belongs to the
-log. An undamaged one that ends with another entry is an older copy or comes from another log.
+Each entry stores the checksum of the entry before it. The first entry of a trusted segment therefore tells which entry
+the previous segment must end with. If the previous segment, or its index file, ends with that entry, it belongs to the
+log. If it is undamaged but ends with a different entry, it is an older copy or comes from another log.
 """
 
 from __future__ import annotations
@@ -19,18 +19,19 @@ from dledger.store.walk import UNPROVEN, FrameReader, SegmentRows, SegmentVerdic
 
 @frozen
 class _Link:
-    """The entry with which a segment must end, according to the first frame of the next segment."""
+    """The index and checksum that a segment's last entry must have, according to the first entry of the next
+    segment."""
 
     index: int
     head_crc: int
     is_strong: bool
-    """Whether the next segment's first frame is itself verified, so that this link may overrule the entry-index
-    file."""
+    """Whether the next segment's first entry, which supplied the index and checksum, is itself verified. Only then are
+    these values trusted over an index file that disagrees with them."""
 
 
 class Survey:
-    """Checks during recovery whether each segment's checksum chain continues in the next segment. The results are
-    computed lazily, since only a damaged log needs them."""
+    """Checks during recovery whether each segment ends with the entry that the next segment expects before it. The
+    results are computed lazily, since only a damaged log needs them."""
 
     def __init__(self, segments: Sequence[Segment], durable_mark: int) -> None:
         self._segments = segments
@@ -38,8 +39,8 @@ class Survey:
         self._standings: dict[int, SegmentVerdict] = {}
 
     def standing(self, number: int) -> SegmentVerdict:
-        """Check whether the checksum chain of the segment at list position `number` continues in the segments after it.
-        Blocks, and may read all of those segments."""
+        """Check whether the segment `self._segments[number]` belongs to the same log as the segments after it, by
+        comparing checksums. Blocks, and may read all of those segments."""
         if number == len(self._segments) - 1:
             return UNPROVEN  # the active segment has no successor to check against
         if number not in self._standings:
@@ -78,8 +79,10 @@ def _standing(segment: Segment, link: _Link) -> SegmentVerdict:
 
 
 def _ends_with(segment: Segment, link: _Link, offset: int) -> tuple[bool, bool]:
-    """Scan a segment from `offset` on, and return two flags: whether it contains the entry `link`, with which the next
-    segment expects it to end, and whether only zeros follow its last frame."""
+    """Scan `segment` from `offset` on for the entry that `link` identifies by index and checksum.
+
+    Returns (whether that entry was found, whether only zeros follow the segment's last intact entry).
+    """
     reader = FrameReader(segment)
     found = False
     while offset + HEADER_BYTES <= segment.nbytes:
@@ -95,11 +98,11 @@ def _ends_with(segment: Segment, link: _Link, offset: int) -> tuple[bool, bool]:
 
 
 def _link_before(segment: Segment, standing: SegmentVerdict, *, is_strong: bool) -> _Link | None:
-    """Return the entry that must precede a segment according to its first frame, or None if that frame cannot be
-    trusted.
+    """Return the index and checksum of the entry just before `segment`, as recorded in the segment's first entry.
+    Returns None if that first entry cannot be trusted.
 
-    `standing` is the result of checking this segment against the next one. `is_strong` means that the next segment's
-    first frame is itself verified.
+    `standing` says whether `segment` matches the start of the next segment. `is_strong` says whether the start of the
+    next segment is itself verified.
     """
     first = frame_at_start(segment)
     if first is None or standing.is_superseded:

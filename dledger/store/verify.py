@@ -1,4 +1,5 @@
-"""Verifies closed segments lazily, chunk by chunk, before their bytes are served. Recovery does not scan them."""
+"""Verifies the checksums of older segments when they are first read, 1 MiB at a time. Recovery skips these segments to
+keep startup fast."""
 
 from __future__ import annotations
 
@@ -21,10 +22,10 @@ def is_verified(segment: Segment, first: int, last: int) -> bool:
 
 
 def verify_chunks(segment: Segment, first: int, last: int, end: int) -> None:
-    """Verify every frame that overlaps the segment's 1 MiB chunks numbered `first` to `last`: its checksums, position
-    and index, and its link to the previous frame.
+    """Verify every entry that overlaps the segment's 1 MiB chunks numbered `first` to `last`.
 
-    `end` is the position after the segment's last entry. Blocks. Raises EntryDamaged.
+    Each entry must have valid checksums, have the expected position and index, and continue the previous entry. `end`
+    is the log position after the segment's last entry. Blocks. Raises EntryDamaged.
     """
     start = segment.base + first * CHUNK_BYTES
     stop = min(segment.base + (last + 1) * CHUNK_BYTES, end)

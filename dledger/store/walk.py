@@ -1,11 +1,13 @@
-"""The recovery scan: one pass over the segments, frame by frame, that finds the intact entries and the holes.
+"""The recovery scan: one pass over the segments that finds the intact entries and the gaps (holes) between them.
 
-A frame that continues the last good entry is accepted. Anything else starts a hole, which ends at the next trustworthy
-frame: one that matches the entry index, or that is not indexed but is continued by the frames after it. If intact
-frames contradict each other, one side is an older copy, and `dledger.store.survey` decides which. The hole is then
-extended backwards over entries that neither the entry index nor the survey confirms.
+An entry that continues the last good entry is accepted. Anything else starts a gap. The gap ends at the next
+trustworthy entry: either the segment's index file confirms the entry, or the index file does not list it and the
+entries after it continue it.
 
-The scan only collects evidence. `dledger.store.recovery` decides whether a hole is damage or a torn tail.
+Intact entries can contradict each other if some come from an older copy of a segment. `dledger.store.survey` then
+decides which ones belong to the log, and the gap is extended backwards over the unconfirmed entries.
+
+The scan only collects evidence. `dledger.store.recovery` decides whether a gap is damage or an incomplete write.
 """
 
 from __future__ import annotations
@@ -28,7 +30,7 @@ _NEWER = "is newer than this program knows"
 
 @frozen
 class LastEntry:
-    """The identity and end position of a log's last entry. All zero for an empty log."""
+    """The index, term, checksum and end position of a log's last entry. All zero for an empty log."""
 
     index: int = 0
     term: int = 0
@@ -44,16 +46,20 @@ class Hole:
     before: LastEntry
     reason: str
     contradicts: bool
-    """Whether the gap is due to missing data or to intact frames of another log, rather than to corrupt bytes."""
+    """True if the gap is caused by a missing segment, or by intact entries that do not belong to this log. False if it
+    is caused by corrupt bytes."""
     unreadable: bool = False
-    """Whether the hole is certainly damage: some bytes are unreadable, or the first segment is missing."""
+    """Whether the gap is certainly damage, because reading it gave an I/O error or the log's first segment is
+    missing."""
     is_missing: bool = False
 
 
 @define
 class Completion:
-    """A pending rewrite of a segment's entry-index file. `taken` holds the records rebuilt by the recovery scan, and
-    `there` holds the file's current content."""
+    """A planned rewrite of a segment's index file, carried out after the recovery scan.
+
+    `taken` maps each entry index to the record that the scan rebuilt. `there` is the file's current content.
+    """
 
     segment: Segment
     taken: dict[int, bytes]
@@ -62,15 +68,17 @@ class Completion:
 
 @frozen
 class SegmentVerdict:
-    """The result of checking a segment against the trusted first frame of the next one (see `dledger.store.survey`)."""
+    """Says whether a segment and its index file end with the entry that the next segment expects before it (see
+    `dledger.store.survey`)."""
 
     frames: bool = False
-    """Whether the segment's frames chain to the next segment, so that all intact ones belong to the log."""
+    """Whether the segment contains the entry that the next segment expects before it. If so, all the segment's intact
+    entries belong to the log."""
     rows: bool = False
-    """Whether the last checksum in the segment's entry-index file matches the next segment's first frame."""
+    """Whether the segment's index file ends with the entry that the next segment expects before it."""
     is_superseded: bool = False
-    """Whether the segment is undamaged, but its checksum chain does not continue in the next segment. It is then an
-    older copy, or comes from another log."""
+    """Whether the segment is undamaged, but does not end with the entry that the next segment expects. Such a segment
+    is an older copy, or comes from another log."""
 
 
 UNPROVEN = SegmentVerdict()
@@ -87,7 +95,8 @@ class Walk:
     hint_is_evidence: bool = False
     is_cache_kept: bool = False
     rows_evidence: dict[int, int] = field(factory=dict)
-    """The last entry listed in each segment's entry-index file, by the segment's start position."""
+    """Maps each segment's start position to the last entry index in its index file. The entries up to that index are
+    known to have been synced."""
     commit_hint: int = 0
     entries: int = 0
     hole: Hole | None = None
@@ -97,7 +106,8 @@ class Walk:
     unreadable: list[bool] = field(factory=list)
     """For each range in `faults`, whether it is certainly damage, for example because of an I/O error."""
     dirty_gaps: list[int] = field(factory=list)
-    """Log positions from which the rest of a segment holds stray bytes and must be zeroed."""
+    """The log positions of stray bytes after a segment's last entry. Recovery zeroes the segment from each such
+    position on."""
     completions: list[Completion] = field(factory=list)
     _base: int = -1
     _segment_starts: list[LastEntry] = field(factory=list)
@@ -113,7 +123,7 @@ class Walk:
         return max(self.durable_mark, hint, *self.rows_evidence.values(), 0)
 
     def is_next(self, head: Entry | Header) -> bool:
-        """Return whether a frame continues the last accepted entry."""
+        """Return whether the entry with the header `head` directly follows the last entry that the scan accepted."""
         last = self.last
         return (
             head.index == last.index + 1
@@ -123,10 +133,10 @@ class Walk:
         )
 
     def take(self, segment: Segment, last: LastEntry, commit_hint: int, *, confirmed: bool) -> None:
-        """Accept the entries of `segment` up to `last` as valid. `confirmed` means that they also match the entry-index
-        file or chain to the next segment.
+        """Accept the entries of `segment` up to `last` as valid, and advance the scan to `last`.
 
-        `commit_hint` is the highest commit index recorded in their frame headers.
+        `commit_hint` is the highest commit index recorded in those entries' headers. `confirmed` means that the
+        segment's index file or the next segment also proves that the entries belong to this log.
         """
         if self._base != segment.base:
             self._base = segment.base
@@ -145,20 +155,20 @@ class Walk:
 
     @property
     def front_is_confirmed(self) -> bool:
-        """Whether the entry before the current gap can be trusted.
+        """Whether the last entry before the current gap in the scan is known to belong to the log.
 
-        It can if the entry-index file or the next segment confirms that entry, and the gap is not due to corrupt bytes
+        The index file or the next segment must confirm that entry. Always False if the gap is caused by corrupt bytes
         or a missing segment.
         """
         hole = self.hole
         return hole is not None and hole.contradicts and not hole.is_missing and hole.before == self._confirmed
 
     def close_hole(self, entry: Entry, *, proven: bool) -> bool:
-        """End the current gap at the intact `entry`, and record the gap in `faults`. Returns False if the entry cannot
-        follow the gap.
+        """End the scan's current gap at the intact `entry`, and add the gap to `faults`. Returns False if the entry's
+        index, term or position does not fit.
 
-        If `entry` is `proven` to belong to the log, the recorded range also covers all earlier entries that contradict
-        it.
+        `proven` means that `entry` is known to belong to the log. Earlier entries that contradict it then count as part
+        of the gap.
         """
         hole = self.hole
         assert hole is not None
@@ -205,7 +215,8 @@ def _index(entry: LastEntry) -> int:
 
 
 def _is_plausible_gap(before: LastEntry, entry: Entry) -> bool:
-    """Return whether entries are missing between `before` and `entry`, and would fit into the bytes between them."""
+    """Return whether a gap between the entries `before` and `entry` is plausible: at least one index is missing, the
+    missing entries would fit into the bytes in between, and the term does not decrease."""
     missing = entry.index - before.index - 1
     return missing >= 1 and entry.position - before.end >= missing * HEADER_BYTES and entry.term >= before.term
 
@@ -220,8 +231,8 @@ class FrameReader:
         self.is_readable = True
 
     def entry_at(self, offset: int) -> Entry | None:
-        """Return the entry at `offset` if it is intact and its header names that position, else None. Raises LogDamaged
-        for a frame of a newer version."""
+        """Return the entry at `offset` in the segment, or None if it is damaged or its header records a different
+        position. Raises LogDamaged for an entry in a newer format."""
         entry = _parse(self._window, offset - self._start) if self._start <= offset else None
         if entry is None:  # perhaps only because the window ends here: read again from this offset
             self._window, self._start = self._read(READ_AHEAD, offset), offset
@@ -236,8 +247,11 @@ class FrameReader:
         return entry
 
     def entries_behind(self, offset: int) -> Iterator[Entry]:
-        """Search the segment from `offset` on, and yield every intact frame whose header names the position where it
-        was found. Frames may overlap."""
+        """Search the segment from `offset` on, and yield every intact entry that lies at the position recorded in its
+        header.
+
+        The results may overlap, because a message body can itself look like an entry.
+        """
         base, nbytes = self._segment.base, self._segment.nbytes
         while offset < nbytes:
             window = self._read(READ_AHEAD + len(_MAGIC) - 1, offset)
@@ -250,7 +264,8 @@ class FrameReader:
             offset += READ_AHEAD
 
     def leads_on(self, entry: Entry) -> bool:
-        """Return whether `entry` is followed by its successor or by zeros."""
+        """Return whether `entry` is followed either by the next entry of the same log, or by zeros, which mark the end
+        of the data."""
         offset = entry.end - self._segment.base
         head = self._read(HEADER_BYTES, offset)
         if not head.strip(b"\0"):
@@ -285,7 +300,7 @@ def frame_at_start(segment: Segment) -> Entry | None:
 
 
 class SegmentRows:
-    """A segment's entry-index file, loaded to cross-check the segment's frames."""
+    """A segment's index file, loaded into memory so that recovery can compare it with the segment's entries."""
 
     def __init__(self, segment: Segment) -> None:
         self.data, _ = read_around(segment.rows, segment.rows.size(), 0)
@@ -300,10 +315,11 @@ class SegmentRows:
                 break
 
     def about(self, entry: Entry, packed: bytes) -> Row | bool | None:
-        """Compare an entry with its record in the entry-index file. `packed` is the encoded record that the entry
-        should have.
+        """Compare `entry` with its record in the segment's index file. `packed` is the encoded record computed from
+        `entry`.
 
-        Returns True if they match, the file's record if they differ, and None if the file has no record for the entry.
+        Returns True if the records match, the file's record if they differ, and None if the file has no record for the
+        entry.
         """
         offset = (entry.index - self.first_index) * ROW_BYTES
         if offset < 0 or not self.first_index:
@@ -337,10 +353,10 @@ class SegmentRows:
 
 
 def walk_segment(segment: Segment, standing: SegmentVerdict, walk: Walk) -> None:
-    """Verify every frame of a segment, sync the segment, and record the results in `walk`, including the rebuilt entry
-    index.
+    """Verify every entry of a segment during recovery, and sync the segment.
 
-    `standing` is the result of checking this segment against the first frame of the next one.
+    The valid entries, the gaps and the rebuilt index records are added to the scan state `walk`. `standing` says
+    whether this segment matches the start of the next one.
     """
     reader = FrameReader(segment)
     rows = SegmentRows(segment)
@@ -398,8 +414,11 @@ def walk_segment(segment: Segment, standing: SegmentVerdict, walk: Walk) -> None
 
 
 def _open_hole(segment: Segment, offset: int, entry: Entry | None, walk: Walk) -> bool:
-    """Start a gap in `walk` at `offset`, where the expected entry was not found. Returns False, and starts none, if
-    only zeros follow."""
+    """Record in the scan state `walk` that a gap starts at `offset`, where the expected entry was not found, and return
+    True.
+
+    If the rest of the segment is all zeros, its data simply ends there. No gap is recorded, and the result is False.
+    """
     if entry is not None:
         walk.open_hole("entries of another log or an older copy follow", contradicts=True)
         return True
@@ -443,9 +462,9 @@ def _finish(segment: Segment, rows: SegmentRows, taken: dict[int, bytes], is_who
 
 
 def complete_rows(walk: Walk, faults: Sequence[FaultyRange], end: LastEntry) -> None:
-    """Write the entry-index files that the recovery scan has rebuilt, for the entries up to `end`.
+    """Write the segments' index files as the recovery scan has rebuilt them, up to the entry `end`.
 
-    Call this only after the scan, which uses the old files to tell damage from a torn tail.
+    Call this only after the scan. The scan needs the old index files to tell damage from an incomplete write.
     """
     for each in walk.completions:
         taken = {index: row for index, row in each.taken.items() if index <= end.index}

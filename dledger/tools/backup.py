@@ -53,10 +53,11 @@ class Backup:
 
 
 def describe_tail(files: Files, folder: str, base: int, used_bytes: int, before: SegmentInfo | None) -> SegmentInfo:
-    """Verify and describe a backup's last segment, of which only the committed `used_bytes` were copied.
+    """Verify the last segment of a backup, and return its index range, end position and last checksum. Blocks.
 
-    The segment starts at log position `base`, and `before` is the preceding segment, if any. Blocks. Raises LogDamaged
-    unless the bytes are complete, consecutive entries.
+    The segment starts at log position `base`. It was still being written, so the backup holds only its first
+    `used_bytes`. `before` is the preceding segment, if any. Raises LogDamaged unless the bytes are complete,
+    consecutive entries.
     """
     file = files.open(f"{folder}/{LOG_FOLDER}/{segment_name(base)}")
     try:
@@ -94,10 +95,8 @@ def read_backup(files: Files, folder: str) -> tuple[Backup, Manifest]:
 
 
 def members_in(files: Files, folder: str, manifest: Manifest) -> Members | None:
-    """Return the last configuration in a backup, or None if the membership never changed.
-
-    Blocks while it reads the whole log. Raises BackupUnusable.
-    """
+    """Return the latest group membership recorded in a backup, or None if the membership never changed. Blocks while it
+    reads the whole log. Raises BackupUnusable."""
     checkpoint = _checkpoint_of(files, folder)
     found = None
     if checkpoint is not None:

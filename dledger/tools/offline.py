@@ -1,7 +1,7 @@
-"""Reads the entries of a stopped node's log, and reports what recovery would do with it.
+"""Reads the entries of a stopped node's log, and reports what recovery would do with the log.
 
-Nothing on disk changes, because recovery runs on an in-memory overlay. Holding the directory's lock ensures that the
-node is not running.
+Nothing on disk changes, because recovery's writes are redirected to memory. The data directory is locked meanwhile, to
+ensure that the node is not running.
 """
 
 from __future__ import annotations
@@ -97,7 +97,8 @@ class OfflineLog:
             position, index = entries[-1].end, entries[-1].index + 1
 
     def _behind_damage(self, segment: Segment, position: int, index: int) -> tuple[int, int] | None:
-        """Return (position, index) of the next possibly intact entry after damage at `position`, or None."""
+        """Skip the damage at `position`. Returns the log position and index of the next entry that may be intact, or
+        None if there is none."""
         for fault in self.faults:
             if fault.end is not None and fault.last_index is not None and fault.end > position:
                 return fault.end, fault.last_index + 1

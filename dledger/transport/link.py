@@ -77,7 +77,8 @@ class Link:
         self.is_closed = False
         self.dropped = 0
         self.early: Sequence[Received] = ()
-        """Messages that arrived in the same read as the end of the handshake."""
+        """Messages that were received together with the last handshake message. They are delivered before anything else
+        is read."""
         self._urgent: deque[list[Buffer]] = deque()
         self._queue: deque[tuple[list[Buffer], int]] = deque()
         self._queued_bytes = 0
@@ -127,11 +128,13 @@ class Link:
         self._writer.notify()
 
     def send_fetch(self, fetch: Fetch) -> bool:
-        """Send a fetch request. Returns False if the connection is closed or its protocol version has no fetches."""
+        """Send a request for part of the peer's log. Returns False if the connection is closed or the peer's protocol
+        version is too old."""
         return self._send_of_version_2(encode_fetch(fetch))
 
     def send_trim_wanted(self, position: int) -> bool:
-        """Send a request for a trim. Returns False if the connection is closed or its protocol version has no trims."""
+        """Ask the peer, which is the leader, to delete the log before `position`. Returns False if the connection is
+        closed or the peer's protocol version is too old."""
         return self._send_of_version_2(encode_trim_wanted(position))
 
     def _send_of_version_2(self, parts: list[Buffer]) -> bool:
@@ -144,8 +147,11 @@ class Link:
         return not self.is_closed
 
     async def send_fetched(self, fetched: Fetched, raw: Buffer = b"") -> bool:
-        """Send one piece of a fetch response, of at most BULK_PIECE_BYTES_MAX, at the lowest priority. Waits while
-        earlier pieces are queued. Returns False if the connection is closed."""
+        """Send one piece of the response to a peer's request for log data, at the lowest priority.
+
+        `fetched` is the piece's header, and `raw` its data of at most BULK_PIECE_BYTES_MAX. Waits while earlier pieces
+        are queued. Returns False if the connection is closed.
+        """
         await trio.lowlevel.checkpoint()
         while self._bulk_bytes >= BULK_QUEUE_BYTES_MAX and not self.is_closed:
             self._bulk_capacity = trio.Event()
@@ -181,9 +187,11 @@ class Link:
             self._send_now(encode(kind, ()))
 
     def _send_now(self, parts: list[Buffer], place: tuple[File, int] | None = None) -> None:
-        """Write as much as the socket accepts, and leave the rest to the writer task. If `place` is given, `parts`
-        holds a message header and one log entry, and `place` is the (file, offset) from which that entry is sent
-        without a copy."""
+        """Write as much of the buffers `parts` as the socket accepts, and leave the rest to the writer task.
+
+        If `parts` is a message header plus one log entry, `place` may give that entry's (file, offset). The entry is
+        then sent directly from the file.
+        """
         if self.is_closed:
             return
         try:
@@ -246,7 +254,7 @@ class Link:
 
 class PeerEvents(Protocol):
     """The receiver of peer messages and connection events, normally the Raft driver. The `on_` methods only queue an
-    event; `iterate_now` is then called to process the queue."""
+    event. The caller then calls `iterate_now` to have the queued events processed."""
 
     def on_message(self, peer: str, message: Message) -> None: ...
 
@@ -262,7 +270,7 @@ class PeerEvents(Protocol):
 
 
 class Fetching(Protocol):
-    """The receiver of fetch requests and responses."""
+    """The receiver of peers' requests for log data, and of their responses to this node's requests."""
 
     def on_fetch(self, link: Link, fetch: Fetch) -> None: ...
 
@@ -284,8 +292,8 @@ class LinkReader:
         self._monotonic = monotonic
 
     async def run(self) -> None:
-        """Read until the connection ends. Raises WireError, trio.BrokenResourceError, and any error of a driver
-        iteration."""
+        """Read and deliver messages until the connection ends. Raises WireError, trio.BrokenResourceError, and any
+        error that the Raft driver raises while it processes the messages."""
         reader, stream = self._link.reader, self._link.stream
         self._deliver(self._link.early)
         while True:
@@ -303,8 +311,11 @@ class LinkReader:
                 self._deliver(reader.filled(taken))
 
     def _take(self, data: bytes) -> bool:
-        """Decode and deliver the bytes of one read. Returns False if a large message has begun or is likely to follow,
-        so that the caller reads it into a separate buffer."""
+        """Decode the received bytes `data`, and deliver the complete messages in them.
+
+        Returns False if a large message has begun or is likely to follow. The caller should then read that message into
+        a buffer of its own.
+        """
         link = self._link
         appends = link.reader.read_appends(data)
         if appends is None:
@@ -317,7 +328,7 @@ class LinkReader:
         return True
 
     def _deliver(self, messages: Sequence[Received]) -> None:
-        """Deliver the messages of one read. If any of them cannot be decoded, none is delivered."""
+        """Pass a batch of received messages to their handlers. If any message cannot be decoded, none is passed on."""
         link = self._link
         link.last_received = self._monotonic()
         if not messages:

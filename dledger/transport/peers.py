@@ -45,7 +45,7 @@ from quorate.runtime.net import give_up_after
 RECONNECT_SECONDS_MIN = 0.020
 RECONNECT_SECONDS_MAX = 1.0
 SETTLED_SECONDS = 1.0
-"""After a connection that lasted this long, the peer is redialled without backoff."""
+"""If a connection that lasted at least this long is lost, the peer is redialled without backoff."""
 DIAL_SECONDS_MAX = 2.0
 HANDSHAKE_SECONDS_MAX = 2.0
 PING_AFTER_SECONDS = 1.0
@@ -99,7 +99,8 @@ class Peers:
         """The candidate addresses of each peer, the most likely first."""
         self._dialling: dict[str, trio.CancelScope] = {}
         self._calls: dict[str, trio.Event] = {}
-        """For each peer, an event that ends the reconnect backoff when that peer connects to this node."""
+        """For each peer, an event that is set when the peer connects to this node. This node then redials the peer at
+        once instead of waiting out its backoff."""
         self._refusing: set[str] = set()
         """Peers whose addresses refuse connections, which means that their process is gone."""
         self.handshake_errors: dict[str, str] = {}
@@ -125,12 +126,14 @@ class Peers:
         return sorted(peer for peer, spoken in self._spoken.items() if spoken < version and peer in self._addresses)
 
     def set_members(self, addresses: Mapping[str, Address]) -> None:
-        """Set the current members and their addresses. New members are dialled, and removed ones disconnected.
+        """Set the group's current members and their addresses. New members are dialled, and removed ones are
+        disconnected.
 
-        If the given address fails, the member's address from the settings is tried, since the member may have moved.
+        If a member cannot be reached at the given address, its address from the settings is tried, since it may have
+        moved.
 
-        Authenticated non-members may still connect. Such a node may be a leader that this node's outdated configuration
-        lacks (dissertation 4.1), or a removed node that must learn of its removal.
+        Authenticated nodes that are not in `addresses` may still connect. Such a node may be a new leader that this
+        node has not heard of yet (Raft dissertation, 4.1), or a removed member that must learn of its removal.
         """
         config = self._config
         wanted: dict[str, tuple[Address, ...]] = {}
@@ -177,7 +180,7 @@ class Peers:
         return [peer for peer, link in sorted(self._dialled.items()) if link.version >= 2 and not link.is_closed]
 
     def unfetchable(self) -> list[str]:
-        """Return the connected peers whose protocol version has no fetches."""
+        """Return the connected peers whose protocol version is too old to support fetch requests."""
         return [peer for peer, link in sorted(self._dialled.items()) if link.version < 2 and not link.is_closed]
 
     def send_app(self, peer: str, payload: bytes) -> bool:
@@ -246,8 +249,8 @@ class Peers:
     # Dialling
 
     def _dial(self, nursery: trio.Nursery, peer: str) -> None:
-        """Start the task that keeps a peer connected. Its cancel scope is created here, because the peer may be removed
-        before the task starts."""
+        """Start the task that keeps a peer connected. The task's cancel scope is created before the task starts, so
+        that removing the peer can cancel the task at any time."""
         scope = self._dialling[peer] = trio.CancelScope()
         nursery.start_soon(self._keep_dialled, peer, scope)
 
@@ -343,8 +346,11 @@ class Peers:
         )
 
     def _check(self, ours: Hello, theirs: Hello, expected_id: str | None) -> int:
-        """Validate the peer's hello, and return the protocol version to use. Raises Refused with a reason for the
-        operator."""
+        """Check the peer's handshake message `theirs` against this node's message `ours`, and return the protocol
+        version to use.
+
+        `expected_id` is the node id that the peer must have, if known. Raises Refused with a reason for the operator.
+        """
         identity = self._identity
         version = agree_version(ours, theirs)
         if version is None:
@@ -372,8 +378,8 @@ class Peers:
         return version
 
     async def _greet(self, stream: Stream, reader: MessageReader, to: str) -> tuple[Hello, Received]:
-        """Send this node's Hello to the node with id `to`. Return that Hello and the first message received in
-        response."""
+        """Start the handshake by sending a Hello message addressed to the node with id `to`. Returns (the Hello that
+        was sent, the peer's response)."""
         give_up_after(stream, UNACKED_SECONDS_MAX)
         hello = self._hello(to)
         await stream.send_parts(encode(KIND_HELLO, hello_fields(hello, self._versions[1])))

@@ -61,10 +61,11 @@ READ_BYTES = 1024 * 1024
 LARGE_BYTES = 64 * 1024
 """If at least this many bytes of a message have yet to arrive, they are read directly into the message's buffer."""
 HEAD_BYTES = 16 * 1024
-"""The size of the read after a large message: just enough to learn the next message's length."""
+"""The number of bytes to read after a large message. It is small because another large message is likely to follow, and
+that one should be read directly into its own buffer."""
 BUFFER_RATIO_MAX = 4
-"""Decoded entries share the receive buffer, unless it is more than this many times their size. Then they are copied, so
-that the buffer can be freed."""
+"""Limits the memory that decoded entries keep alive. Entries normally point into the receive buffer. If that buffer is
+more than this many times their size, they are copied so that it can be freed."""
 _HELLO_FIELDS_1 = 10
 
 KIND_APP = 16
@@ -150,16 +151,19 @@ class FetchKind(IntEnum):
     """The kinds of fetch request, each with its own meaning of the fields `first`, `last` and `number`."""
 
     ENTRIES = 1
-    """Fetch the entries `first` to `last`. `number` is the `head_crc` of the entry before them, which they must
-    continue."""
+    """Fetch the entries with indexes `first` to `last`. `number` is the checksum (`head_crc`) of the requester's entry
+    `first - 1`, which must match the responder's."""
     MANIFEST = 2
-    """Fetch the manifest of the committed segments. Has no arguments."""
+    """Fetch the list of the segments that hold committed entries. Has no arguments."""
     CHUNK = 3
     """Fetch `number` bytes at offset `last` of the segment that starts at position `first`. A request for 0 bytes tells
     the peer that it need no longer keep its segments for the requester."""
     CHECKPOINT = 4
-    """Fetch `last` bytes at offset `first` of the checkpoint. `number` is 0 in the first request, and then the
-    `identity` from the first response."""
+    """Fetch part of the peer's checkpoint: `first` is the offset and `last` the number of bytes.
+
+    `number` is 0 in the first request. Later requests set it to the `identity` field of the first response, so that all
+    parts come from the same checkpoint.
+    """
 
 
 class FetchStatus(IntEnum):
@@ -172,8 +176,8 @@ class FetchStatus(IntEnum):
     DAMAGED = 3
     """The responder's own copy is damaged and awaits repair."""
     UNSURE = 4
-    """The responder lacks the entries, but may have lost them (to a power loss, a wiped directory or a damaged
-    tail)."""
+    """The responder does not have the entries, but may have had them before a power loss, a wiped data directory or
+    damage at the end of its log."""
     BUSY = 5
     """The responder cannot serve the request now; it may be retried."""
 
@@ -198,9 +202,9 @@ class Fetched(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_field
     crc: Annotated[int, msgspec.Meta(ge=0, le=0xFFFFFFFF)] = 0
     """crc32 of this piece."""
     total: Annotated[int, msgspec.Meta(ge=0, le=NUMBER_MAX)] = 0
-    """For a checkpoint, its total size."""
+    """The size of the whole checkpoint, if this response carries part of one."""
     identity: Annotated[int, msgspec.Meta(ge=0, le=NUMBER_MAX)] = 0
-    """For a checkpoint, a checksum that identifies its content."""
+    """The checksum of the whole checkpoint, if this response carries part of one."""
     reason: Annotated[str, msgspec.Meta(max_length=500)] = ""
 
 
@@ -240,10 +244,10 @@ def _dump_fields(*fields: int) -> bytes:
 
 
 def append_header(term: int, prev_index: int, prev_term: int, prev_crc: int, commit: int, seq: int) -> bytes:
-    """Encode the header of an Append in fixed-length form.
+    """Encode the header of an Append message with a fixed length, for speed.
 
-    The form is valid CBOR in which every integer takes 8 bytes, so `struct` handles it in a tenth of cbor2's time. The
-    shorter headers of earlier versions are decoded by cbor2.
+    The result is valid CBOR in which every integer takes 8 bytes. `struct` can therefore encode and decode it, ten
+    times faster than cbor2. The variable-length headers of earlier protocol versions are still decoded by cbor2.
     """
     number = _NUMBER
     return _APPEND.pack(
@@ -326,7 +330,8 @@ class Received(msgspec.Struct, frozen=True, gc=False):
 
     kind: int
     fields: Sequence[Any]
-    """The header's fields. A tuple means that they came from a fixed-length header and are already validated."""
+    """The header's fields. They are a tuple only if the header had the fixed-length form, in which case they are
+    already validated."""
     raw: memoryview
 
 
@@ -345,7 +350,8 @@ class MessageReader:
         """The recommended size of the next read, unless `large_buffer` is set."""
 
     def end_handshake(self) -> None:
-        """Allow large messages and all of CBOR, now that the peer is authenticated."""
+        """Lift the limits on message size and CBOR types that apply during the handshake. Call this once the peer is
+        authenticated."""
         self.limit = MESSAGE_BYTES_MAX
         self._loads = loads
 
@@ -356,9 +362,11 @@ class MessageReader:
         return self._remaining if len(self._remaining) >= LARGE_BYTES else None
 
     def read_appends(self, data: bytes) -> list[Message] | None:
-        """Fast path that combines `feed` and `decode_raft`, for a small read of complete Appends and AppendReplies.
+        """Decode `data` in the C extension, if it is short and consists only of complete Append and AppendReply
+        messages.
 
-        Returns None for any other input, or without the C extension. The caller must then pass `data` to `feed`.
+        This is a fast path for `feed` followed by `decode_raft`. It returns None for any other input, or if the C
+        extension is missing. The caller must then pass `data` to `feed`.
         """
         if hot is None or self._remaining or not len(data) < HEAD_BYTES <= self.limit:
             return None
@@ -377,7 +385,8 @@ class MessageReader:
         return found + self._take(rest) if rest else found
 
     def filled(self, nbytes: int) -> list[Received]:
-        """Like `feed`, for `nbytes` that were read directly into `large_buffer`. Raises WireError."""
+        """Record that the caller has read `nbytes` directly into `large_buffer`, and return the messages that are now
+        complete. Raises WireError."""
         self._remaining = self._remaining[nbytes:]
         if self._remaining:
             return []
@@ -506,7 +515,8 @@ def decode_hello(received: Received) -> Hello:
 
 
 def hello_fields(hello: Hello, version: int = PROTOCOL_VERSION) -> tuple[object, ...]:
-    """Return the fields that a hello has in the given protocol version."""
+    """Return the fields of the handshake message `hello` as a tuple, leaving out those that protocol `version` does not
+    have."""
     fields = msgspec.structs.astuple(hello)
     return fields[:_HELLO_FIELDS_1] if version == 1 else fields
 
