@@ -36,19 +36,19 @@ class BrokerConfig:
     auto_create_topic: bool = True
     auto_create_group: bool = True
     trace_topic: bool = True
-    """Whether to create the topic in which clients store message traces."""
+    """Whether to create the system topic to which clients send their message traces."""
     default_topic_queues: int = 8
-    """Queue count of the template topic TBW102, which is the maximum for auto-created topics."""
+    """Queue count of the template topic TBW102. An auto-created topic gets at most this many queues."""
     broker_permission: int = PERM_READ_WRITE
     region_id: str = DEFAULT_REGION
     trace_on: bool = True
     reject_transactions: bool = False
 
     max_message_bytes: int = 4 * MEBIBYTE
-    """Maximum size of a message body. The stored record may be 64 KiB larger."""
+    """Maximum size of a message body. With its header and properties, a stored message may be 64 KiB larger."""
     max_properties_bytes: int = 32_767
     max_parked_sends: int = 100_000
-    """Maximum sends that wait for their topic to be created or changed."""
+    """Maximum number of sends that may wait while their topic is being created or changed."""
     max_parked_bytes: int = 64 * MEBIBYTE
 
     dedup_window_ms: int = field(default=60_000, validator=validators.ge(0))
@@ -67,7 +67,7 @@ class BrokerConfig:
     checkpoint_meta_bytes: int = 64 * MEBIBYTE
     timer_poll_ms: int = 100
     max_popped: int = 200_000
-    """Maximum popped but unacknowledged messages of all groups. Further pops get POLLING_FULL."""
+    """Maximum number of popped but unacknowledged messages, over all groups. Further pops fail with POLLING_FULL."""
     max_popped_per_group: int = 50_000
     transaction_check_interval_ms: int = 30_000
     """Interval between check-backs, which ask producers about their open transactions."""
@@ -78,7 +78,7 @@ class BrokerConfig:
     max_transactions: int = 1_000_000
     """Maximum open transactions. Further half messages are rejected."""
     client_messages_per_second: int = 0
-    """Send quota per client, in messages per second. 0 means unlimited, as in the next three quotas."""
+    """Send quota per client, in messages per second. For this and the next three quotas, 0 means unlimited."""
     client_bytes_per_second: int = 0
     topic_messages_per_second: int = 0
     topic_bytes_per_second: int = 0
@@ -88,7 +88,7 @@ class BrokerConfig:
     timer_max_delay_s: int = LONGEST_DAYS * 86_400
     """Maximum delay of a timer message."""
     timers_in_memory: int = 3_000_000
-    """Maximum timer messages in the in-memory wheel, at 20 bytes each. Any others are loaded from disk later."""
+    """Maximum number of pending timers kept in memory, at 20 bytes each. Further timers are loaded from disk later."""
     max_recalled: int = 100_000
     """Maximum recalled (cancelled) timer messages that are not yet due. Further recalls are rejected."""
 

@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 class BrokerContext:
     """Gives request handlers access to the node's services and settings.
 
-    `decode_reply` parses a request-reply response that another node relays to this one.
+    `decode_reply` is used in request-reply messaging. It parses a consumer's reply that another node has relayed here.
     """
 
     def __init__(
@@ -76,9 +76,9 @@ class BrokerContext:
         self.master_address = ""
         """The leader's address, as the name servers reported it to this follower."""
         self.when_registered = when_registered
-        """Calls its argument once the name servers know all current topics."""
+        """A function that takes a callback, and calls it once the name servers know all current topics."""
         self.route_of = route_of
-        """Fetches a topic's route from the name servers. The result is None if there is none."""
+        """A function that fetches a topic's route from the name servers, or returns None if there is no route."""
         self.on_evict: list[Callable[[], None]] = []
         """Callbacks that run every 10 s to drop the state of clients that have gone."""
         self.cluster_topics = ClusterTopics(state)
@@ -108,16 +108,16 @@ class BrokerContext:
                 self.pop_waits.end_of(name)
 
     def ensure_trace_topic(self) -> None:
-        """Create the topic for clients' traces, unless it exists or tracing is disabled.
+        """Create the topic to which clients send message traces, unless it exists or tracing is disabled.
 
-        A send would create it only if automatic topic creation is enabled.
+        The first trace cannot be relied on to create the topic, because automatic topic creation may be off.
         """
         if self.config.trace_topic and self.state.topics.get_pending(TRACE_TOPIC) is None:
             config = TopicConfig(topic_name=TRACE_TOPIC, read_queue_nums=1, write_queue_nums=1, perm=PERM_READ_WRITE)
             self.consumers.create_once(f"topic {TRACE_TOPIC}", ("topic_put", config))
 
     def evict(self) -> None:
-        """Drop the state of disconnected clients, and old data that is kept only for display."""
+        """Free memory: drop the state of disconnected clients, and old data that only admin tools display."""
         for listener in self.on_evict:
             listener()
         self.quotas.evict()

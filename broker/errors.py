@@ -1,6 +1,6 @@
-"""Errors that stop a broker node, errno sets for transient disk errors, and the log of unexpected exceptions.
+"""Errors that stop a broker node, the errno values of transient disk errors, and logging of unexpected exceptions.
 
-`StartupError` and `NodeStopped` are OSErrors, so that callers treat them like a busy port or a full disk, not a bug.
+`StartupError` and `NodeStopped` derive from OSError, so that callers report them as operational problems, not as bugs.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import msgspec
 from quorate.runtime.env import Files
 
 DISK_FULL: Final = frozenset({ENOSPC, EDQUOT})
-"""The errno values of a full disk. Queues, indexes and checkpoints are written again once there is space."""
+"""The errno values that mean a full disk. A write that fails with one of them is retried later."""
 
 TRANSIENT_ERRNOS: Final = DISK_FULL | {EMFILE, ENFILE}
 """The errno values after which file access is retried: a full disk, or no free file descriptor."""
@@ -30,10 +30,10 @@ class NodeStopped(OSError):
 
 
 async def sync_or_stop(files: Files, path: str) -> None:
-    """Fsync a file through its own descriptor. Raises OSError if the file cannot be opened.
+    """Open the file at `path` and fsync it. Raises OSError if it cannot be opened, and NodeStopped if fsync fails.
 
-    A failed fsync raises NodeStopped. A retry would falsely succeed, because the kernel marks the unwritten pages
-    clean. The next start rebuilds the data from the log.
+    A failed fsync cannot be retried: the kernel marks the unwritten pages as clean, so a second fsync would falsely
+    succeed. The node stops instead, and rebuilds the file from the log at its next start.
     """
     with closing(files.open(path)) as file:
         try:
@@ -67,7 +67,10 @@ class FailureLog:
         self.count = 0
 
     def note(self, code: int, peer: str, error: BaseException) -> str:
-        """Log an exception once per request code, type and source line. Return a message for the client."""
+        """Log an exception raised by a request with this `code`, and return an error message for the client.
+
+        Repeats with the same request code, exception type and source line are not logged again.
+        """
         self.count += 1
         place = _place_of(error)
         key = (code, type(error).__name__, place)

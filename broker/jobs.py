@@ -12,7 +12,7 @@ from broker.service import ErrorCode, Failure
 
 JOBS_MAX: Final = 256
 TOO_MANY_READS: Final = Failure(ErrorCode.OVERLOADED, "[OVERLOAD]too many queries wait for the disk")
-"""The failure for a request that needs a disk read while the job limit is reached."""
+"""The failure for a request that needs a disk read while too many background jobs are already running."""
 
 
 class Jobs:
@@ -31,10 +31,10 @@ class Jobs:
     def start(
         self, job: Callable[[], Awaitable[None]], on_error: Callable[[Failure], None], peer: str, code: int = 0
     ) -> bool:
-        """Start `job` in the background. Return False if the limit is reached or the node is not running.
+        """Start `job` in the background. Return False if too many jobs are running or the node is not running.
 
-        An unexpected exception is logged with the client's address `peer` and the request `code`, and is passed to
-        `on_error` as a failure.
+        If the job raises an unexpected exception, `on_error` is called with a failure. The exception is logged together
+        with `peer` (the client's address) and `code` (the request code).
         """
         if self._nursery is None or self.running >= self._limit:
             return False

@@ -57,9 +57,10 @@ RECOVERY_POLL_S: Final = 0.05
 class BrokerNode:
     """One member of a broker's Raft group. Call all methods from the trio thread.
 
-    Tests may pass `listener` and `peer_listener` to replace the configured addresses. `store_host` is the IP address
-    that is stored in messages if the advertised host is a name. `vip_listen` is the address that clients with the VIP
-    channel use (the default in Java up to 4.4). The node also listens there if the port is free.
+    - `listener` and `peer_listener` let tests replace the configured listening addresses.
+    - `store_host` is the IP address to store in messages if the advertised host is a DNS name.
+    - `vip_listen` is an additional address to listen on, if its port is free. It serves RocketMQ's "VIP channel", which
+      Java clients up to 4.4 use by default.
     """
 
     def __init__(
@@ -110,11 +111,11 @@ class BrokerNode:
     # ----------------------------------------------------------------------------------------------------- lifetime
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Serve until `stop`. The task counts as started when both ports are open and the log is recovered or under
-        repair.
+        """Run the node until `stop` is called.
 
-        Raises StartupError if the node cannot start, and NodeStopped if it must not continue. Cancellation has the
-        effect of a killed process: the next start replays the log.
+        `task_status` is notified once the client and Raft ports are open and the log has been recovered, or a repair of
+        the log has begun. Raises StartupError if the node cannot start, and NodeStopped if it must not continue.
+        Cancelling this task is like killing the process: the next start replays the log.
         """
         with ExitStack() as held:
             self._lock_directory(held)
@@ -154,7 +155,7 @@ class BrokerNode:
         )
 
     def _lock_directory(self, held: ExitStack) -> None:
-        """Lock the data directory against other processes until `held` is closed."""
+        """Lock the data directory against other processes. Closing the exit stack `held` releases the lock."""
         directory = self.config.data_dir
         try:
             self.env.files.make_dirs(directory)
@@ -180,7 +181,10 @@ class BrokerNode:
             ) from error
 
     async def _listen_for_vip_clients(self) -> list[Listener]:
-        """Listen on the port of RocketMQ's VIP channel. Return no listener if it is taken, as few clients need it."""
+        """Listen on the extra port that older Java clients use (RocketMQ's "VIP channel").
+
+        If the port is taken, the node runs without it, because few clients need it.
+        """
         if self._vip_listen is None:
             return []
         try:
@@ -280,16 +284,21 @@ class BrokerNode:
         return serve
 
     async def stop(self, drain_s: float | None = None) -> None:
-        """Transfer leadership, keep forwarding for `drain_s` seconds (default: as configured), then end `run`.
+        """Stop the node gracefully, which makes `run` return.
 
-        If the caller is cancelled, the node still stops.
+        The node transfers its leadership, and keeps forwarding client requests to the new leader for `drain_s` seconds
+        (default: as configured). The node stops even if this call is cancelled.
         """
         self._drain_s = self.config.drain_s if drain_s is None else drain_s
         self._stop_wanted.set()
         await self._stopped.wait()
 
     async def _leave(self, server: trio.CancelScope) -> None:
-        """Shut down in order: transfer leadership, drain, unregister from the name servers, write a checkpoint."""
+        """Shut down gracefully.
+
+        The steps are: transfer leadership, keep forwarding client requests for a while, unregister from the name
+        servers, and write a checkpoint.
+        """
         clock = self.env.clock
         # Without another node there is nobody to forward to.
         drain_until = clock.monotonic() + (self._drain_s if len(self.group.members.all) > 1 else 0.0)
@@ -341,7 +350,11 @@ class BrokerNode:
     # ------------------------------------------------------------------------------------------------- housekeeping
 
     async def _housekeeping(self) -> None:
-        """Sample statistics and expire parked pulls every second. Evict clients without heartbeats every 10 s."""
+        """Run periodic maintenance.
+
+        Every second, sample the statistics and time out waiting pulls. Every 10 s, evict clients whose heartbeats have
+        stopped.
+        """
         clock = self.env.clock
         broker = self.broker
         next_scan = clock.monotonic() + SCAN_INTERVAL_S

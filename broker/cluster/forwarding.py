@@ -1,10 +1,10 @@
 """Forwards leader-only requests to the leader, so that any node can accept any request.
 
-A request and its response travel one hop over the peer connection. While there is no leader, requests are held in order
-of arrival until they time out. If the leader changes before responding, the request's `Retry` policy decides whether it
-is forwarded again or fails with "outcome unknown".
+A request is forwarded at most one hop, over the connection between the Raft nodes. While there is no leader, requests
+wait in order of arrival until they time out. If the leader changes before responding, the request's `Retry` policy
+decides whether it is forwarded again or fails with "outcome unknown".
 
-One-way sends have no response to carry an error, so they get backpressure instead (`oneway_window`).
+One-way sends have no response that could report an overload, so they are slowed down instead (`oneway_window`).
 """
 
 from __future__ import annotations
@@ -38,9 +38,9 @@ HELD_BYTES_MAX: Final = 64 * 1024 * 1024
 HOLD_S: Final = 2.0
 """Default time that an operation waits for a leader."""
 BUDGET_S: Final = 2.5
-"""Default timeout for a forwarded operation's response, counted from its arrival."""
+"""Default time that a forwarded request waits for the leader's response, counted from the request's arrival."""
 IN_FLIGHT_MAX: Final = 10_000
-"""The limit of forwarded operations that await a response. Further ones are rejected as overload."""
+"""Maximum number of forwarded requests that await a response. Further requests are rejected as overload."""
 IN_FLIGHT_BYTES_MAX: Final = 64 * 1024 * 1024
 """Maximum total size of the forwarded operations that are kept in memory for a possible retry."""
 RETRY_INTERVAL_S: Final = 0.02
@@ -49,7 +49,11 @@ _WIRE_VERSION: Final = 1
 _HEAD = struct.Struct("<BBQ")
 """The start of every forwarding message: kind, wire version, request id."""
 _REQUEST_REST = struct.Struct("<BBHHII")
-"""The rest of a request's header: encoding, host length, port, principal length, header length, body length."""
+"""The header fields that follow `_HEAD` in a forwarded request.
+
+They are: encoding, length of the client's host, client's port, length of an unused field (principal, always sent as 0),
+header length, body length.
+"""
 _LEADER_CHANGED: Final = Failure(ErrorCode.OUTCOME_UNKNOWN, "outcome unknown: the leader changed meanwhile")
 _TIMED_OUT: Final = Failure(
     ErrorCode.OUTCOME_UNKNOWN, f"outcome unknown: the leader did not respond within {BUDGET_S} s"
@@ -65,7 +69,7 @@ class Retry(Enum):
 
     IDEMPOTENT = auto()
     DEDUPLICATED = auto()
-    """Retried, because the leader deduplicates sends. The first attempt may have been stored."""
+    """A send that is safe to retry: if the first attempt was stored, the new leader detects the duplicate."""
     NEVER = auto()
 
 
@@ -89,7 +93,7 @@ class Operation(Protocol):
 
     @property
     def time_limits_s(self) -> tuple[float, float]:
-        """The time to wait for a leader and the time to wait for a response, both counted from the arrival."""
+        """The timeouts (for finding a leader, for getting its response), both counted from the request's arrival."""
 
     def is_retryable(self, response: bytes) -> bool:
         """Return whether to retry the operation instead of passing this response to the client."""
@@ -102,11 +106,15 @@ class Operation(Protocol):
 
 
 Execute = Callable[[Any, Payload], None]
-"""f(caller, payload) executes an operation on this node. It raises ValueError for a payload that it cannot parse."""
+"""A function `(caller, payload)` that executes a forwarded request on this node. It raises ValueError if it cannot
+parse the payload."""
 
 
 class _Pending:
-    """An operation that waits for a leader or a response. `operation` is None if another node forwarded it here."""
+    """A client request that waits for a leader, or for the leader's response.
+
+    `operation` is None if the request was forwarded here by another node.
+    """
 
     __slots__ = (
         "caller",
@@ -137,12 +145,15 @@ class _Pending:
         self.hold_until = arrived + hold_s
         self.respond_until = arrived + budget_s
         self.maybe_done = False
-        """A former leader may have executed the operation, so the response must not claim that nothing was stored."""
+        """True if a former leader may have executed the request. An error must then report "outcome unknown"."""
         self.last_response: bytes | None = None
 
 
 class ForwardedConnection:
-    """The leader's stand-in for the client of one forwarded request. The response returns through the follower."""
+    """Acts as the client's connection while the leader executes a forwarded request.
+
+    The response is sent to the follower that forwarded the request, which passes it on to the client.
+    """
 
     __slots__ = ("_forwarder", "_id", "_peer_id", "attributes", "closed_reason", "peer")
 
@@ -174,16 +185,16 @@ class ForwardedConnection:
         self._forwarder.send_bounce(self._peer_id, self._id)
 
     def flush(self) -> None:
-        """Do nothing, because responses are flushed with the peer connection."""
+        """Do nothing. Responses travel on the connection to the follower, which is flushed separately."""
 
     def close(self, reason: str = "") -> None:
         self.closed_reason = reason
 
 
 class Forwarder:
-    """Forwards this node's operations to the leader, and executes those that other nodes forward here.
+    """Forwards client requests to the leader, and executes the requests that other nodes forward to this node.
 
-    `leader_address()` names the leader in error messages. `counters` counts dropped one-way sends.
+    `leader_address()` returns the leader's address, for error messages. `counters` counts dropped one-way sends.
     """
 
     def __init__(self, state: BrokerState, leader_address: Callable[[], str], counters: SendCounters) -> None:
@@ -221,10 +232,11 @@ class Forwarder:
     # --------------------------------------------------------------------------------------- confirming the leader
 
     def confirm_leader(self, operation: Operation, done: Done, *, with_offsets: bool = False) -> None:
-        """Confirm with a quorum that this node still leads (ReadIndex; Raft paper, section 8), then call `done`.
+        """Confirm with a quorum that this node is still the leader, then call `done`.
 
-        If the node has lost leadership, the operation is forwarded instead and `done` is not called. With
-        `with_offsets`, the consumer offsets that have been reported so far are logged first.
+        This uses ReadIndex (Raft paper, section 8). If the node has lost leadership, `operation` is forwarded to the
+        new leader and `done` is not called. If `with_offsets` is set, buffered consumer offsets are written to the log
+        before the check.
         """
         state, group, arrived = self._state, self._group, self._clock.monotonic()
 
@@ -269,9 +281,10 @@ class Forwarder:
             group.send_app(group.leader_id, _HEAD.pack(BARRIER, _WIRE_VERSION, self._next_id))
 
     def submit(self, operation: Operation, arrived: float | None = None) -> None:
-        """Forward an operation now, or when there is a leader. `arrived` is in monotonic seconds; None means now.
+        """Forward a client request to the leader, waiting for an election if necessary.
 
-        An operation is never forwarded twice: if it came from another node, it is returned to that node.
+        `arrived` is the request's arrival time in monotonic seconds, and defaults to now. A request that another node
+        forwarded here is not passed on. It is returned to that node instead.
         """
         caller = operation.caller
         if isinstance(caller, ForwardedConnection):
@@ -341,7 +354,7 @@ class Forwarder:
         self._work.set()
 
     def _hold_again(self, pending: _Pending) -> None:
-        """Requeue an operation in arrival order, so that a client's operations are not reordered."""
+        """Put a request back among those that wait for a leader, at the position given by its arrival time."""
         held = self._held
         at = 0
         while at < len(held) and held[at].order < pending.order:
@@ -351,7 +364,11 @@ class Forwarder:
         self._work.set()
 
     def leadership_changed(self) -> None:
-        """Handle a leadership change: retry or fail operations sent to the old leader, and forward waiting ones."""
+        """Handle a leadership change.
+
+        Requests that were sent to the old leader are retried or failed. Requests that waited for a leader are
+        forwarded.
+        """
         group = self._group
         here = group.is_ready_leader
         target = group.node_id if here else group.leader_id
@@ -423,7 +440,7 @@ class Forwarder:
             operation.fail(failure, pending.last_response)
 
     def forget(self, caller: Caller) -> None:
-        """Drop a closed connection's waiting operations, except one-way ones, which need no response."""
+        """Drop the waiting requests of a closed connection. One-way requests are kept, as they need no response."""
         if not self._held:
             return
         keep = [
@@ -447,7 +464,7 @@ class Forwarder:
     # ------------------------------------------------------------------------------------------- peer messages
 
     def receive(self, peer_id: str, payload: bytes | memoryview) -> None:
-        """Handle a peer message: a forwarded request, its response, or a flow-control barrier."""
+        """Handle a message from another node: a forwarded request, a response, or flow control for one-way sends."""
         if len(payload) < _HEAD.size:
             self._log.warning("forwarded payload is too short", peer=peer_id, size=len(payload))
             return

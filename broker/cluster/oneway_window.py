@@ -1,7 +1,8 @@
 """Flow control for the one-way sends that a follower forwards to the leader.
 
-These sends have no responses, so the follower periodically sends a barrier message. The leader echoes the barrier once
-all earlier sends are committed. While too many sends are unconfirmed, the follower accepts no more.
+One-way sends have no responses, so the follower cannot tell how far behind the leader is. To find out, the follower
+periodically sends a marker message, called a barrier. The leader echoes the barrier once all earlier sends are
+committed, which confirms those sends. While too many sends are unconfirmed, the follower accepts no more.
 """
 
 from __future__ import annotations
@@ -9,23 +10,27 @@ from __future__ import annotations
 from typing import Final
 
 UNDERSTANDS_BARRIERS: Final = 4
-"""The first peer protocol version in which leaders return barriers."""
+"""The first peer protocol version in which the leader echoes barriers (requests to confirm one-way sends)."""
 SENDS_MAX: Final = 768
-"""Maximum unconfirmed sends. Four followers' full windows fit into the leader's inbox for peer messages."""
+"""Maximum number of one-way sends that a follower may have forwarded without the leader's confirmation.
+
+The limit is low enough that the leader's receive queue can hold this many sends from each of four followers.
+"""
 BYTES_MAX: Final = 8 * 1024 * 1024
 BARRIERS_PER_WINDOW: Final = 3
 BARRIER_AGAIN_S: Final = 0.5
-"""Interval at which a barrier is resent while the window is full, in case it was lost."""
+"""While the limit of unconfirmed sends is reached, the follower asks the leader for confirmation again at this
+interval, in case a message was lost."""
 
 
 class OnewayWindow:
-    """Tracks the one-way sends that the leader has not confirmed yet, by ascending request id."""
+    """Tracks the one-way sends that this follower has forwarded and that the leader has not confirmed yet."""
 
     def __init__(self) -> None:
         self._sizes: dict[int, int] = {}
         self._bytes = 0
         self._new_sends = 0
-        """The number of sends since the last barrier."""
+        """The number of sends forwarded since the leader was last asked for confirmation."""
         self._new_bytes = 0
         self._barrier_s = 0.0
 
@@ -40,7 +45,10 @@ class OnewayWindow:
         self._new_bytes += nbytes
 
     def take_barrier(self, now_s: float) -> bool:
-        """Return whether the caller must now send a barrier, which asks the leader to confirm earlier sends."""
+        """Return whether it is time to ask the leader to confirm the sends forwarded so far.
+
+        After a result of True, the caller must send that request (a barrier message).
+        """
         if (
             self._new_sends < SENDS_MAX // BARRIERS_PER_WINDOW
             and self._new_bytes < BYTES_MAX // BARRIERS_PER_WINDOW
@@ -52,12 +60,12 @@ class OnewayWindow:
         return True
 
     def confirm_before(self, request_id: int) -> None:
-        """Remove all sends with a lower id, because the leader has handled them."""
+        """Stop tracking all sends with an id below `request_id`, because the leader has confirmed them."""
         self._sizes = {sent: nbytes for sent, nbytes in self._sizes.items() if sent >= request_id}
         self._bytes = sum(self._sizes.values())
 
     def remove(self, request_id: int) -> bool:
-        """Forget one send. Returns whether it was in the window."""
+        """Stop tracking one send. Return whether it was being tracked."""
         nbytes = self._sizes.pop(request_id, None)
         self._bytes -= nbytes or 0
         return nbytes is not None

@@ -14,22 +14,24 @@ BOUNCED: Final = 3
 BARRIER: Final = 5
 BARRIER_PASSED: Final = 6
 FORWARDING: Final = (REQUEST, RESPONSE, BOUNCED, BARRIER, BARRIER_PASSED)
-"""Forwarded client requests and their results (`broker.cluster.forwarding`)."""
+"""The message kinds for forwarding client requests to the leader (`broker.cluster.forwarding`)."""
 TIME: Final = 4
-"""The Raft group's shared clock (`broker.timers.clock`)."""
+"""Message kind that synchronizes the clock that a Raft group uses for timers (`broker.timers.clock`)."""
 CHECK_BACKS: Final = 16
-"""Transaction check-backs that the leader asks followers to send (`broker.transactions.checkback_sender`)."""
+"""Message kind: the leader asks a follower to query its connected producers about open transactions
+(`broker.transactions.checkback_sender`)."""
 CHECK_BACKS_SENT: Final = 19
-"""A follower's report of the transaction check-backs that it sent for the leader."""
+"""Message kind: a follower tells the leader which transaction check-backs it has sent to producers."""
 PUSH_REPLY: Final = 17
 PUSH_OUTCOME: Final = 18
-"""Message kinds that relay a request-reply response to another node and report its delivery."""
+"""Message kinds for request-reply messaging. PUSH_REPLY asks another node to deliver a consumer's reply to the
+requester. PUSH_OUTCOME reports whether the reply was delivered."""
 
 
 def first_request_id(ids: Ids) -> int:
-    """Return a random first id for a node's requests to its peers.
+    """Return a random number from which a node starts numbering its requests to other nodes.
 
-    A response to a request from before a restart may still arrive, and must not match a new request.
+    The start is random so that a late response to a request from before a restart cannot match a new request.
     """
     return int.from_bytes(ids.salt(7))
 

@@ -1,12 +1,13 @@
 """Registers the broker with the name servers.
 
-Node nK registers as brokerId K + 1, or as 0 once it is the leader and has applied the first entry of its term. It
-registers every 30 s, and immediately when its role or a topic changes or a connection is lost. The term is sent as
-DataVersion.stateVersion and as `raftTerm`, the group's UUID as `raftGroup`.
+Node nK registers as brokerId K + 1. The leader registers as brokerId 0, once it has applied the first entry of its
+term. A node registers every 30 s, and also immediately when its role or a topic changes or a connection is lost. A
+registration includes the Raft term (as DataVersion.stateVersion and `raftTerm`) and the group's UUID (as `raftGroup`).
 
-With thousands of topics, a full registration takes about 0.1 s. So Quorate's name servers get only the changes
-(`quorate.remoting.topic_versions`). Apache's name servers get a full registration after a change, and otherwise a
-QUERY_DATA_VERSION as a heartbeat.
+A full registration lists every topic, and takes about 0.1 s with thousands of topics. It is avoided where possible:
+
+- Quorate's name servers get only the changed topics (`quorate.remoting.topic_versions`).
+- Apache's name servers get a full registration after a change, and otherwise a QUERY_DATA_VERSION as a heartbeat.
 """
 
 from __future__ import annotations
@@ -50,10 +51,12 @@ ROUTE_WAIT_S: Final = 1.0
 """Maximum time that the response to a topic creation waits for the name servers to learn the route."""
 ROUTE_WAITS_MAX: Final = 10_000
 CHANGES_MAX: Final = 1_000
-"""With more changed topics than this, a full registration is sent."""
+"""If more topics than this have changed, the broker sends all topics instead of only the changes."""
 VERSION_QUERIES_MAX: Final = 9
-"""Maximum consecutive version queries to an Apache name server. A full registration then restores any routes that an
-operator removed there."""
+"""How many heartbeats (QUERY_DATA_VERSION) in a row may replace a full registration with an Apache name server.
+
+The occasional full registration restores any routes that an operator has removed from that name server.
+"""
 
 
 @define(eq=False)
@@ -77,7 +80,7 @@ class _NamesrvView:
     response: dict[str, str] = field(factory=dict)
     """The name server's response header for the last full registration."""
     version_queries: int = VERSION_QUERIES_MAX
-    """Number of version queries since the last full registration."""
+    """Number of heartbeats (QUERY_DATA_VERSION) sent since the last full registration."""
 
 
 class Registration:
@@ -98,7 +101,7 @@ class Registration:
         """For each name server, the broker id that it last accepted."""
 
     def wake(self) -> None:
-        """Register again now, because the role, term, readiness or topics have changed."""
+        """Register with all name servers now. Call this when the node's Raft state or its topics have changed."""
         for event in self._wanted.values():
             event.set()
 
@@ -117,7 +120,10 @@ class Registration:
         self.wake()
 
     def _notify_waiting(self, address: str, waiting: list[_Waiting]) -> None:
-        """Mark the registration with `address` as finished, and run callbacks that wait for no other server."""
+        """Record that the name server at `address` no longer delays the `when_registered` callbacks in `waiting`.
+
+        A callback runs once it has no name server left to wait for.
+        """
         for one in waiting:
             one.addresses.pop(address, None)
             if not one.addresses and one in self._waiting:
@@ -241,7 +247,10 @@ class Registration:
         return await self._client.invoke(address, command, timeout)
 
     def _known_by(self, address: str) -> _NamesrvView:
-        """Return what a name server knows about this broker. Reset on reconnect, as the server may have restarted."""
+        """Return this broker's record of what it has told the name server at `address`.
+
+        The record is cleared after a reconnect, because the name server may have restarted.
+        """
         known = self._known.get(address)
         connection = self._client.connection(address)
         return known if known is not None and known.connection is connection else _NamesrvView(connection)
@@ -266,7 +275,10 @@ class Registration:
         return response.code == ResponseCode.SUCCESS and response.ext.get("changed", "").lower() == "false"
 
     async def _send_registration(self, address: str, broker_id: int) -> Command:
-        """Register incrementally if the name server reports a topic version, else in full. Raises RemotingError."""
+        """Register with one name server. Raises RemotingError.
+
+        If the name server has reported which version of the topic table it holds, only the changes are sent.
+        """
         known = self._known_by(address)
         command = self.registration(broker_id, known.topics)
         response = await self._client.invoke(address, command, REGISTER_TIMEOUT_S)
@@ -288,7 +300,7 @@ class Registration:
         return response
 
     def _term(self) -> int:
-        """Return the Raft term, or the last known term while the log is being repaired or installed."""
+        """Return the current Raft term. While the node repairs or replaces its log, return the last known term."""
         return self._broker.group.term or self._broker.state.term
 
     def _data_version(self) -> DataVersion:
@@ -317,7 +329,10 @@ class Registration:
         return changed if changed is not None and len(changed) <= CHANGES_MAX else None
 
     def registration(self, broker_id: int, held: str | None) -> Command:
-        """Build the REGISTER_BROKER request for a name server that holds topic version `held`."""
+        """Build a REGISTER_BROKER request.
+
+        `held` is the version of the topic table that the name server already has, or None to send all topics.
+        """
         broker = self._broker
         config = broker.config
         topics = broker.state.topics
@@ -346,7 +361,7 @@ class Registration:
         return Command(code=RequestCode.REGISTER_BROKER, opaque=0, version=VERSION, ext=ext, body=body)
 
     async def unregister(self) -> None:
-        """Stop registering, and unregister from all name servers in parallel within a second, for a clean shutdown."""
+        """Unregister from all name servers and stop registering, for a clean shutdown. Takes at most one second."""
         self._stopping = True
         broker = self._broker
         with broker.env.clock.move_on_after(UNREGISTER_TIMEOUT_S):

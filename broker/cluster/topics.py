@@ -1,10 +1,10 @@
-"""Announces auto-created topics to the other broker groups of the cluster, so that they create them too.
+"""Announces auto-created topics to the other Raft groups of the cluster, so that those groups create them too.
 
 A topic is auto-created in the group that receives its first send. Without the announcement, clients would use only that
-group, with no load spreading and no alternative when its leader fails.
+group. They could neither spread their load nor switch groups when its leader fails.
 
-Announcements go to the groups in the route of the template topic TBW102, and are retried for an hour. The log records
-the topics (`TopicTable.first_sends`), so a new leader continues the work.
+Announcements go to every group that hosts the template topic TBW102, and are retried for an hour. Auto-created topics
+are recorded in the log (`TopicTable.first_sends`), so a new leader continues to announce them.
 """
 
 from __future__ import annotations
@@ -32,11 +32,13 @@ POLL_S: Final = 30.0
 RETRY_S: Final = 1.0
 REQUEST_TIMEOUT_S: Final = 3.0
 JUST_DELETED_S: Final = 10.0
-"""For this long after a topic's deletion, announcements from other groups do not recreate it."""
+"""For this many seconds after a topic is deleted, another Raft group's request to create it is ignored."""
 DELETED_MAX: Final = 10_000
 AGES: Final = "ages"
-"""Header field with each announced topic's age in milliseconds. The receiver uses the age to ignore a topic that it has
-deleted since."""
+"""Header field of a topic announcement: the time since each topic was created, in milliseconds.
+
+The receiving group does not create a topic that it has deleted within that time.
+"""
 
 
 _DIGITS_MAX: Final = 15
@@ -46,7 +48,10 @@ Invoke = Callable[[str, Command, float], Awaitable[Command]]
 
 
 def ages_in(request: Command, count: int) -> list[int]:
-    """Return the ages of the `count` topics in an announcement, in milliseconds. Zeros if missing or invalid."""
+    """Return the milliseconds since creation for each of the `count` topics that another Raft group announces.
+
+    Returns zeros if the request's `ages` field is missing or invalid.
+    """
     ages = request.ext.get(AGES, "").split()
     if len(ages) != count or not all(age.isdecimal() and len(age) <= _DIGITS_MAX for age in ages):
         return [0] * count
@@ -97,15 +102,19 @@ class ClusterTopics:
             del self._deleted[oldest]
 
     def is_outdated(self, name: str, age_ms: int) -> bool:
-        """Return whether an announced topic, created `age_ms` ago, has since been deleted in this group.
+        """Return whether to ignore another Raft group's announcement of a topic, because this group has deleted it.
 
-        Right after a deletion the age is ignored, because an operator may be deleting the topic in all groups.
+        This is the case if the topic was deleted within the last `age_ms`, that is, after the other group created it.
+        It is also the case just after any deletion, because an operator may still be deleting the topic group by group.
         """
         deleted_s = self._deleted.get(name)
         return deleted_s is not None and deleted_s > self._clock.monotonic() - max(JUST_DELETED_S, age_ms / 1000)
 
     async def run(self, route_of: RouteOf, invoke: Invoke) -> None:
-        """Announce topics until cancelled. `route_of` queries the name servers, and `invoke` a broker. Cancel-safe."""
+        """Announce auto-created topics to the other Raft groups until cancelled. Cancel-safe.
+
+        `route_of` fetches a route from the name servers. `invoke` sends a request to another broker.
+        """
         pause_s = POLL_S
         while True:
             if self._unexpired():

@@ -1,7 +1,7 @@
 """Tracks the members of consumer and producer groups, by connection.
 
-This is soft state that heartbeats fill and that is not replicated. Clients send heartbeats to every node they know, so
-followers keep their own tables. A member is removed when it disconnects, unregisters, or sends no heartbeat for 120 s.
+The table is built from client heartbeats and is not replicated. Clients send heartbeats to every node they know, so
+each node keeps its own table. A member is removed when it disconnects, unregisters, or sends no heartbeat for 120 s.
 """
 
 from __future__ import annotations
@@ -42,8 +42,8 @@ class Member:
 class ConsumerGroup:
     """The members of one consumer group and the subscriptions that they share.
 
-    The most recently changed subscription applies to all members. A subscription's version is a timestamp of its
-    client's clock, so only versions from the same client are comparable.
+    If members disagree, the most recently changed subscription applies to all of them. A subscription's version is a
+    timestamp from the client's own clock, so versions from different clients cannot be compared.
     """
 
     name: str
@@ -53,14 +53,20 @@ class ConsumerGroup:
     members: dict[Caller, Member] = Factory(dict)
     subscriptions: dict[str, Subscription] = Factory(dict)
     reported: dict[str, dict[str, Subscription]] = Factory(dict)
-    """Each client's last reported subscriptions by topic, kept so that a reconnect does not look like a change."""
+    """Maps a client id to the subscriptions in its last heartbeat, by topic.
+
+    An entry outlives the connection, so that a client that reconnects does not seem to change its subscriptions.
+    """
 
     def client_ids(self) -> list[str]:
         """Return the distinct client ids, in order of arrival."""
         return list(dict.fromkeys(member.client_id for member in self.members.values()))
 
     def version_known_of(self, conn: Caller, topic: str) -> int:
-        """Return the version of this client's subscription to `topic`, or the group's version if it has none."""
+        """Return the version of the subscription to `topic` that the client on `conn` last reported.
+
+        If that client has reported none, return the version of the group's subscription.
+        """
         member = self.members.get(conn)
         own = self.reported.get(member.client_id, {}).get(topic) if member is not None else None
         return (own or self.subscriptions[topic]).version
@@ -109,7 +115,7 @@ class ClientTable:
         self._consumers: dict[str, ConsumerGroup] = {}
         self._producers: dict[str, dict[Caller, Member]] = {}
         self.changes = 0
-        """Change counter that invalidates the C extension's cache of validated pulls."""
+        """Counts changes of members and subscriptions. When the count changes, cached pulls must be validated again."""
 
     # --------------------------------------------------------------------------------------------------- reading
 
@@ -144,10 +150,11 @@ class ClientTable:
         now: float,
         wall_ms: int,
     ) -> bool:
-        """Register a member of a consumer group. Return whether the group's members or topics changed.
+        """Register a member of a consumer group from its heartbeat.
 
-        If they did, the members are notified. `settings` is RocketMQ's (ConsumeType, MessageModel, ConsumeFromWhere).
-        `subscriptions` is None if the heartbeat omitted them (heartbeat V2), which keeps the previous subscriptions.
+        If the group's members or subscribed topics change as a result, notify the members and return True. `settings`
+        is RocketMQ's (ConsumeType, MessageModel, ConsumeFromWhere). If `subscriptions` is None, as in a V2 heartbeat
+        that omits them, the previous subscriptions are kept.
         """
         group = self._consumers.get(group_name)
         if group is None:

@@ -16,22 +16,27 @@ UNITS_SCANNED_MAX: Final = 800
 BYTES_SCANNED_MAX: Final = 1 << 21
 """A filter scan stops once it has read this many bytes of messages."""
 TERMS_SCANNED_MAX: Final = 16_000
-"""Number of filter terms evaluated per scan, about 3 ms of work. A long expression therefore scans fewer messages."""
+"""Limits a scan to about 3 ms: the number of messages times the number of terms in the filter expression."""
 _GAP_MAX: Final = 16_384
-"""Messages within this distance are fetched in one read, because a read costs as much as copying 16 KiB."""
+"""Messages that are at most this many bytes apart in the log are fetched with one read.
+
+Copying the bytes between them is cheaper than a second read.
+"""
 _READ_MAX: Final = 65_536
 _SIZE: Final = 2
 _TAGS_CODE: Final = 4
-"""Indexes of the message size and the tag hash's low half, in a ConsumeQueue unit read as 32-bit integers."""
+"""Where the message size and the low half of the tag hash are in a ConsumeQueue entry, counted in 32-bit words."""
 
 
 def pick_each(
     units: bytes, codes: frozenset[int] | None, count: int, total: int, messages_max: int, bytes_max: int
 ) -> tuple[bytes, int, int]:
-    """Select the index entries (ConsumeQueue units) whose tag hash is in `codes`. If `codes` is None, all match.
+    """Filter the ConsumeQueue entries `units` by tag hash. `codes` holds the accepted hashes, or is None for all.
 
-    `count` and `total` are the messages and bytes selected so far. Selection stops at `messages_max` or `bytes_max`,
-    but the first message may exceed `bytes_max`. Returns (selected units, new total in bytes, number of units scanned).
+    `count` and `total` are the number of messages and bytes that earlier calls have selected. Selection stops at
+    `messages_max` or `bytes_max`, but the first message may exceed `bytes_max`.
+
+    Returns (selected entries, new total in bytes, number of entries scanned).
     """
     numbers = numbers_of(units)
     found: list[bytes] = []
@@ -48,19 +53,23 @@ def pick_each(
 
 
 pick_units: Final = hot.pick_units if hot is not None else pick_each
-"""The C extension's version of `pick_each`, if it is available."""
+"""The fastest available implementation of `pick_each`: the C extension's, or else the Python function."""
 
 
 class PropertyScan:
     """Applies an SQL92 filter to consecutive messages of a queue, without doing I/O itself.
 
-    The caller reads each `next_range()` of the log, from memory or from disk, and passes it to `feed`.
+    Call `next_range` to learn which bytes of the log are needed, read them, and pass them to `feed`. Repeat until
+    `next_range` returns None.
     """
 
     def __init__(
         self, wanted: Filter, units: bytes, offset: int, messages_max: int, bytes_max: int, segment_bytes: int
     ) -> None:
-        """`units` are the ConsumeQueue units of the messages to scan, starting at queue offset `offset`."""
+        """Prepare a scan with the filter `wanted`.
+
+        `units` holds the ConsumeQueue entries of the messages to scan. The first entry has queue offset `offset`.
+        """
         self._filter = wanted
         self._units = list(UNIT.iter_unpack(units))
         self._messages_max = messages_max
@@ -69,7 +78,7 @@ class PropertyScan:
         self._done = 0
         """Number of messages evaluated so far."""
         self._range_end = 0
-        """Index after the last message in the range that `next_range` returned."""
+        """The index in `_units` just past the last message that the latest `next_range` covers."""
         self._bytes_left = BYTES_SCANNED_MAX
         self._is_full = False
         self._begin = offset
@@ -102,7 +111,10 @@ class PropertyScan:
         return first, end - first
 
     def run(self, read: Callable[[int, int], bytes | None]) -> bool:
-        """Scan until the end, or until `read` returns None. Return whether the scan is complete."""
+        """Run the scan, calling `read(position, size)` for the log's bytes.
+
+        Return True if the scan is complete, or False if it stopped early because `read` returned None.
+        """
         while (part := self.next_range()) is not None:
             data = read(*part)
             if data is None:

@@ -21,7 +21,10 @@ from quorate.remoting.names import validate_group
 from quorate.runtime.logs import Logger
 
 CREATING_MAX: Final = 1_000
-"""Maximum uncommitted auto-creations of groups and retry topics. Others are skipped until a later request."""
+"""Maximum number of consumer groups and retry topics whose auto-creation may be waiting for a commit.
+
+Beyond the limit nothing is created, and a later client request tries again.
+"""
 QUEUES_PER_LOCK_MAX: Final = 65_536
 
 
@@ -40,7 +43,7 @@ class ConsumerInfo(NamedTuple):
     settings: tuple[str, str, str]
     """Consume type, message model and consume-from-where."""
     subscriptions: list[Subscription] | None
-    """None keeps the subscriptions of the previous heartbeat."""
+    """The member's subscriptions, or None to keep those of its previous heartbeat."""
 
 
 class Locks(NamedTuple):
@@ -143,7 +146,7 @@ class GroupService:
                 notify(member, group.name)
 
     def compile_filter(self, expression_type: str | None, expression: str) -> Filter | Failure:
-        """Compile a filter expression that is not a list of tags, if the broker's settings allow its type."""
+        """Compile an SQL92 filter expression. Return a failure if it is invalid or the broker's settings forbid it."""
         failure = self._settings.validate_filter_type(expression_type)
         if failure is not None:
             return failure
@@ -157,9 +160,10 @@ class GroupService:
     def lock(
         self, caller: Caller, group: str, client_id: str, queues: Sequence[MessageQueue], done: Callback[Locks]
     ) -> None:
-        """Acquire or renew queue locks for ordered consumption. Unknown queues are left out.
+        """Acquire or renew queue locks for ordered consumption. Queues that do not exist are not locked.
 
-        A renewal bypasses the Raft log, so confirm this node's leadership before calling.
+        The caller must first confirm that this node is still the leader, because a renewal is not written to the Raft
+        log.
         """
         failure = _validate_locks(group, client_id, queues)
         if failure is not None:

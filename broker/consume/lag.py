@@ -1,6 +1,6 @@
 """Computes consumer lag: the number of retained messages that a group has yet to finish.
 
-Statistics for `admin` and the CLI, reset previews and metrics all take their figures from here.
+The admin statistics, the CLI, the preview of an offset reset and the metrics all use this module.
 """
 
 from __future__ import annotations
@@ -22,16 +22,20 @@ class QueueLag(NamedTuple):
 
     queue_id: int
     resume_offset: int
-    """The group's offset, clamped to the retained range. Defaults to the first retained offset."""
+    """The offset from which the group will continue to consume.
+
+    This is the group's committed offset, limited to the range that the queue still holds. A group without an offset
+    gets the start of that range.
+    """
     lag: int | None
-    """None for a broadcasting group, whose members store their offsets themselves."""
+    """The number of unfinished messages. None for a broadcasting group, whose offsets the broker does not know."""
 
 
 def consumed_topics(broker: BrokerContext, group: str, with_offsets: Iterable[str]) -> list[str]:
     """Return the topics that count for a consumer group's lag, including its retry topics.
 
-    These are the subscribed topics. If no member is connected, `with_offsets` is used instead: the topics in which the
-    group has offsets.
+    `with_offsets` lists the topics in which the group has committed offsets. That list is used if no member is
+    connected. Otherwise the group's subscriptions are used.
     """
     connected = broker.clients.consumer_group(group)
     topics = list(connected.subscriptions if connected is not None and connected.subscriptions else with_offsets)
@@ -69,7 +73,11 @@ def _bounds(state: BrokerState, group: str, topic: str, queue_id: int) -> tuple[
 
 
 def _in_flight(state: BrokerState, group: str, topic: str) -> Counter[int]:
-    """Count the group's popped but unacknowledged messages per queue, within the retained range below its offset."""
+    """Count the group's popped but unacknowledged messages in each queue of the topic.
+
+    Messages that retention has removed are not counted. Neither are messages at or after the group's offset, because
+    the lag already includes those.
+    """
     counts: Counter[int] = Counter()
     bounds: dict[int, tuple[int, int, int]] = {}
     for key, batch in state.tables.pop.of_topic(group, topic):

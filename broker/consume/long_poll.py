@@ -1,4 +1,4 @@
-"""Long polling for pulls: one table and one periodic sweep, with no task or timer per request.
+"""Long polling for pulls. Waiting pulls are kept in one table, so that they need no task or timer each.
 
 A waiting pull resumes when a matching message arrives in its queue, or when it times out. If only non-matching messages
 arrive, the pull resumes within 5 s, as in RocketMQ. The consumer's offset then moves past those messages, so a group
@@ -16,14 +16,14 @@ from broker.service import Caller
 from broker.storage.records import UNIT
 
 PARKED_MAX: Final = 100_000
-"""Maximum number of parked pulls. Further pulls complete at once."""
+"""Maximum number of pulls that may wait for messages. Further pulls get an empty response at once."""
 
 SWEEP_INTERVAL_S: Final = 1.0
 SKIPPED_INTERVAL_S: Final = 5.0
 SHORT_POLLING_MS: Final = 1_000
-"""The wait of a pull or pop if long polling is disabled."""
+"""How long a pull or pop waits for messages if long polling is disabled."""
 SUSPEND_MAX_MS: Final = 30_000
-"""The longest wait. Older Go clients ask for more, but time out after 30 s."""
+"""The longest time that a pull waits for messages. Older Go clients ask for longer, but time out after 30 s."""
 
 
 class Parked(Struct):
@@ -45,7 +45,7 @@ class Parked(Struct):
 
 
 class LongPollTable:
-    """Holds the parked pulls by queue. Each is resumed at most once."""
+    """Holds the pulls that wait for new messages, by queue. Each pull is resumed at most once."""
 
     def __init__(self) -> None:
         self._queues: dict[tuple[str, int], list[Parked]] = {}
@@ -57,7 +57,10 @@ class LongPollTable:
         return self._count
 
     def park(self, parked: Parked) -> bool:
-        """Park a pull. Return False if the table is full, in which case the pull must complete at once."""
+        """Hold a pull until messages arrive.
+
+        Return False if too many pulls are waiting. The caller must then respond at once.
+        """
         if self._count >= PARKED_MAX:
             return False
         key = parked.queue
@@ -70,10 +73,11 @@ class LongPollTable:
         return True
 
     def notify(self, topic: str, queue_id: int, max_offset: int, units: bytes) -> None:
-        """Mark the waiting pulls that match a queue's new messages, so that `wake_notified` resumes them.
+        """Mark the waiting pulls that match a queue's new messages. A later call of `wake_notified` resumes them.
 
-        `units` holds the index entries of the new messages, which end at queue offset `max_offset`. The pulls cannot
-        resume yet, because the messages become readable only at the end of the Raft driver iteration.
+        `units` holds the ConsumeQueue entries of the new messages, which end at queue offset `max_offset`. The pulls
+        are not resumed here, because the messages are not readable until Raft has finished applying the current
+        entries.
         """
         key = (topic, queue_id)
         held = self._queues.pop(key, None)
@@ -96,7 +100,7 @@ class LongPollTable:
         self._put_back(key, keep)
 
     def wake_notified(self) -> None:
-        """Resume the pulls that `notify` marked. Those whose SQL92 filter matches no new message keep waiting."""
+        """Resume the pulls that `notify` marked. A pull keeps waiting if its SQL92 filter rejects all new messages."""
         if self._notified:
             notified, self._notified = self._notified, []
             for parked in notified:
@@ -107,7 +111,7 @@ class LongPollTable:
                     self._queues.setdefault(parked.queue, []).append(parked)
 
     def wake_all(self) -> None:
-        """Resume all waiting pulls, so that a newly elected leader checks their offsets."""
+        """Resume all waiting pulls. A newly elected leader calls this to validate their offsets again."""
         queues, self._queues = self._queues, {}
         for held in queues.values():
             for parked in held:

@@ -44,7 +44,7 @@ class ResetRequest:
     queue_id: int = -1
     """The only queue to reset, unless negative."""
     offset: int = -1
-    """The offset to move to instead of a time, unless negative."""
+    """An explicit offset to move to. If negative, `timestamp_ms` is used."""
 
 
 class Reset(NamedTuple):
@@ -53,19 +53,23 @@ class Reset(NamedTuple):
     offsets: dict[int, int]
     """The new offset of each queue."""
     is_stored: bool
-    """False if useServerSideResetOffset is off. The caller must then send the offsets to the consumers."""
+    """Whether the broker has stored the new offsets.
+
+    False if useServerSideResetOffset is off. The caller must then send the offsets to the consumers.
+    """
 
 
 class PendingResets:
-    """Tracks offset resets that running consumers have not seen yet, to redirect their next pull.
+    """Remembers offset resets until the running consumer's next pull, which is then redirected to the new offset.
 
-    Only the leader has this table, in memory. After a leader change, a connected consumer keeps its old position.
+    The table exists only in the leader's memory. If the leader changes before that pull, the consumer continues from
+    its old offset.
     """
 
     def __init__(self) -> None:
         self._offsets: dict[tuple[str, str, int], int] = {}
         self.count = 0
-        """Number of resets so far. A change invalidates the C extension's cache of validated pulls."""
+        """The number of resets so far. When the number changes, cached pulls must be validated again."""
 
     def __bool__(self) -> bool:
         return bool(self._offsets)
@@ -116,7 +120,7 @@ class OffsetService:
         self._jobs = jobs
         self.resets = PendingResets()
         self.pulled: dict[tuple[str, str, int], int] = {}
-        """The offset of the latest pull by (group, topic, queue id). It is cleared when it grows too large."""
+        """Maps (group, topic, queue id) to the offset of the latest pull. Cleared when it grows too large."""
         self.recreated = RecreatedTopics(state, clients, self.pulled)
         state.on_topics_changed.append(self._topics_changed)
         state.on_groups_changed.append(self._groups_changed)
@@ -141,10 +145,10 @@ class OffsetService:
     # --------------------------------------------------------------------------------------------------- committing
 
     def update(self, group: str, topic: str, queue_id: int, offset: int) -> bool:
-        """Buffer a consumer offset, to be written to the log within 200 ms. The queue must be valid.
+        """Buffer a consumer offset, to be written to the log within 200 ms. The caller must have validated the queue.
 
-        Returns False if the offset is ignored, because an offset reset is pending or the offset belongs to a deleted
-        topic of the same name.
+        Returns False and ignores the offset in two cases: the consumer has not yet seen an offset reset, or the offset
+        refers to a deleted topic of the same name.
         """
         if self.resets and self.resets.get(group, topic, queue_id) is not None:
             return False
@@ -157,9 +161,10 @@ class OffsetService:
     def commit(
         self, caller: Caller, group: str, topic: str, queue_id: int, offset: int, done: Callback[bool] | None
     ) -> None:
-        """Commit an offset. The result is True once it is replicated, or False if it was ignored (see `update`).
+        """Commit a consumer offset.
 
-        Without `done`, the offset is logged with the next periodic batch.
+        `done` receives True once the offset is replicated, or False if `update` ignores it as outdated. If `done` is
+        None, the offset is only buffered, and is written to the log with the next periodic batch.
         """
         state = self._state
         outcome: bool | Failure
@@ -192,10 +197,11 @@ class OffsetService:
         is_held: bool = False,
         zero_if_new: bool = True,
     ) -> None:
-        """Look up a group's committed offset, after committing any buffered update.
+        """Look up a group's committed offset in a queue. A buffered offset for the queue is committed first.
 
-        `is_held` means that the caller is already consuming the queue and will not seek to the result. A group without
-        an offset gets OFFSET_NOT_FOUND, or 0 if `zero_if_new` is set and the queue is new.
+        A group without an offset gets OFFSET_NOT_FOUND, or 0 if `zero_if_new` is set and the queue is new
+        (`is_new_queue`). Set `is_held` if the caller is already consuming the queue and will not seek to the result.
+        Otherwise the caller is assumed to continue from the result.
         """
         offsets = self._state.offsets
 
@@ -225,10 +231,11 @@ class OffsetService:
         return Failure(ErrorCode.OFFSET_NOT_FOUND, "Not found, V3_0_6_SNAPSHOT maybe this group consumer boot first")
 
     def resume_offset(self, group: str, topic: str, queue_id: int, low: int, high: int) -> int:
-        """Return where a consumer continues if its offset is beyond `high`, the end of the queue.
+        """Return the offset at which a consumer should continue after it has pulled beyond the end of the queue.
 
-        This is the group's committed offset if that is in range, as after a power failure that lost the log's tail.
-        Otherwise it is `low` for a recreated topic, and `high` for any other, as in RocketMQ.
+        `low` and `high` are the queue's minimum and maximum offset. The group's committed offset is preferred if it
+        lies between them, as it does when a power failure has lost the end of the log. Otherwise the result is `low` if
+        the topic was deleted and recreated, and `high` if not, as in RocketMQ.
         """
         offsets = self._state.offsets
         committed = offsets.query(group, topic, queue_id)
@@ -239,7 +246,7 @@ class OffsetService:
     def search(
         self, caller: Caller, topic: str, queue_id: int, timestamp_ms: int, boundary: str, done: Callback[int]
     ) -> None:
-        """Find the queue offset for a store time, as `search_by_time` defines it."""
+        """Find the queue offset for the store time `timestamp_ms`. See `search_by_time` for `boundary`."""
         self._with_store_times(
             caller,
             lambda known: done(search_by_time(self._queues, topic, queue_id, timestamp_ms, boundary, known)),
@@ -249,10 +256,11 @@ class OffsetService:
     def _with_store_times(
         self, caller: Caller, attempt: Callable[[dict[int, int]], None], done: Callback[_Result]
     ) -> None:
-        """Run a search by time, reading messages' store times from disk as needed.
+        """Run `attempt`, a search by time, and read the message store times that it needs from disk.
 
-        `attempt` receives the store times read so far, by log position. Whenever it raises NotCached, the missing time
-        is read and `attempt` is called again. `done` receives any failure.
+        `attempt` receives a dict from log position to store time. It raises NotCached when it needs a time that is
+        missing. That time is then read in the background, and `attempt` is called again. `done` is used here only to
+        report a failure.
         """
         try:
             attempt({})
@@ -331,10 +339,10 @@ class OffsetService:
         return config
 
     def _reset_target(self, request: ResetRequest, queue_id: int, found: dict[int, int], known: dict[int, int]) -> int:
-        """Return a queue's new consumer offset for a reset by time.
+        """Return the offset to which a reset by time moves one queue.
 
-        `found` caches the search results by queue id. `known` holds the store times already read from disk, by log
-        position. Raises NotCached if another store time must be read.
+        `found` caches this function's search results by queue id. `known` maps log positions to the store times already
+        read from disk. Raises NotCached if another store time must be read.
         """
         if request.timestamp_ms == -1:
             offset = self._queues.max_offset(request.topic, queue_id)
@@ -369,7 +377,7 @@ class OffsetService:
         self._state.proposer.propose_op(("offsets", rows), logged)
 
     def clone(self, caller: Caller, source: str, destination: str, topic: str, done: Done) -> None:
-        """Copy the offsets of one group to another, in one topic or, if `topic` is empty, in all."""
+        """Copy the offsets of group `source` in `topic` to group `destination`. An empty `topic` means all topics."""
         state = self._state
         problem = validate_group(destination)
         if problem is not None:
@@ -412,9 +420,10 @@ def is_new_queue(state: BrokerState, topic: str, queue_id: int) -> bool:
 
 
 def validate_queue(state: BrokerState, topic: str, queue_id: int) -> str | None:
-    """Return an error message if the topic has no such queue and no message was ever stored in it.
+    """Return an error message if the queue does not exist, else None.
 
-    RocketMQ accepts offsets and locks for any queue. Here that would let replicated tables grow without bound.
+    A queue beyond the topic's current queue count is still accepted if it has held messages. RocketMQ accepts offsets
+    and locks for any queue. Quorate does not, because clients could then make its replicated tables grow without bound.
     """
     config = state.topics.get_pending(topic)
     count = max(config.read_queue_nums, config.write_queue_nums) if config is not None else 0

@@ -38,7 +38,10 @@ COLD_MESSAGES_MAX: Final = 8
 COLD_BYTES_MAX: Final = 64 * 1024
 """Maximum bytes per pull for a consumer that is far behind."""
 RANGE_WORTH_ITS_OWN_WRITE: Final = 16_384
-"""Log ranges with a smaller average size are copied into one buffer, which is cheaper than separate writes."""
+"""If a response's pieces average fewer bytes than this, they are joined into one buffer before being sent.
+
+Copying small pieces is cheaper than writing each one to the socket.
+"""
 
 
 class PullRequest(Struct, gc=False):
@@ -84,14 +87,14 @@ class PullResult(Struct, gc=False):
     max_offset: int
     nbytes: int = 0
     parts: Sequence[Buffer] = ()
-    """The stored messages, concatenated. Empty if they are sent directly from the log; see `ZeroCopy`."""
+    """Buffers that hold the messages in their stored format. Empty for a zero-copy response, which uses `units`."""
     units: bytes = b""
-    """The ConsumeQueue units of the messages, if they are sent directly from the log."""
+    """For a zero-copy response, the ConsumeQueue entries that locate the messages in the log."""
     suggested_broker_id: int = 0
 
 
 class Scope(Enum):
-    """The setting that forbids a pull."""
+    """Says which kind of setting caused a pull to be rejected as FORBIDDEN."""
 
     BROKER = auto()
     GROUP = auto()
@@ -101,22 +104,25 @@ class Scope(Enum):
 
 @frozen
 class Forbidden(Failure):
-    """A FORBIDDEN failure that also names the setting behind it."""
+    """A pull was rejected as FORBIDDEN. `scope` says which kind of setting forbids it."""
 
     scope: Scope
 
 
 class ZeroCopy(Protocol):
-    """Optional protocol hooks that send a validated pull's messages directly from the log."""
+    """Hooks with which a protocol handler sends a pull's messages straight from the log, without copying them."""
 
     def send_next(self, request: PullRequest, messages_max: int) -> bool:
-        """Try to respond with the next messages, unfiltered. If this returns True, the pull's callback is skipped."""
+        """Try to send the response to a pull that has no filter.
+
+        Return True if the response was sent. The pull service then does not call the pull's `done` callback.
+        """
 
     def map(self, units: bytes, is_hot: bool) -> int | None:
-        """Memory-map the messages that the index entries `units` point to, replacing any earlier mapping.
+        """Memory-map the messages that the ConsumeQueue entries `units` point to, replacing any earlier mapping.
 
-        `is_hot` means that the messages are recent enough to be in the page cache. Returns their total size in bytes,
-        or None if they cannot be mapped.
+        Return the messages' total size in bytes, or None if they cannot be mapped. `is_hot` means that the messages are
+        recent enough to be in the page cache.
         """
 
     def can_defer(self, nbytes: int) -> bool:
@@ -168,7 +174,10 @@ class PullService:
     def fetch(
         self, caller: Caller, request: PullRequest, done: Callback[PullResult], zero_copy: ZeroCopy | None = None
     ) -> None:
-        """Pull messages. The service may modify `request`. A waiting pull is dropped if its caller disconnects."""
+        """Serve a pull, and pass the result to `done`. This may modify `request`.
+
+        If the caller disconnects while the pull waits for messages, `done` is never called.
+        """
         pull = _Pull(caller, request, done, zero_copy)
         failure = self._validate(pull)
         if failure is not None:
@@ -182,7 +191,10 @@ class PullService:
     # --------------------------------------------------------------------------------------------------- validation
 
     def _validate(self, pull: _Pull) -> Failure | None:
-        """Run RocketMQ's checks in its order, and resolve the filter into `pull.sql92` or `request.expression`."""
+        """Validate the pull, with the same order of checks as RocketMQ, and determine its filter.
+
+        An SQL92 filter is stored in `pull.sql92`, and a tag filter in `pull.request.expression`.
+        """
         request, settings = pull.request, self._settings
         pull.sql92 = None
         if not self._log.is_serving:
@@ -252,7 +264,7 @@ class PullService:
     # ------------------------------------------------------------------------------------- offsets and long polling
 
     def _attempt(self, pull: _Pull) -> None:
-        """Compare the pull's offset with the queue's range, and then read, wait or redirect the consumer."""
+        """Serve a validated pull: read messages, wait for new ones, or tell the consumer to use another offset."""
         request, offsets = pull.request, self._offsets
         group, topic, queue_id, offset = request.group, request.topic, request.queue_id, request.offset
         low, high = pull.low, pull.high = self._queues.offsets_of(topic, queue_id)
@@ -288,7 +300,7 @@ class PullService:
             pull.done(self._empty(pull, PullStatus.MOVED, "OFFSET_OVERFLOW_BADLY", resume))
 
     def _wait(self, pull: _Pull, reason: str) -> None:
-        """Park the pull until a message arrives, or complete it empty if it cannot wait."""
+        """Make the pull wait for a new message. If it may not wait, complete it with an empty result."""
         request = pull.request
         wait_ms, request.wait_ms = request.wait_ms, None  # a pull waits only once
         if wait_ms is not None and not self._settings.long_polling_enable:
@@ -306,7 +318,7 @@ class PullService:
         pull.done(self._empty(pull, PullStatus.NOTHING_NEW, reason, request.offset))
 
     def _resume(self, pull: _Pull) -> None:
-        """Run a parked pull again, because a message has arrived or its wait has expired."""
+        """Run a waiting pull again, because a message has arrived or its wait has expired."""
         try:
             failure = self._validate(pull)
             if failure is None:
@@ -363,9 +375,9 @@ class PullService:
     def _select(
         self, pull: _Pull, units: bytes, codes: frozenset[int] | None, messages_max: int, bytes_max: int
     ) -> tuple[bytes, int, int]:
-        """Select the messages whose tag hash is in `codes`, up to the limits. If `codes` is None, all match.
+        """Select the messages for a pull by tag hash. `codes` holds the accepted hashes, or is None for all.
 
-        `units` holds the first index entries to scan, and more are read as needed. Returns (selected index entries,
+        `units` holds the first ConsumeQueue entries to scan, and more are read as needed. Returns (selected entries,
         total size of their messages, next offset to pull).
         """
         request = pull.request
@@ -398,7 +410,10 @@ class PullService:
         return None if data is None else [data]
 
     def _is_far_behind(self, position: int) -> bool:
-        """Return whether the log after `position` exceeds 40 % of the host's memory (RocketMQ's rule for cold data)."""
+        """Return whether a consumer that reads at log `position` is so far behind that it probably reads from disk.
+
+        As in RocketMQ, this is assumed once the rest of the log is larger than 40 % of the host's memory.
+        """
         return self._log.end_position - position > self._memory_reach
 
     # ------------------------------------------------------------------------------------------------ SQL92 filters
@@ -412,7 +427,10 @@ class PullService:
             self._read_later(pull, partial(self._scan_cold, pull, scan))
 
     def _start_scan(self, request: PullRequest, sql92: Filter, messages_max: int, bytes_max: int) -> PropertyScan:
-        """Start a scan at the pull's offset, where there must be a message. Raises UnitsLost."""
+        """Start an SQL92 filter scan at the pull's offset. A message must exist at that offset.
+
+        Raises UnitsLost if the queue's index cannot be read.
+        """
         units = self._queues.units(request.topic, request.queue_id, request.offset, units_scanned(sql92))
         if self._is_far_behind(UNIT.unpack_from(units)[0]):
             messages_max, bytes_max = min(messages_max, COLD_MESSAGES_MAX), COLD_BYTES_MAX
@@ -420,7 +438,10 @@ class PullService:
         return PropertyScan(sql92, units, request.offset, messages_max, bytes_max, segment_bytes)
 
     def _has_match(self, request: PullRequest, sql92: Filter, parked: Parked) -> bool:
-        """Return whether a waiting pull should resume. Advances the pull's offset past messages that fail `sql92`."""
+        """Return whether a waiting pull should resume, because a new message may match its filter `sql92`.
+
+        As a side effect, the pull's offset advances past the messages that do not match.
+        """
         low, high = self._queues.offsets_of(request.topic, request.queue_id)
         if not low <= request.offset < high:
             return True
@@ -479,7 +500,10 @@ class PullService:
         return PullResult(PullStatus.FOUND, "FOUND", next_offset, pull.low, pull.high, nbytes, parts, units, suggested)
 
     def _suggested_broker_id(self, request: PullRequest, next_offset: int) -> int:
-        """Return the node for the next pull: a follower if the consumer is far behind, and otherwise the leader (0)."""
+        """Return the broker id that the consumer should pull from next.
+
+        This is 0 (the leader), unless the consumer is far behind and should read from a follower.
+        """
         units = self._queues.units(request.topic, request.queue_id, next_offset, 1)
         if not units or not self._is_far_behind(int.from_bytes(units[:8])):
             return 0
@@ -498,7 +522,10 @@ class PullService:
         return PullResult(status, reason, next_offset, pull.low, pull.high)
 
     def _unreadable(self, pull: _Pull) -> PullResult | Failure:
-        """Return the result of a pull whose read failed: skip ahead if retention removed the messages, else fail."""
+        """Return the result of a pull whose messages could not be read.
+
+        If retention has removed the messages, the consumer is told to skip them. Otherwise the result is a failure.
+        """
         request = pull.request
         low = self._queues.min_offset(request.topic, request.queue_id) if self._log.is_serving else 0
         if low <= request.offset:
@@ -515,7 +542,10 @@ def _forbidden(scope: Scope, message: str) -> Forbidden:
 
 
 def _invalid_filter(subscription: Subscription, client_version: int) -> Failure | None:
-    """Return a failure if the group's SQL92 filter is invalid or older than the client's version."""
+    """Return a failure if the group has no valid SQL92 filter that is at least as new as `client_version`.
+
+    Returns None if there is such a filter, or if the subscription does not use SQL92.
+    """
     if subscription.expression_type != SQL92:
         return None
     if subscription.valid_expression is None:
@@ -528,10 +558,10 @@ def _invalid_filter(subscription: Subscription, client_version: int) -> Failure 
 def _gather(
     read: Callable[[int, int], Buffer | None], ranges: Ranges, total: int, span_max: int
 ) -> Sequence[Buffer] | None:
-    """Read the (position, size) `ranges` of the log, `total` bytes in all. Return None if `read` cannot supply them.
+    """Read the (position, size) `ranges` of the log, which hold `total` bytes. Return None if `read` fails.
 
-    Ranges that lie within `span_max` bytes are fetched with one read, including the unrelated bytes between them. Each
-    read costs as much as copying 16 KiB, so fewer and longer reads are cheaper.
+    Ranges that together span at most `span_max` bytes are fetched with one read, including the unrelated bytes between
+    them. This is cheaper than separate reads, each of which costs as much as copying 16 KiB.
     """
     if len(ranges) == 1:
         only = read(*ranges[0])

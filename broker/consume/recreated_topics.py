@@ -1,19 +1,19 @@
 """Detects consumers that were running while their topic was deleted and recreated.
 
-Such consumers keep pulling at their old offset, and would skip messages of the new queue. So they are redirected once
-to the start of the queue, and their commits are ignored until then. A consumer that queries its offset after the
-recreation needs no redirect.
+Such a consumer keeps pulling at its old offset, and would skip messages of the new queue. The broker therefore
+redirects it once to the start of the queue, and ignores its offset commits until then. A consumer that queries its
+offset after the recreation needs no redirect.
 
-A group is detected in one of three ways:
+A consumer group is assumed to have an old offset in these cases:
 
-- It had committed an offset in the deleted topic. The log records this (`broker/state/offsets.py`).
-- It is a push group and has not queried its offset since the recreation. Push consumers query before their first pull,
-  and the log records that query.
-- It pulled from this node before the deletion. This covers groups that store their own offsets, such as broadcasting
-  groups.
+- The group had committed an offset in the deleted topic. The log records this (`broker/state/offsets.py`).
+- The group uses push consumers and has not queried its offset since the recreation. A newly started push consumer
+  always queries its offset before its first pull, and the log records that query.
+- The group pulled from this node before the deletion. This covers groups that store their own offsets, such as
+  broadcasting groups.
 
-A partitioned follower does not learn of the deletion. A consumer that reaches only that follower gets the old messages,
-and may miss as many new ones.
+A follower that is cut off from the leader does not learn of the deletion. A consumer that reaches only that follower
+gets the old messages, and may later skip the same number of new messages.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from broker.state.machine import BrokerState
 
 PULLED_MAX: Final = 10_000
-"""Maximum remembered (group, queue) pairs that were pulled before their topic was deleted."""
+"""Maximum number of (group, topic, queue id) keys remembered for groups that were pulling from a deleted topic."""
 POSITIONED_MAX: Final = 100_000
 
 Key = tuple[str, str, int]
@@ -35,7 +35,10 @@ Key = tuple[str, str, int]
 
 
 class RecreatedTopics:
-    """Tracks the consumers of recreated topics on this node. A restart loses this state and may cause duplicates."""
+    """Tracks which consumers still use an offset from before their topic was deleted and recreated.
+
+    This node's part of the state is kept in memory, so a restart may cause duplicate deliveries.
+    """
 
     def __init__(self, state: BrokerState, clients: ClientTable, pull_offsets: dict[Key, int]) -> None:
         self._offsets = state.offsets
@@ -45,7 +48,10 @@ class RecreatedTopics:
         self._pull_offsets = pull_offsets
         self._pulled: dict[Key, None] = {}
         self._positioned: dict[tuple[Key, str], None] = {}
-        """The consumers whose offset is valid for the recreated queue, as (queue, `_owner` result)."""
+        """The consumers whose offset is known to be valid for the recreated topic.
+
+        Each key is ((group, topic, queue id), owner), where the owner is the result of `_owner`.
+        """
         state.on_topics_changed.append(self._topics_changed)
 
     def __bool__(self) -> bool:
@@ -64,7 +70,11 @@ class RecreatedTopics:
                 self._pulled[key] = None
 
     def _owner(self, group: str, caller: Caller) -> str:
-        """Return who owns the offset: the client's id or address in a broadcasting group, else "" (the group)."""
+        """Return a string that identifies whose offset `caller` uses.
+
+        In a broadcasting group each client has its own offset, so this is the client's id or address. In other groups
+        the offset is shared, and the result is "".
+        """
         connected = self._clients.consumer_group(group)
         if connected is None or connected.message_model != "BROADCASTING":
             return ""
@@ -83,7 +93,7 @@ class RecreatedTopics:
         return not owner and self._has_never_asked(key)
 
     def _has_never_asked(self, key: Key) -> bool:
-        """Return whether a push group has not queried its offset since the topic was recreated."""
+        """Return whether a group of push consumers has yet to query its offset since the topic was recreated."""
         group, topic, _ = key
         return self._offsets.was_recreated(topic) and self._asks_first(group) and not self._offsets.has_begun(*key)
 
@@ -108,7 +118,8 @@ class RecreatedTopics:
     def asked(self, group: str, topic: str, queue_id: int, caller: Caller) -> None:
         """Record that `caller` has queried the group's offset in this queue.
 
-        If the caller may be a consumer, its offset counts as valid for the recreated queue from now on.
+        A consumer continues from the result of such a query, so it needs no redirect even if the topic was recreated.
+        Queries from clients that are known not to be members of the group are ignored.
         """
         connected = self._clients.consumer_group(group)
         if connected is None or caller in connected.members or caller.is_forwarded:
@@ -121,7 +132,7 @@ class RecreatedTopics:
         return config is not None and 0 <= queue_id < config.read_queue_nums
 
     def move(self, group: str, topic: str, queue_id: int, caller: Caller, offset: int) -> None:
-        """Record that the consumer is being redirected to `offset`."""
+        """Record that the consumer has been redirected to `offset` in the recreated queue, so it is redirected once."""
         key = group, topic, queue_id
         if self._offsets.is_former(*key) or self._has_never_asked(key):
             # Logging the offset also informs the next leader.
@@ -129,9 +140,9 @@ class RecreatedTopics:
         self._mark_positioned(group, topic, queue_id, caller)
 
     def is_stale(self, group: str, topic: str, queue_id: int, offset: int) -> bool:
-        """Return whether a committed offset is left over from a deleted topic of the same name.
+        """Return whether the `offset` that a consumer commits belongs to a deleted topic of the same name.
 
-        An offset beyond the end of a recreated queue is always stale.
+        This is always assumed if the topic was recreated and `offset` is beyond the end of the queue.
         """
         is_beyond = self._offsets.was_recreated(topic) and offset > self._state.queues.max_offset(topic, queue_id)
         return is_beyond or self._is_former((group, topic, queue_id), "")

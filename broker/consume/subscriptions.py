@@ -15,7 +15,7 @@ SQL92: Final = "SQL92"
 ALL: Final = "*"
 
 JAVA_BLANKS: Final = "".join(map(chr, range(33)))
-"""The characters that Java's `trim` removes. Python's `strip` also removes spaces of other scripts."""
+"""The characters that Java's `String.trim` removes. Python's `strip` would also remove Unicode whitespace."""
 _CACHE_MAX: Final = 4_096
 _cache: dict[str, frozenset[int] | None] = {}
 
@@ -33,7 +33,10 @@ def split_tags(expression: str | None) -> list[str]:
 
 
 def tag_hashes(expression: str | None) -> frozenset[int] | None:
-    """Return the low 32 bits of the hashes of an expression's tags, or None if it matches everything. Cached."""
+    """Return the set of tag hashes (low 32 bits) that a tag expression accepts, or None if it accepts all messages.
+
+    Results are cached.
+    """
     if not expression or expression == ALL:
         return None
     try:
@@ -67,8 +70,10 @@ class Subscription:
     def of(
         cls, topic: str, expression: str | None, version: int, expression_type: str | None, class_filter: bool = False
     ) -> Subscription:
-        """Build a subscription from a heartbeat. Tags are parsed from the expression; the client's tag sets are
-        ignored."""
+        """Build a subscription from the fields of a heartbeat.
+
+        The tags are parsed from `expression`. The parsed tags that clients also send are ignored.
+        """
         kind = expression_type or TAG
         text = expression if expression else ALL
         tags = tuple(split_tags(text)) if kind == TAG else ()

@@ -44,14 +44,20 @@ class Lag(NamedTuple):
 
 
 def metrics_page(broker: BrokerContext, lags: Iterable[Lag] | None = None) -> bytes:
-    """Render all metrics as text. If `lags` is not given, it is computed here, which takes microseconds per queue."""
+    """Render all metrics in Prometheus text format.
+
+    `lags` holds precomputed consumer lags. Without it they are computed here, which takes microseconds per queue.
+    """
     registry = CollectorRegistry(auto_describe=False)
     registry.register(_Collector(broker, _lags(broker) if lags is None else lags))
     return generate_latest(registry)
 
 
 async def metrics_page_in_steps(broker: BrokerContext) -> bytes:
-    """Render all metrics, yielding to other tasks because computing the lag of thousands of groups takes seconds."""
+    """Render all metrics without blocking the event loop for long.
+
+    Computing the lag of thousands of groups takes seconds, so other tasks are allowed to run in between.
+    """
     lags: list[Lag] = []
     queues = 0
     for lag in _lags(broker):
@@ -203,9 +209,9 @@ def _position_families(statistics: GroupStatistics, labels: Mapping[str, str]) -
 def _one_of(
     name: str, text: str, labels: Mapping[str, str], label: str, values: list[str], current: str
 ) -> Iterator[Any]:
-    """Yield a gauge for an enum, with one series for each of `values`. Only the series of `current` is 1.
+    """Yield a gauge that represents an enum: one series for each of `values`, set to 1 for `current` and else to 0.
 
-    `text` is the metric's help text, and `label` is the name of the label that holds the value.
+    `label` names the label that distinguishes the series. `text` is the metric's help text.
     """
     family = GaugeMetricFamily(name, text, labels=[*labels, label])
     for value in values:

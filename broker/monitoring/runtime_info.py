@@ -85,8 +85,8 @@ def _storage(broker: BrokerContext) -> dict[str, str]:
 def _earliest_ms(broker: BrokerContext) -> int:
     """Return the store time of the oldest message, or -1 if there is none.
 
-    Only a sample of the topics is checked, because each check may open a file. After the log is trimmed, the previous
-    result is returned until all queues have updated their minimum offsets.
+    Only a sample of the topics is checked, because each check may open a file. After retention has deleted old
+    messages, the queues take a while to update their minimum offsets. Meanwhile the previous result is returned.
     """
     queues = broker.state.queues
     if queues.all_settled_to < queues.trimmed_to and broker.earliest_ms >= 0:
@@ -102,7 +102,7 @@ def _earliest_ms(broker: BrokerContext) -> int:
 
 
 def _thread_pools() -> dict[str, str]:
-    """Return the keys of RocketMQ's thread pools. Quorate has no such pools, so their queues are reported as empty."""
+    """Return the runtime information about RocketMQ's thread pools. Quorate has none, so they are reported as idle."""
     table: dict[str, str] = {}
     capacities = {"send": 10_000, "pull": 100_000, "litePull": 100_000, "query": 20_000, "ack": 100_000}
     for name, capacity in capacities.items():

@@ -22,12 +22,18 @@ BROKER_GET_NUMS: Final = "BROKER_GET_NUMS"
 
 SAMPLE_FIELDS: Final = 4
 COUNTED_WITH: Final = {TOPIC_PUT_SIZE: TOPIC_PUT_NUMS, GROUP_GET_SIZE: GROUP_GET_NUMS}
-"""Maps each byte statistic to its message-count statistic. The two share one `Item`."""
+"""Maps the name of each statistic that counts bytes to the name of the matching statistic that counts messages.
+
+Both statistics are stored in the same `Item`.
+"""
 ITEM_SAMPLE_S: Final = 10
 SAMPLED_AT_ONCE: Final = 2_000
 """Maximum number of statistics keys sampled per call, to avoid blocking the event loop."""
 ITEMS_MAX: Final = 100_000
-"""Maximum keys per statistic. Further keys are not counted, because clients choose the names."""
+"""Maximum number of keys (such as topic names) per statistic. Further keys are not counted.
+
+Clients choose these names, so their number would otherwise be unbounded.
+"""
 
 _DAY_MS: Final = 86_400_000
 
@@ -49,8 +55,8 @@ def _samples() -> array[float]:
 class Item:
     """The counters of one key (such as a topic) and their past samples.
 
-    A sample is four consecutive numbers in an array: time, total, calls and bytes. With thousands of topics, one object
-    per sample would take most of a broker's memory.
+    Samples are stored in flat arrays, as four consecutive numbers each: time, total, calls and bytes. With thousands of
+    topics, one Python object per sample would take most of a broker's memory.
     """
 
     value: int = 0
@@ -64,7 +70,7 @@ class Item:
 def _add_sample(samples: array[float], entry: tuple[float, int, int, int], interval_s: int, kept: int) -> None:
     """Append the sample `entry` (time, total, calls, bytes), and keep only the last `kept` samples.
 
-    An empty array first gets a zero sample, dated `interval_s` earlier, as its baseline.
+    If `samples` is empty, an all-zero sample from `interval_s` earlier is added first, so that a rate can be computed.
     """
     if not samples:
         samples.extend((entry[0] - interval_s, 0, 0, 0))
@@ -73,7 +79,10 @@ def _add_sample(samples: array[float], entry: tuple[float, int, int, int], inter
 
 
 def _summarize(samples: array[float], total_at: int, newest: array[float] | None = None) -> Snapshot:
-    """Return the sum, rate and average over `samples`. `total_at` is the index of the sample field to sum."""
+    """Return the sum, rate and average of a counter between its first and last sample.
+
+    `total_at` is the counter's index within a sample. If `newest` is given, it is used as the last sample.
+    """
     if not samples:
         return Snapshot()
     first, last = samples[:SAMPLE_FIELDS], newest or samples[-SAMPLE_FIELDS:]
@@ -139,15 +148,15 @@ class BrokerStats:
         self.get_this_morning = self.get_yesterday_morning = 0
         self._next_item_sample = float("-inf")
         self._unsampled: list[Item] = []
-        """Items that have not been sampled yet in the current round."""
+        """The counters that still await their 10-second sample. `sample` spreads this work over several calls."""
         self._is_hourly = self._is_daily = False
-        """Whether the current round also takes the samples for the hour and day statistics."""
+        """Whether the counters in `_unsampled` are also due to be sampled for the hour and the day statistics."""
         self._item_samples = 0
 
     # -------------------------------------------------------------------------------------------------------- counting
 
     def count_put(self, topic: str, messages: int, nbytes: int) -> None:
-        """Count one batch of messages stored in `topic`."""
+        """Count `messages` messages, of `nbytes` bytes in total, as stored in `topic`."""
         self.put.total += messages
         self.put_bytes += nbytes
         self._broker_put.value += messages
@@ -255,7 +264,7 @@ class BrokerStats:
         return _summarize(item.minute, total_at).tps if item is not None else 0.0
 
     def _find(self, name: str, key: str) -> tuple[Item | None, int]:
-        """Return the `Item` for a statistic and key, and the index of the sample field that holds the statistic."""
+        """Return the `Item` that counts statistic `name` for `key`, and the index of that counter in its samples."""
         counted_with = COUNTED_WITH.get(name)
         return self._items.get(counted_with or name, {}).get(key), 3 if counted_with else 1
 

@@ -24,7 +24,7 @@ class Receipt(NamedTuple):
 
 
 class BatchReceipt(NamedTuple):
-    """Identifies several messages of one pop. Bit N of `bits` stands for queue offset `key.start + N`."""
+    """Identifies several messages of one pop. Bit N of the bitmap `bits` selects queue offset `key.start + N`."""
 
     key: BatchKey
     bits: int
@@ -35,9 +35,9 @@ class Renewal(NamedTuple):
     """The result of changing a message's invisible time."""
 
     receipt: Receipt
-    """Replaces the message's earlier receipt."""
+    """The receipt that the consumer must use for this message from now on."""
     invisible_ms: int
-    """The invisible time, counted from `receipt.key.pop_ms`."""
+    """How long the message stays invisible, counted from the pop time in the new receipt."""
 
 
 class AckService:
@@ -50,10 +50,10 @@ class AckService:
         self._clock = state.env.clock
 
     def ack(self, caller: Caller, receipt: Receipt, done: Done) -> None:
-        """Acknowledge one message.
+        """Acknowledge one popped message.
 
-        The acknowledgement is always written to the log, even for an unknown message: this node may have lost
-        leadership without noticing, and missed the pop.
+        The acknowledgement is written to the log even if this node does not know the message. This node may have lost
+        leadership without noticing, and the new leader may have delivered the message.
         """
         key, offset, is_ordered = receipt
         failure = self._validate(caller, key, offset)
@@ -89,10 +89,10 @@ class AckService:
     def _log(
         self, closed: Sequence[Closed], ordered: list[tuple[Any, ...]], queues: list[QueueKey], done: Done
     ) -> None:
-        """Write acknowledgements to the log, then wake the ordered pops that wait for `queues`.
+        """Write acknowledgements to the log, then retry the ordered pops that wait for the given `queues`.
 
-        `closed` holds the acknowledgements of unordered pops, and `ordered` the log operations for those of ordered
-        pops.
+        `closed` acknowledges messages of unordered pops, as (batch key, bitmap of messages). `ordered` holds the log
+        operations that acknowledge messages of ordered pops.
         """
 
         def logged(failure: Failure | None) -> None:
@@ -105,10 +105,12 @@ class AckService:
     def change_invisible_time(
         self, caller: Caller, receipt: Receipt, invisible_ms: int, done: Callback[Renewal], *, suspend: bool = False
     ) -> None:
-        """Make an unacknowledged message visible again `invisible_ms` from now. The result holds its new receipt.
+        """Keep an unacknowledged message invisible for `invisible_ms` from now. `done` receives its new receipt.
 
-        With `suspend` and a time of 0, the redelivery does not count as an attempt. A rejection bypasses the Raft log,
-        so confirm this node's leadership before calling.
+        If `suspend` is set and `invisible_ms` is 0, the redelivery does not count against the message's retry limit.
+
+        The caller must first confirm that this node is still the leader, because a rejection is based on local state
+        alone.
         """
         key, offset, is_ordered = receipt
         logged_ms = RELEASED_MS if suspend and invisible_ms == 0 else invisible_ms
@@ -133,7 +135,10 @@ class AckService:
             )
 
     def _renew_ordered(self, receipt: Receipt, invisible_ms: int, done: Callback[Renewal]) -> None:
-        """Change the invisible time of a message from an ordered pop. Pops skip the queue until the change commits."""
+        """Change the invisible time of a message from an ordered pop.
+
+        Until the change is committed, no pop takes messages from that queue.
+        """
         key = receipt.key
         queue, renewing = key[:3], self._batcher.renewing
         # An ordered message keeps its pop time, so the new invisible time is counted from there.

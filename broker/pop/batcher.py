@@ -1,7 +1,7 @@
-"""Batches the pops and acknowledgements of one Raft driver iteration into one log entry.
+"""Combines the pops and acknowledgements that arrive together into one Raft log entry.
 
-The batcher's view of the POP state includes uncommitted changes. This prevents two pops from taking the same message,
-and prevents the redelivery of a message whose acknowledgement is not committed yet.
+Queries to the batcher already reflect changes that are not committed yet. This prevents two pops from taking the same
+message. It also prevents the redelivery of a message whose acknowledgement is still being replicated.
 """
 
 from __future__ import annotations
@@ -19,16 +19,19 @@ if TYPE_CHECKING:
     from broker.state.machine import BrokerState
 
 ROWS_PER_ENTRY: Final = 2_048
-"""Maximum POP changes per log entry, which keeps the entry below 2 MB."""
+"""Maximum number of pops and acknowledgements per log entry, which keeps the entry below 2 MB."""
 REPEATED_MS: Final = 5_000
-"""Clients stop retrying a request within this time."""
+"""How long a client may keep retrying a request, and so how long the broker must recognize a retry."""
 POPS_SINCE: Final = 3
 """The first peer protocol version whose nodes can apply POP operations."""
 
 Opened = tuple[BatchKey, Batch, int]
-"""A newly popped batch: (key, batch, the group's next queue offset or NO_OFFSET)."""
+"""The messages that a pop has just taken from one queue: (batch key, batch, next offset).
+
+The next offset is where the group's next pop starts, or NO_OFFSET to leave the group's offset unchanged.
+"""
 Closed = tuple[BatchKey, int]
-"""A batch's key, and the bitmap of its messages that are no longer in flight."""
+"""Popped messages that are finished, for example acknowledged: (key of their batch, bitmap of the messages)."""
 
 
 class _Request(NamedTuple):
@@ -39,7 +42,10 @@ class _Request(NamedTuple):
 
 
 class PopBatcher:
-    """Collects pops and acknowledgements on the leader. Its queries include uncommitted changes."""
+    """Combines pops and acknowledgements into log entries on the leader.
+
+    Its query methods already reflect the changes that are not committed yet.
+    """
 
     def __init__(self, state: BrokerState) -> None:
         self._state = state
@@ -50,9 +56,15 @@ class PopBatcher:
         self._opening: dict[BatchKey, int] = {}
         self._closing: dict[BatchKey, int] = {}
         self.held: set[QueueKey] = set()
-        """Queues that pops must skip while a filter scan reads the disk or an ordered pop awaits its commit."""
+        """Queues that pops must skip for now, because an earlier pop is still using them.
+
+        That pop is either reading from disk to evaluate its filter, or is an ordered pop that is not committed yet.
+        """
         self.renewing: Counter[QueueKey] = Counter()
-        """Number of uncommitted invisible-time changes per ordered queue. Pops skip these queues."""
+        """For each queue with ordered consumption, the number of invisible-time changes that are not committed yet.
+
+        Pops skip a queue while it is listed here.
+        """
 
     # ------------------------------------------------------------------------------------------------------ reading
 
@@ -80,11 +92,18 @@ class PopBatcher:
         return max(0, self._state.queues.max_offset(topic, queue_id) - next_offset)
 
     def in_flight(self, key: BatchKey) -> int:
-        """Return the bitmap of a batch's in-flight messages, excluding those with a pending acknowledgement."""
+        """Return the bitmap of the messages in a popped batch that are still unacknowledged.
+
+        An acknowledgement counts even if it is not committed yet.
+        """
         return self._table.in_flight_bits(key) & ~self._closing.get(key, 0)
 
     def renewed_pop_ms(self, key: BatchKey, offset: int) -> int | None:
-        """Return the pop time in this message's new receipt if its invisible time was changed recently, else None."""
+        """Detect a retried request to change the invisible time of the message at `offset`.
+
+        Such a change gives the message a new receipt with a new pop time. Return that pop time if the change was made
+        in the last few seconds, else None.
+        """
         where = *key[:3], offset
         staged_soon = (own for own, count in self._opening.items() if count == 1 and own[:4] == where)
         since_ms = self._state.env.clock.wall_ms() - REPEATED_MS
@@ -92,7 +111,7 @@ class PopBatcher:
         return max((pop_ms for pop_ms in found if pop_ms > since_ms), default=None)
 
     def capacity(self, group: str) -> int:
-        """Return how many more messages the group may have in flight."""
+        """Return how many more messages the group may pop before a limit on unacknowledged messages is reached."""
         config = self._state.config
         table = self._table
         opening = table.opening + sum(self._opening.values())
@@ -102,9 +121,11 @@ class PopBatcher:
         )
 
     def pop_ms(self, queues: Sequence[tuple[QueueKey, int]]) -> int:
-        """Return the pop time for new batches: the wall time in ms, increased until every batch key is unique.
+        """Return the timestamp, in milliseconds, for a new pop.
 
-        `queues` holds the queue and first offset of each new batch.
+        `queues` holds (queue, first offset) for each queue that the pop takes messages from. Together with the
+        timestamp, each pair forms a `BatchKey`. The result is the wall time, increased if necessary to make those keys
+        unique.
         """
         now = self._state.env.clock.wall_ms()
         while any(self._is_known(BatchKey(*queue, start, now)) for queue, start in queues):
@@ -124,10 +145,10 @@ class PopBatcher:
         *,
         ordered: Sequence[tuple[Any, ...]] = (),
     ) -> None:
-        """Add changes to the next log entry, and call `done` once that entry is committed.
+        """Add pops and acknowledgements to the next log entry, and call `done` once that entry is committed.
 
-        `opened` holds newly popped batches. `closed` holds the messages that are no longer in flight, as (batch key,
-        bitmap). `ordered` holds the log operations of ordered pops.
+        `opened` holds the newly popped messages. `closed` holds the finished messages, such as acknowledged ones, as
+        (batch key, bitmap). `ordered` holds ready-made log operations for ordered consumption.
         """
         for key, batch, next_offset in opened:
             self._opening[key] = batch.bits.bit_count()
@@ -176,9 +197,10 @@ class PopBatcher:
         return kept
 
     def _rewind_offsets(self, requests: list[_Request]) -> None:
-        """Rewind buffered consumer offsets to the first message of each rejected pop.
+        """Move consumer offsets back after the pops in `requests` have failed, so that their messages are popped again.
 
-        A later filtered pop may have advanced the offset past those messages, which would then never be delivered.
+        Meanwhile a later pop with a filter may have advanced the group's uncommitted offset past those messages.
+        Without the rewind they would never be delivered.
         """
         offsets = self._state.offsets
         for request in requests:

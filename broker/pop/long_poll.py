@@ -1,6 +1,7 @@
 """Long polling for pops, keyed by consumer group, topic and queue.
 
-A message goes to only one client, so waiting pops are retried oldest first until one finds nothing.
+When messages arrive, the waiting pops are retried, oldest first. Each message goes to only one client, so retrying
+stops at the first pop that finds nothing.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ WaitKey = tuple[str, str, int]
 
 @define(eq=False)
 class Waiting:
-    """A parked pop or notification request."""
+    """A pop or NOTIFICATION request that waits for messages."""
 
     caller: Caller
     deadline: float
@@ -40,7 +41,7 @@ class Waiting:
 
 @define(eq=False)
 class _WaitQueue:
-    """The requests with the same key, oldest first."""
+    """The requests that wait for the same (group, topic, queue id), oldest first."""
 
     topics: tuple[str, ...]
     """The topics whose new messages wake these requests: the topic itself and its retry topics."""
@@ -48,7 +49,7 @@ class _WaitQueue:
 
 
 class PopWaits:
-    """Holds the parked pops of a node, and retries them when messages become available."""
+    """Holds the pops that wait for messages on this node, and retries them when messages become available."""
 
     def __init__(self, state: BrokerState) -> None:
         self._state = state
@@ -57,7 +58,7 @@ class PopWaits:
         self._woken: dict[WaitKey, None] = {}
         self._count = 0
         self._timers: dict[tuple[str, str, int], float] = {}
-        """For each queue blocked by an ordered pop, the time at which the block expires."""
+        """For each queue that is blocked by unacknowledged ordered messages, the time at which to retry its pops."""
 
     def __len__(self) -> int:
         return self._count
@@ -67,7 +68,7 @@ class PopWaits:
         return len(waiters.waiting) if waiters is not None else 0
 
     def park(self, key: WaitKey, topics: tuple[str, ...], waiting: Waiting) -> bool:
-        """Park a request until one of the topics has messages. Return False if a limit is reached."""
+        """Hold a request until one of `topics` has messages. Return False if too many requests are waiting."""
         waiters = self._by_key.get(key)
         if self._count >= WAITING_MAX or (waiters is not None and len(waiters.waiting) >= WAITING_PER_QUEUE):
             return False
@@ -89,13 +90,16 @@ class PopWaits:
                     self._schedule(key)
 
     def wake(self, group: str, topic: str, queue_id: int) -> None:
-        """Retry the group's pops that wait for this queue, at the end of the Raft driver iteration."""
+        """Schedule a retry of the group's pops that wait for this queue.
+
+        The retry runs once Raft has finished its current batch of work, such as applying committed entries.
+        """
         for key in ((group, topic, queue_id), (group, topic, ANY_QUEUE)):
             if key in self._by_key:
                 self._schedule(key)
 
     def wake_at(self, opens_at: float, group: str, topic: str, queue_id: int) -> None:
-        """Schedule a `wake` for the monotonic time `opens_at`."""
+        """Retry the group's pops that wait for this queue at the monotonic time `opens_at`."""
         key = group, topic, queue_id
         self._timers[key] = min(opens_at, self._timers.get(key, opens_at))
 
@@ -154,7 +158,10 @@ class PopWaits:
         self._end_if(list(self._by_key), lambda each: each.deadline <= now or each.caller.is_closed)
 
     def end_of(self, group: str, caller: Caller | None = None) -> None:
-        """Give an empty result to a group's waiting requests, or only to those of `caller`."""
+        """Complete a group's waiting requests with an empty result.
+
+        If `caller` is given, only the requests of that client are completed.
+        """
         keys = [key for key in self._by_key if key[0] == group]
         self._end_if(keys, lambda each: caller is None or each.caller is caller)
 

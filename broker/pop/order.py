@@ -1,7 +1,7 @@
-"""The replicated table of ordered pops: the delivered messages that block each queue until they are acknowledged.
+"""The replicated state of ordered POP consumption.
 
-The group's offset stays at the first unacknowledged message. Once the invisible time expires, the next pop gets these
-messages again, with their redelivery counts.
+To preserve order, the messages of one pop block their queue until they are acknowledged. The group's offset stays at
+the first unacknowledged message. If the invisible time expires first, the next pop gets the same messages again.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from broker.state.offsets import OffsetTable
 from broker.state.table import Operation
 
 _NEXT: Final = 3
-"""Index of the next offset in a row of the `pop` operation."""
+"""In each item of a `pop` log operation (see `PopTable.operations`), the index of the group's next offset."""
 
 
 @define(eq=False)
@@ -29,8 +29,10 @@ class Delivery:
     invisible_ms: int
     is_acknowledged: bool
     visible_at: float
-    """When the invisible time expires, on this node's monotonic clock. It is counted from when this node applied the
-    pop."""
+    """The time at which the message can be redelivered, on this node's monotonic clock.
+
+    The invisible time starts when this node applies the pop's log entry.
+    """
 
 
 @define(eq=False)
@@ -51,13 +53,13 @@ class Window:
 
     @property
     def next_offset(self) -> int:
-        """The first unacknowledged offset."""
+        """The offset of the first unacknowledged message, or the offset after the last message if there is none."""
         waiting = (message.offset for message in self.messages if not message.is_acknowledged)
         return next(waiting, self.messages[-1].offset + 1)
 
 
 class PopOrder:
-    """Holds the `Window` of each (group, topic, queue id) with unacknowledged ordered messages."""
+    """Tracks the latest ordered pop of each (group, topic, queue id) while it has unacknowledged messages."""
 
     def __init__(self, offsets: OffsetTable, monotonic: Callable[[], float]) -> None:
         self._offsets = offsets
@@ -111,7 +113,10 @@ class PopOrder:
         return Window(pop_ms, attempt_id, messages)
 
     def _find(self, key: QueueKey, pop_ms: int, offset: int) -> Delivery | None:
-        """Return the message at `offset` in the queue's latest ordered pop, or None if `pop_ms` is outdated."""
+        """Return the message at `offset` in the latest ordered pop of the queue `key`.
+
+        Return None if that pop has no such message, or if its pop time is not `pop_ms`.
+        """
         window = self._windows.get(key)
         return window.find(offset) if window is not None and window.pop_ms == pop_ms else None
 

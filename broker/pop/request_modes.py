@@ -7,14 +7,14 @@ from typing import Any, Final, NamedTuple
 from broker.state.table import Operation
 
 MODES_MAX: Final = 100_000
-"""Maximum number of entries. A mode may be set before its group exists, so nothing else bounds the table."""
+"""Maximum number of (topic, group) pairs in POP mode. A limit is needed because the group does not have to exist."""
 
 
 class PopMode(NamedTuple):
     """The settings of a group that consumes a topic by POP."""
 
     share_queues: int
-    """How many other clients' queues each client also pops from. 0 or less means all queues."""
+    """Each client pops from its own queues and from those of this many other clients. 0 or less means all queues."""
 
 
 class RequestModes:
@@ -35,10 +35,10 @@ class RequestModes:
         return len(self._modes) >= MODES_MAX
 
     def operations(self) -> dict[str, Operation]:
-        """Return the replicated operations that change this table, by name.
+        """Return the handlers of the log operations that change this table, by operation name.
 
-        `request_mode` switches a group to POP for a topic, or back to pull if its last argument is None. Deleting a
-        topic or a group removes its entries.
+        The `request_mode` operation switches a group to POP for a topic, or back to pull if its last argument is None.
+        Deleting a topic or a group removes its entries.
         """
         return {
             "request_mode": Operation(apply=lambda _term, topic, group, share: self._set(topic, group, share)),

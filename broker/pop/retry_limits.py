@@ -1,6 +1,7 @@
-"""The replicated table of redelivery limits that POP consumers request above their group's limit.
+"""The replicated table of redelivery limits that POP consumers have requested.
 
-The broker must store the limit, because a popped message can expire while no consumer is connected.
+A consumer may request a higher limit than its group's. The broker must remember that limit, because it may have to
+redeliver an expired message while no consumer is connected.
 """
 
 from __future__ import annotations

@@ -1,8 +1,11 @@
 """Finds the POP retry topics of a consumer group.
 
-New retries go to the V2 topic, `%RETRY%<group>+<topic>`. This name is unique, because no group or topic name contains
-`+`. Earlier versions wrote to the V1 topic, `%RETRY%<group>_<topic>`, which is still read. A V1 name is ambiguous:
-`%RETRY%a_b_c` may belong to group `a`, to group `a_b`, or to the pull consumers of group `a_b_c`.
+RocketMQ has two naming schemes for these topics:
+
+- V2, `%RETRY%<group>+<topic>`, receives all new retries. The name is unique, because no group or topic name contains
+  `+`.
+- V1, `%RETRY%<group>_<topic>`, was written by earlier broker versions and is still read. The name is ambiguous:
+  `%RETRY%a_b_c` may belong to group `a`, to group `a_b`, or to the pull consumers of group `a_b_c`.
 """
 
 from __future__ import annotations
@@ -17,7 +20,7 @@ if TYPE_CHECKING:
 
 
 def retry_topics_of(state: BrokerState, group: str, topic: str) -> list[str]:
-    """Return the existing topics that may hold POP retries of this group and topic, V1 first."""
+    """Return the existing retry topics for this group's pops of `topic`. The older naming scheme (V1) comes first."""
     if topic.startswith(RETRY_TOPIC_PREFIX):
         return []
     v1, v2 = pop_retry_topic(group, topic, RETRY), pop_retry_topic(group, topic, RETRY_V2)
@@ -30,7 +33,10 @@ def retry_topics_of(state: BrokerState, group: str, topic: str) -> list[str]:
 
 
 def is_shared(state: BrokerState, group: str, name: str) -> bool:
-    """Return whether another group also uses this POP retry topic of `group`."""
+    """Return whether `name`, a POP retry topic of `group`, is also a retry topic of another group.
+
+    This can happen because names of the form `%RETRY%<group>_<topic>` are ambiguous.
+    """
     if "+" in name:
         return False
     rest = name.removeprefix(RETRY_TOPIC_PREFIX)
@@ -39,9 +45,9 @@ def is_shared(state: BrokerState, group: str, name: str) -> bool:
 
 
 def holds_pull_retries(state: BrokerState, name: str) -> bool:
-    """Return whether this POP retry topic is also the pull retry topic of a group.
+    """Return whether the POP retry topic `name` is also the retry topic of some group's pull consumers.
 
-    Pull retries have the property RETRY_TOPIC, and POP retries do not.
+    The two kinds of messages can then be told apart by the property RETRY_TOPIC, which only pull retries have.
     """
     owner = name.removeprefix(RETRY_TOPIC_PREFIX)
     return state.groups.get_pending(owner) is not None or _has_offset(state, owner, name)

@@ -1,7 +1,9 @@
-"""Redelivers popped messages whose invisible time has expired, and moves unread POP retries to pull retry topics.
+"""Redelivers popped messages whose invisible time has expired.
 
-An expired message is copied to its retry topic, or to the dead-letter topic once it exceeds the retry limit. One log
-entry both stores the copy and marks the original as finished, so a crash neither loses nor duplicates it.
+An expired message is copied to its POP retry topic, or to the dead-letter topic once it exceeds the retry limit. One
+log entry both stores the copy and marks the original as finished, so a crash neither loses nor duplicates it.
+
+`RetryMigration` moves the retries that nobody pops to the retry topic that pull consumers read.
 """
 
 from __future__ import annotations
@@ -32,7 +34,7 @@ if TYPE_CHECKING:
 
 SWEEP_INTERVAL_S: Final = 1.0
 POLL_INTERVAL_S: Final = 0.1
-"""Interval of the check for expired messages, and so the longest delay of a redelivery."""
+"""Seconds between checks for popped messages whose invisible time has expired."""
 RETRY_AFTER_S: Final = 1.0
 """Delay before a batch that could not be redelivered is tried again."""
 BATCHES_PER_POLL: Final = 256
@@ -40,17 +42,24 @@ BYTES_PER_ENTRY: Final = 256 * 1024
 
 SCAN_INTERVAL_S: Final = 2.0
 STALLED_S: Final = 2.0
-"""A POP retry queue moves to the pull retry topic after its backlog has gone unread for this long."""
+"""If nobody pops a group's waiting retries for this long, they are moved to the retry topic for pull consumers."""
 STALLED_IN_POP_MODE_S: Final = 60.0
-"""Replaces STALLED_S for a group that is set to POP mode. Stock clients may need 30 s to find a new leader."""
+"""How long a group in POP mode may leave its retries unread before they are moved to its pull retry topic.
+
+This is longer than STALLED_S because RocketMQ clients may need 30 s to find a new leader.
+"""
 MESSAGES_PER_ENTRY: Final = 256
 ENTRIES_PER_SCAN: Final = 16
-"""Maximum number of migration entries per queue and scan."""
+"""Maximum number of log entries that one scan of `RetryMigration` writes to move the retries of one queue."""
 
 
 @define
 class _Redelivery:
-    """The retry copy of an expired message. `key` and `bit` identify the original in its batch of popped messages."""
+    """A popped message that expired and must be redelivered.
+
+    `message` is the copy to store. `key` identifies the original's pop, and `bit` is the original's bit in the bitmap
+    of that pop's messages.
+    """
 
     key: BatchKey
     bit: int
@@ -58,7 +67,7 @@ class _Redelivery:
 
 
 class PopReviver:
-    """Redelivers expired messages on the leader, and drives the timers of waiting pops."""
+    """Redelivers popped messages that were not acknowledged in time. Also fires the timers of long-polling pops."""
 
     def __init__(self, broker: BrokerContext) -> None:
         self._broker = broker
@@ -87,7 +96,7 @@ class PopReviver:
             await clock.sleep(POLL_INTERVAL_S)
 
     async def revive_due(self, now: float) -> None:
-        """Redeliver the messages of all batches that have expired by `now`."""
+        """Redeliver the popped messages whose invisible time has expired by `now`."""
         while keys := self._table.take_due(now, BATCHES_PER_POLL):
             await trio.lowlevel.checkpoint()  # there may be many after a restart
             redeliveries: list[_Redelivery] = []
@@ -143,7 +152,7 @@ class PopReviver:
         return _Redelivery(key, bit, message._replace(properties=properties, extra_reconsumes=int(is_attempt)))
 
     def _log(self, redeliveries: list[_Redelivery]) -> None:
-        """Propose one entry that re-appends the messages and removes them from their batches."""
+        """Propose one log entry that stores the retry copies and marks the original messages as finished."""
         state = self._state
         # During the disk reads, messages may have been acknowledged, or their topic or group deleted.
         redeliveries = [
@@ -165,11 +174,13 @@ class PopReviver:
 
 
 class RetryMigration:
-    """Moves unread POP retries to the group's pull retry topic, `%RETRY%<group>`. Runs on the leader.
+    """Moves unread messages from a group's POP retry topics to its pull retry topic, `%RETRY%<group>`.
 
-    A group that switches from POP to pull no longer reads its POP retry topics. Consumers read `%RETRY%<group>` in both
-    modes, so the move is also safe for a group that still pops. One log entry stores the copies and advances the source
-    offset, so a crash neither loses nor duplicates a message.
+    A group that switches from POP to pull no longer reads its POP retry topics, and would never get those messages. The
+    move is also safe for a group that still pops, because consumers read `%RETRY%<group>` in both modes.
+
+    This runs on the leader. One log entry stores the copies and advances the group's offset in the POP retry topic, so
+    a crash neither loses nor duplicates a message.
     """
 
     def __init__(self, broker: BrokerContext) -> None:
@@ -177,7 +188,7 @@ class RetryMigration:
         self._state = broker.state
         self._batcher = broker.pop_batcher
         self._stalled: dict[QueueKey, tuple[int, float]] = {}
-        """For each queue with a backlog: the group's offset after the last scan, and the time of the last pop."""
+        """For each POP retry queue with unread messages: (the group's offset, the time of the last observed pop)."""
 
     async def run(self) -> None:
         """Scan until cancelled."""
@@ -199,9 +210,9 @@ class RetryMigration:
                 self._stalled[queue] = self._next_offset(queue), since
 
     def _backlogs(self) -> Iterator[tuple[QueueKey, bool]]:
-        """Yield (queue, whether the group is in POP mode) for each POP retry queue with a backlog.
+        """Yield (queue, whether its group is in POP mode) for each POP retry queue that has unread messages.
 
-        Only groups that subscribe to their pull retry topic are included.
+        Groups that do not subscribe to `%RETRY%<group>` are skipped, because they would not see the moved messages.
         """
         state = self._state
         for group in self._broker.clients.consumer_groups():
@@ -217,7 +228,10 @@ class RetryMigration:
         return max(self._batcher.next_offset(*queue) or 0, self._state.queues.min_offset(*queue[1:]))
 
     async def _move(self, queue: QueueKey) -> bool:
-        """Move one batch of messages to the pull retry topic. Return False if none can be moved now."""
+        """Move some messages from a POP retry queue to the group's pull retry topic.
+
+        Return False if no message can be moved now.
+        """
         await trio.lowlevel.checkpoint()
         state = self._state
         group, topic, queue_id = queue

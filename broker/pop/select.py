@@ -29,13 +29,16 @@ class MessageFilter:
     """A pop's filter, by tags or by SQL92. With neither, every message matches."""
 
     codes: frozenset[int] | None = None
-    """Low 32 bits of the tag hashes."""
+    """The accepted tag hashes (their low 32 bits), or None if there is no tag filter."""
     sql92: Filter | None = None
 
 
 @define
 class Selection:
-    """The messages selected from one queue. It is empty if a scan reached its limit without a match."""
+    """The messages that a pop has selected from one queue.
+
+    The list may be empty if the filter matched none of the messages that were scanned.
+    """
 
     group: str
     topic: str
@@ -45,7 +48,7 @@ class Selection:
     messages: list[tuple[int, int, int]] = Factory(list)
     """Queue offset, log position and size of each message."""
     times: dict[int, int] = Factory(dict)
-    """For an ordered pop, the number of earlier deliveries by queue offset."""
+    """For an ordered pop, maps each message's queue offset to the number of times it was delivered before."""
 
     @property
     def queue(self) -> QueueKey:
@@ -56,7 +59,7 @@ class Selection:
         return self.messages[0][0]
 
     def opened(self, pop_ms: int, invisible_ms: int) -> Opened:
-        """Return the selected messages as a new in-flight batch."""
+        """Return the record that marks the selected messages as popped, in the form that `PopBatcher.log` takes."""
         bits = 0
         for offset, _position, _size in self.messages:
             bits |= 1 << offset - self.start
@@ -89,7 +92,11 @@ class Selector:
         self._resets = resets
 
     def _start_offset(self, group: str, topic: str, queue_id: int, *, from_end: bool) -> int:
-        """Return the offset of the group's next message, applying a pending reset or initializing the offset."""
+        """Return the offset at which the group's next pop starts in this queue.
+
+        A pending offset reset takes effect here. If the group has no offset yet, an initial offset is chosen and
+        stored.
+        """
         low, high = self._queues.min_offset(topic, queue_id), self._queues.max_offset(topic, queue_id)
         resets = self._resets
         offset = resets.take(group, topic, queue_id) if resets else None
@@ -120,8 +127,9 @@ class Selector:
     ) -> Selection | None:
         """Select messages that match the filter `wanted` from one queue. Return None if the queue has none now.
 
-        With `from_end`, a group without an offset starts at the last message, unless the queue is new or in a retry
-        topic. Raises DiskNeeded if an SQL92 filter must read from disk.
+        A group without an offset starts at the first message. With `from_end` it starts at the last message instead,
+        except in a retry topic or in a new queue (see `is_new_queue`). Raises DiskNeeded if an SQL92 filter must read
+        from disk.
         """
         batcher, key = self._batcher, (group, topic, queue_id)
         if key in batcher.held or batcher.renewing[key] or self._state.topics.is_being_deleted(topic):
@@ -184,10 +192,10 @@ class Selector:
         self._add_matches(selection, scan)
 
     async def search_cold(self, needed: DiskNeeded) -> Selection | None:
-        """Continue an SQL92 filter scan by reading from disk. Return None if the pop must start over.
+        """Continue an SQL92 filter scan that raised DiskNeeded, by reading from disk.
 
-        The caller must have added the queue to `PopBatcher.held`, so that other pops skip it. This method removes the
-        queue from that set.
+        Return the selected messages, or None if the pop must start over. The caller must first add the queue to
+        `PopBatcher.held`, so that other pops skip it during the read. This method removes the queue from that set.
         """
         selection, scan, queue = needed.selection, needed.scan, needed.queue
         try:
@@ -221,7 +229,12 @@ class OrderedSelector:
         self._selector = selector
 
     def is_open(self, queue: QueueKey, attempt_id: str) -> bool:
-        """Return whether an ordered pop may read the queue now. If not, schedule a wake-up for when it may."""
+        """Return whether an ordered pop may read the queue now.
+
+        The queue is blocked while an earlier pop's messages are unacknowledged and invisible. A retry of that pop (same
+        `attempt_id`) is not blocked. For a blocked queue, this method schedules the waiting pops to run again when the
+        invisible time expires.
+        """
         window = self._order.get(queue)
         if window is None or _is_of(window, attempt_id) or window.visible_at <= self._monotonic():
             return True
@@ -240,14 +253,21 @@ class OrderedSelector:
         from_end: bool,
         attempt_id: str,
     ) -> Selection | None:
-        """Select messages unless an earlier pop blocks the queue. A repeated `attempt_id` gets its messages again."""
+        """Select messages for an ordered pop. Return None while unacknowledged messages block the queue.
+
+        A retry of the previous pop, recognized by its `attempt_id`, gets the same messages again.
+        """
         if not self.is_open((group, topic, queue_id), attempt_id):
             return None
         selection = self._selector.select(group, topic, queue_id, wanted, messages_max, bytes_max, from_end=from_end)
         return selection if selection is None else self.reconcile(selection, attempt_id)
 
     def reconcile(self, selection: Selection, attempt_id: str) -> Selection | None:
-        """Add redelivery counts from the previous pop, and drop acknowledged messages. Return None if none is left."""
+        """Update `selection` with what is known from the queue's previous ordered pop.
+
+        Messages that are already acknowledged are dropped, and the others get their redelivery counts. Return None if
+        all messages were dropped.
+        """
         if not selection.messages:
             return selection
         window = self._order.get(selection.queue)
@@ -265,10 +285,10 @@ class OrderedSelector:
         return selection if selection.messages else None
 
     def operation(self, selection: Selection, pop_ms: int, invisible_ms: int, attempt_id: str) -> tuple[Any, ...]:
-        """Return the log operation for an ordered pop.
+        """Return the log operation that records an ordered pop.
 
-        If this pop takes fewer messages than the previous one, the operation also keeps the remaining messages, so that
-        the group does not skip them.
+        The operation replaces the record of the queue's previous pop. It therefore also lists that pop's later messages
+        that this pop did not take, so that the group does not skip them.
         """
         key = selection.queue
         window: Window | None = self._order.get(key)

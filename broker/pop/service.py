@@ -1,7 +1,8 @@
 """The POP service: delivers messages to any client of a group, without assigning queues to clients.
 
-The messages that a pop selects are logged before they are returned, so the next leader knows which ones are in flight.
-They stay invisible to the group until they are acknowledged (`ack.py`) or their invisible time expires (`revive.py`).
+Each pop is recorded in the Raft log before its messages are returned, so a new leader knows which messages were
+delivered. The messages stay invisible to the group until they are acknowledged (`ack.py`) or their invisible time
+expires (`revive.py`).
 """
 
 from __future__ import annotations
@@ -40,13 +41,22 @@ MESSAGES_MAX: Final = 32
 RETRY_FIRST: Final = 0.2
 """Probability that a pop reads the retry topics before the topic itself, so that neither starves the other."""
 FORWARDED_WAIT_MS: Final = 400
-"""Longest long-poll wait of a forwarded pop. Forwarding times out after 2.5 s, and finding a leader may use 2 s."""
+"""The longest time that a pop may wait for messages if a follower has forwarded it.
+
+The follower gives up after 2.5 s, and may have spent 2 s of that waiting for a leader.
+"""
 MESSAGES_REMOVED: Final = Failure(ErrorCode.MESSAGE_NOT_FOUND, "MESSAGE_WAS_REMOVING")
-"""The failure for selected messages that cannot be read. Any that still exist are redelivered later."""
+"""The failure for a pop whose messages were selected but cannot be read.
+
+If the messages still exist, they are redelivered later.
+"""
 TOO_MANY_POLLS: Final = Failure(ErrorCode.TOO_MANY_POLLS, "too many pops of this group wait already")
 _DISK_BUSY: Final = Failure(ErrorCode.OVERLOADED, "[OVERLOAD]too many requests wait for the disk")
 _POP_RETRIES: Final = MessageFilter(sql92=filter_of("RETRY_TOPIC IS NULL"))
-"""Filter that skips another group's pull retries in a retry topic whose name both groups share."""
+"""A filter that accepts only POP retries.
+
+It is needed when a group's POP retry topic has the same name as the retry topic of another group's pull consumers.
+"""
 
 
 @frozen
@@ -67,7 +77,7 @@ class PopRequest:
     attempt_id: str = ""
     """Identifies an ordered pop, so that a retry after a lost response gets the same messages."""
     retry_limit: int | None = None
-    """The consumer's limit of redeliveries. It applies only if it exceeds the group's."""
+    """The redelivery limit that the consumer requests. It applies only if it is higher than the group's limit."""
 
 
 class PoppedBatch(NamedTuple):
@@ -78,7 +88,7 @@ class PoppedBatch(NamedTuple):
     messages: dict[int, bytes]
     """The stored records by queue offset."""
     redeliveries: dict[int, int]
-    """For an ordered pop, the number of earlier deliveries by queue offset."""
+    """For an ordered pop, maps each message's queue offset to the number of times it was delivered before."""
 
 
 @frozen
@@ -87,7 +97,7 @@ class Popped:
 
     pop_ms: int
     remaining: int = 0
-    """Number of messages that the group has not received yet. 0 after a pop that found nothing."""
+    """The number of messages that the group has yet to receive. Reported as 0 if the pop found nothing."""
     batches: list[PoppedBatch] = Factory(list)
 
 
@@ -280,7 +290,7 @@ class PopService:
         batcher.log((), (), release, ordered=ops)
 
     def _log_retry_limit(self, group: str, limit: int | None) -> None:
-        """Write a changed redelivery limit to the log. After a failure, the next pop tries again."""
+        """Write the group's redelivery limit to the log if it has changed. After a failure, the next pop retries."""
         state = self._state
         if (
             state.tables.pop_retry_limits.get_pending(group) != limit
@@ -368,9 +378,10 @@ class PopService:
         return self._waits.park(key, topics, Waiting(caller, self._clock.monotonic() + wait_ms / 1000, retry, expire))
 
     def watch(self, caller: Caller, key: WaitKey, wait_ms: int, attempt_id: str | None, done: Callback[bool]) -> None:
-        """Wait up to `wait_ms` for a message to become available, without popping it. `done` gets whether one did.
+        """Wait up to `wait_ms` for a message to become available, without popping it.
 
-        `attempt_id` is None for unordered consumption, and a possibly empty string for ordered consumption.
+        `done` receives True if a message is available. `key` is (group, topic, queue id). `attempt_id` is None for
+        unordered consumption. Any string, even an empty one, means ordered consumption.
         """
         _group, topic, queue_id = key
         failure = _validate_topic(topic, self._state.topics.get(topic), queue_id)
@@ -400,7 +411,7 @@ class PopService:
         )
 
     def count_waiting(self, caller: Caller, key: WaitKey) -> int | Failure:
-        """Return the number of parked requests of a group for a queue."""
+        """Return the number of long-polling requests that wait for `key`, which is (group, topic, queue id)."""
         _group, name, queue_id = key
         topic = self._state.topics.get(name)
         if topic is None:
@@ -412,8 +423,7 @@ class PopService:
     def set_mode(self, caller: Caller, group: str, topic: str, share_queues: int | None, done: Done) -> None:
         """Switch a consumer group to POP mode for a topic, or to pull mode if `share_queues` is None.
 
-        `share_queues` is the number of other clients whose queues each client also pops from. 0 or less means all
-        queues.
+        Each client pops from its own queues and from those of `share_queues` other clients. 0 or less means all queues.
         """
         state = self._state
         modes = state.tables.request_modes

@@ -1,10 +1,11 @@
-"""The replicated table of in-flight messages: those that were popped and are not acknowledged yet.
+"""The replicated table of in-flight messages, which are those that were popped and are not acknowledged yet.
 
-A batch is the set of messages that one pop took from one queue. It is identified by its first queue offset and the pop
-time, which clients echo in each acknowledgement. Adding a batch also advances the group's offset past it.
+A batch is the set of messages that one pop took from one queue. A batch is identified by its first queue offset and the
+time of the pop. Clients send both values back in each acknowledgement. Adding a batch also moves the group's offset
+past the batch's messages.
 
-Each node starts a batch's invisible time when it applies the batch, on its own monotonic clock. This is always after
-the pop, so a new leader never redelivers a message too early.
+Each node measures a batch's invisible time on its own monotonic clock, starting when it applies the batch's log entry.
+That is always after the pop, so a new leader never redelivers a message too early.
 """
 
 from __future__ import annotations
@@ -20,14 +21,16 @@ from broker.state.table import InvariantBroken, Operation
 K = TypeVar("K")
 
 NO_OFFSET: Final = -1
-"""Passed as a next offset to leave the group's offset unchanged."""
+"""Used in place of a group's next offset, to mean that the group's offset does not change."""
 RELEASED_MS: Final = -1
-"""Special invisible time of a message that a consumer gave back unprocessed. Its redelivery does not count as an
-attempt, except on earlier broker versions."""
+"""An invisible time with a special meaning: the consumer returned the message without processing it.
+
+The redelivery then does not count against the retry limit. Earlier broker versions do count it.
+"""
 SPAN_MAX: Final = 4_096
-"""Upper bound for the range of queue offsets that one batch covers."""
+"""The messages that one pop takes from a queue must lie within this many consecutive offsets."""
 STALE_DEADLINES: Final = 4_096
-"""The deadline heap is compacted once its obsolete entries outnumber the open batches by this many."""
+"""The heap of redelivery deadlines is rebuilt when it has this many more obsolete entries than live ones."""
 
 
 QueueKey = tuple[str, str, int]
@@ -42,7 +45,7 @@ class BatchKey(NamedTuple):
     """The topic that stores the messages, which may be a retry topic."""
     queue_id: int
     start: int
-    """The queue offset of bit 0."""
+    """The batch's first queue offset. The batch's message bitmap is relative to this offset."""
     pop_ms: int
 
 
@@ -71,7 +74,10 @@ def bit_of(key: BatchKey, offset: int) -> int:
 
 
 def _take(staged: dict[K, deque[int]], key: K, end: Callable[[deque[int]], int]) -> None:
-    """Remove one uncommitted change of `key`. `end` is `deque.popleft` (the oldest) or `deque.pop` (the newest)."""
+    """Remove the oldest or the newest item from `staged[key]`, a queue of changes that are not committed yet.
+
+    Pass `deque.popleft` as `end` to remove the oldest, or `deque.pop` to remove the newest.
+    """
     changes = staged.get(key)
     if changes is None:
         raise InvariantBroken(f"nothing is staged for {key!r}")
@@ -94,11 +100,11 @@ class PopTable:
         """Total number of in-flight messages."""
         self.in_flight_by_group: dict[str, int] = {}
         self._next: dict[QueueKey, deque[int]] = {}
-        """Each queue's next offsets from uncommitted pops, oldest first."""
+        """For each queue, the offsets to which uncommitted pops will move the consumer group, oldest first."""
         self._opening: dict[BatchKey, int] = {}
-        """The number of messages in each uncommitted batch."""
+        """For each pop that is not committed yet, the number of messages in its batch."""
         self._closing: dict[BatchKey, deque[int]] = {}
-        """For each batch, bitmaps of the messages that uncommitted entries remove."""
+        """For each popped batch, the uncommitted acknowledgements and redeliveries, as bitmaps of its messages."""
 
     # ------------------------------------------------------------------------------------------------------ reading
 
@@ -107,7 +113,10 @@ class PopTable:
         return batches.get(key) if batches is not None else None
 
     def in_flight_bits(self, key: BatchKey) -> int:
-        """Return the bitmap of a batch's in-flight messages, excluding those that uncommitted entries remove."""
+        """Return the bitmap of the messages in a popped batch that are still unacknowledged.
+
+        A message is left out as soon as its acknowledgement or redelivery is in the log, even if not yet committed.
+        """
         batch = self.get(key)
         bits = batch.bits if batch is not None else 0
         for closing in self._closing.get(key, ()):
@@ -119,19 +128,22 @@ class PopTable:
         return key in self._opening or self.get(key) is not None
 
     def next_offset(self, where: QueueKey) -> int | None:
-        """Return the group's next offset in a queue after its uncommitted pops, or None if there are none."""
+        """Return the group's next offset once its uncommitted pops are applied, or None if it has no such pops.
+
+        `where` is (group, topic, queue id).
+        """
         offsets = self._next.get(where)
         return offsets[-1] if offsets else None
 
     def single_batches(self, group: str, topic: str, queue_id: int, offset: int) -> Iterator[BatchKey]:
-        """Yield the batches, committed or not, that consist of just this message."""
+        """Yield the keys of the popped batches, committed or not, whose only message is the one at `offset`."""
         where = group, topic, queue_id, offset
         yield from (key for key, count in self._opening.items() if count == 1 and key[:4] == where)
         yield from (key for key, batch in self.of_topic(group, topic) if batch.bits == 1 and key[:4] == where)
 
     @property
     def opening(self) -> int:
-        """Number of messages in uncommitted batches."""
+        """The number of messages whose pop is in the log but not committed yet."""
         return sum(self._opening.values())
 
     def of_topic(self, group: str, topic: str) -> Iterator[tuple[BatchKey, Batch]]:
@@ -155,7 +167,10 @@ class PopTable:
                 yield topic, queue_id, offset
 
     def take_due(self, now: float, limit: int) -> list[BatchKey]:
-        """Return up to `limit` expired batches and drop their deadlines. Use `reschedule` to retry a batch."""
+        """Return up to `limit` popped batches whose invisible time has expired by `now`.
+
+        A batch is returned only once. If its redelivery fails, call `reschedule` to get it again.
+        """
         due: list[BatchKey] = []
         while self._deadlines and self._deadlines[0][0] <= now and len(due) < limit:
             _deadline, key = heappop(self._deadlines)
@@ -234,7 +249,10 @@ class PopTable:
             self._close(key, bits)
 
     def _close(self, key: BatchKey, bits: int) -> None:
-        """Remove messages from a batch. Idempotent, because an acknowledgement may be repeated or late."""
+        """Mark the messages in the bitmap `bits` as finished in the popped batch `key`.
+
+        Messages that are already finished are ignored, because an acknowledgement may be repeated or late.
+        """
         batches = self._batches.get((key.group, key.topic), {})
         batch = batches.get(key)
         if batch is None:

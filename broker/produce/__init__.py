@@ -1,1 +1,1 @@
-"""The services for producers: sends, send-backs, replies and recalls. Start reading at `service`."""
+"""The services that store messages: sends, consumers' retries, replies and recalls. Start with `service`."""

@@ -37,7 +37,10 @@ _pack_length = struct.Struct(">H").pack
 _crc32 = zlib.crc32
 
 _Message = tuple[int, bytes, bytes, bytes, int, Facts]
-"""A parsed message of a batch: (flag, body, properties with a UNIQ_KEY, that key, body CRC, property facts)."""
+"""A parsed message of a batch: (flag, body, properties, UNIQ_KEY, body CRC, `Facts`).
+
+The properties always include the UNIQ_KEY. `Facts` holds values derived from them, such as the tag hash.
+"""
 
 
 class BatchSender:
@@ -119,9 +122,10 @@ class BatchSender:
         template: RecordTemplate,
         messages: list[_Message],
     ) -> tuple[array[int], array[int]]:
-        """Append the messages from log position `physical` on, and record their pending effects in `staged`.
+        """Append a client batch's messages to the log, starting at log position `physical`.
 
-        Returns the messages' log positions, and their rows for the deduplication window.
+        The messages' index entries are collected in `staged`, and take effect once the log entry is committed. Returns
+        two arrays: the messages' log positions, and alternating (key, position) values for detecting duplicate sends.
         """
         suffix = self._suffix
         pack_head, magic, fixed, topic_part = template.pack_head, template.magic, template.fixed, template.topic
@@ -167,10 +171,11 @@ class BatchSender:
         return positions, dedup_rows
 
     def _read(self, body: bytes, overhead_bytes: int) -> tuple[list[_Message], int]:
-        """Parse a batch. Return its messages and the total size of their records.
+        """Parse the body of a client batch. Return its messages and the total size that they will take in the log.
 
-        Each record takes `overhead_bytes` besides its body and properties. Raises BodyError. Raises TooLarge as early
-        as possible, because 4 MiB can hold 180,000 tiny messages.
+        Each message takes `overhead_bytes` in addition to its body and properties. Raises BodyError if the batch is
+        malformed. Raises TooLarge as soon as a size limit is exceeded, to avoid parsing up to 180,000 tiny messages
+        first.
         """
         limit_bytes = self._config.group.entry_bytes_max
         total_bytes = 0

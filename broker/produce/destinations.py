@@ -18,11 +18,14 @@ if TYPE_CHECKING:
 
 HALF: Final = HALF_TOPIC.encode()
 HALF_RESERVE_BYTES: Final = 128
-"""Property bytes that a half message leaves free for the properties that the broker adds later."""
+"""Bytes of the property size limit that a transactional message must leave free for the broker's properties."""
 
 
 def is_half(send: IncomingSend) -> bool:
-    """Return whether the send begins a transaction. A consumer's retry of a transactional message does not."""
+    """Return whether the send is a half message, which begins a transaction.
+
+    A transactional message that a consumer sends back for a retry is not a half message.
+    """
     pairs = send.pairs
     if not begins_transaction(pairs):
         return False
@@ -41,7 +44,10 @@ def _half(topic: bytes, queue_id: int, group: str, pairs: dict[bytes, bytes]) ->
 
 
 def committed(state: BrokerState, half: Record) -> Target | None:
-    """Return where to store the half message `half` once its transaction commits, or None if its topic was deleted."""
+    """Return where to store the message of a committed transaction, given its half message `half`.
+
+    Returns None if the message's topic has been deleted.
+    """
     pairs = properties_dict(half.properties)
     topic = pairs[b"REAL_TOPIC"]
     queue_id = state.topics.queue_to_write(topic.decode(), int(pairs[b"REAL_QID"]))
@@ -69,7 +75,7 @@ class Destinations:
         self._rng = state.env.rng("broker.send")
 
     def of(self, send: IncomingSend) -> Target:
-        """Return the send's target: the half-message topic, a queue for delayed messages, or its own topic."""
+        """Return where to store the message: in the half-message topic, in a delay queue, or in its own topic."""
         request = send.request
         topic = request.topic.encode()
         properties, unique, _rest = self._completer.complete(send.request.properties)
@@ -88,7 +94,7 @@ class Destinations:
         return Target(topic, queue_id, properties, queue_id, unique)
 
     def is_dead_letter(self, send: IncomingSend) -> bool:
-        """Return whether this is a send to a retry topic that has exceeded its group's redelivery limit."""
+        """Return whether a message sent to a retry topic has exceeded its consumer group's redelivery limit."""
         request = send.request
         if not request.topic.startswith(RETRY_TOPIC_PREFIX):
             return False
@@ -103,7 +109,7 @@ class Destinations:
         return request.reconsume_times > limit
 
     def dead_letters(self, send: IncomingSend) -> Target:
-        """Return a queue of the group's dead-letter topic as the send's target. The topic may not exist yet."""
+        """Return where to store the message in its consumer group's dead-letter topic. That topic may not exist yet."""
         topic = dlq_topic(send.request.topic[len(RETRY_TOPIC_PREFIX) :])
         _properties, unique, _rest = self._completer.complete(send.request.properties)
         pairs = {**send.pairs, b"UNIQ_KEY": unique, b"DELAY": b"0"}

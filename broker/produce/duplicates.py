@@ -1,12 +1,15 @@
 """Decides whether a send with a recently seen UNIQ_KEY is a client's retry or a new message.
 
-A retry gets the result of the first send. An equal key alone does not prove a retry, because clients keep the key when
-they deliberately resend a message object. A send is therefore a new message in these cases:
+A retry is not stored again, and gets the result of the first send. An equal key alone does not prove a retry, because
+clients also keep the key when an application deliberately sends the same message object twice.
 
-- The client already has the first response: this leader sent it in time, on the same connection. For a forwarded send,
-  the client's two timestamps must also be less than 2 s apart, because forwarding times out after 2.5 s.
-- The two sends differ in the properties that brokers and consumers add.
-- The send is one-way. Clients never retry those.
+A send with an equal key counts as a new message in these cases:
+
+- The client has certainly received the first response, so it had no reason to retry. This requires that the current
+  leader responded in time on the same connection. If a follower forwarded the send, the two sends must also be less
+  than 2 s apart, because the follower reports a timeout after 2.5 s.
+- A consumer is resending a message that it received. This shows in the properties that are added on delivery.
+- The send is one-way. Clients never retry one-way sends.
 """
 
 from __future__ import annotations
@@ -29,11 +32,14 @@ _TIMER: Final = TIMER_TOPIC.encode()
 _WAITING: Final = frozenset({SCHEDULE_TOPIC.encode(), HALF_TOPIC.encode(), _TIMER})
 """The system topics that hold delayed and half messages until delivery."""
 _BY_BROKER: Final = b"CLUSTER\x01"
-"""The first property that a broker adds to a message."""
+"""The start of the CLUSTER property, which is the first property that the broker appends to a message."""
 _MARKS: Final = (_BY_BROKER, b"MIN_OFFSET\x01", b"MAX_OFFSET\x01")
-"""Properties that show that a consumer has received the message."""
+"""The properties that a message has only after it was delivered to a consumer."""
 FORWARDED_MS: Final = 2_000
-"""A forwarded send repeated within this time is a new message, because the first cannot have timed out yet."""
+"""If a client sends the same message twice through a follower within this time, the second send is not a retry.
+
+The follower cannot have reported a timeout for the first send yet.
+"""
 REPEATED_MAX: Final = 10_000
 CLIENT_RETRY_MS: Final = 3_000
 """How long a client keeps retrying one send, across connections."""
@@ -42,8 +48,8 @@ CLIENT_RETRY_MS: Final = 3_000
 class AcknowledgedSends:
     """Determines whether a client has certainly received the response to an earlier send.
 
-    This is the case if the current leader responded in time on the same connection. The stored message holds the
-    client's address, so no state is kept per message.
+    Receipt is certain if the current leader responded in time on the connection that the client still uses. The
+    connection is recognized by the client address in the stored message, so no state is needed per message.
     """
 
     def __init__(self, state: BrokerState) -> None:
@@ -51,7 +57,10 @@ class AcknowledgedSends:
         self._leads_from = 0
         self._was_ready = False
         self._repeated: dict[int, tuple[bytes, int]] = {}
-        """Maps a message's log position to the client address and born timestamp of its latest deduplicated retry."""
+        """Remembers the latest retry of each message that was retried.
+
+        Maps the original's log position to (the retrying client's address, the retry's born timestamp).
+        """
         state.dedup.now_s = state.env.clock.monotonic
         state.on_role.append(self._role_changed)
 
@@ -67,9 +76,11 @@ class AcknowledgedSends:
         repeated[original.physical_offset] = client, born_ms
 
     def last_born_ms(self, original: Record, client: bytes, born_ms: int) -> int | None:
-        """Return the born timestamp of the last send for which `client` certainly received the result of `original`.
+        """Check whether `client` has certainly received a response for the stored message `original`.
 
-        Return None if there is no such send. `client` is an encoded address, and `born_ms` belongs to the new send.
+        If so, return the born timestamp of the send that got the response. That send is either the original or its
+        latest retry. Otherwise return None. `client` is an encoded address. `born_ms` is the born timestamp of the send
+        that is being checked now.
         """
         position = original.physical_offset
         repeated = self._repeated.get(position)
@@ -92,9 +103,10 @@ class AcknowledgedSends:
 
 
 class Duplicates:
-    """Gives retried sends the result of their first attempt.
+    """Detects retried sends, and responds to them with the result of the first attempt.
 
-    The `send` callback processes a send again after it has waited for an earlier attempt to commit.
+    A retry may have to wait until the first attempt is committed. It is then passed to the `send` callback, to be
+    processed again.
     """
 
     def __init__(self, state: BrokerState, send: RestartSend) -> None:
@@ -111,10 +123,12 @@ class Duplicates:
         key: int,
         earlier: int,
     ) -> bool:
-        """Return whether the send is a retry. If so, give it the original's result, or wait for the original to commit.
+        """Handle the send if it may be a retry of an earlier send. Return False if it must be stored as a new message.
 
-        `key` is the send's hash in the deduplication window, and `earlier` is the log position of a message with the
-        same hash. `keys` holds (UNIQ_KEY, body CRC) for each message of the send.
+        A retry gets the original's result. If the original is not committed yet, the retry waits for it.
+
+        `keys` holds (UNIQ_KEY, body CRC) for each message of the send. `key` is the hash under which recent sends are
+        looked up. `earlier` is the log position of a recent message with the same hash.
         """
         for position in sorted({earlier, *self._dedup.others(key, earlier)}, reverse=True):
             if position > send.newest:
@@ -133,7 +147,11 @@ class Duplicates:
         return False
 
     def _originals(self, topic: bytes, keys: Sequence[tuple[bytes, int]], position: int) -> list[Record] | None:
-        """Return the committed messages at `position` if they match `keys` and are within the dedup window."""
+        """Return the stored messages at log `position` if they can be the first attempt of a send, else None.
+
+        They must be in `topic`, be recent enough for deduplication, and match `keys`, which holds (UNIQ_KEY, body CRC)
+        for each message of the send.
+        """
         state = self._state
         records = state.reader.read_records(position, len(keys))
         if records is None or not self._is_same(records, topic, keys):
@@ -147,9 +165,9 @@ class Duplicates:
 
     @staticmethod
     def _has_same_sender(send: IncomingSend, original: Record) -> bool:
-        """Return whether both messages agree in the properties that a message has only after a consumer received it.
+        """Return False if `send` comes from a consumer that received the message `original` and is resending it.
 
-        A difference means that a consumer is resending the message, which is not a retry.
+        Such a send is not a retry. It is recognized by the properties that are added to a message on delivery.
         """
         before = original.properties[: original.properties.rfind(_BY_BROKER)]
         return all(find_property(send.request.properties, mark) == find_property(before, mark) for mark in _MARKS)
@@ -177,7 +195,10 @@ class Duplicates:
         send.done(SendResult(first.store_host, positions, queue_id, first.queue_offset, unique, handle))
 
     def _recall_handle_of(self, original: Record) -> str:
-        """Return the recall handle of the original response, or "" if the original is not a timer message."""
+        """Rebuild the recall handle that the producer got for the stored message `original`.
+
+        Returns "" unless `original` is a timer message.
+        """
         if original.topic != _TIMER:
             return ""
         pairs = properties_dict(original.properties)
@@ -197,9 +218,10 @@ class Duplicates:
         )
 
     def _wait_for_original(self, send: IncomingSend, topic: bytes, position: int, count: int) -> bool:
-        """Process the send again once the possible original at `position` is committed.
+        """Make a send wait for the uncommitted message at `position`, which may be the send's first attempt.
 
-        Return False, without waiting, if that message cannot be the original.
+        Once that message is committed, the send is processed again. Return False, without waiting, if that message
+        cannot be the first attempt. `count` is the number of messages in the send.
         """
         state = self._state
         if not state.in_flight.holds(position):

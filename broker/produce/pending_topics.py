@@ -16,16 +16,16 @@ if TYPE_CHECKING:
     from broker.state.machine import BrokerState
 
 SEND_BYTES: Final = 1_024
-"""The estimated memory of a parked send, besides its body and properties."""
+"""The estimated memory that a waiting send uses in addition to its body and properties."""
 RELEASED_SENDS: Final = 1_024
 RELEASED_BYTES: Final = 4 * 1024 * 1024
 """Maximum bytes of waiting sends to append at once, so that neither the event loop nor the log is overloaded."""
 
 
 class ParkedSends:
-    """Holds sends in per-topic order while their topic is created or changed.
+    """Holds sends, in order of arrival, while their topic is being created or changed.
 
-    The `send` callback processes each once the topic is ready.
+    Once the topic is ready, each held send is passed to the `send` callback.
     """
 
     def __init__(self, state: BrokerState, send: RestartSend) -> None:
@@ -42,9 +42,9 @@ class ParkedSends:
         return topic in self._parked
 
     def hold(self, send: IncomingSend) -> bool:
-        """Park the send if its topic is missing or changing, or has other parked sends.
+        """Make the send wait if its topic is missing or being changed, or if earlier sends to the topic are waiting.
 
-        Return True if the send was parked or rejected, and False if it may proceed.
+        Return False if the caller may process the send now. Return True if the send now waits or was rejected.
         """
         state = self._state
         request = send.request
@@ -91,7 +91,7 @@ class ParkedSends:
         return topics.get(name) is not None and not topics.is_pending(name)
 
     def _created_by_send(self, request: SendRequest) -> TopicConfig | None:
-        """Return the configuration that an unknown topic gets from its first send, or None if it may not be created."""
+        """Return the configuration for auto-creating the topic of `request`, or None if it may not be created."""
         name, unit_mode = request.topic, request.unit_mode
         config = self._state.topics.from_template(name, request.template, request.template_queues, unit_mode=unit_mode)
         if config is None and name.startswith(RETRY_TOPIC_PREFIX):
@@ -101,9 +101,10 @@ class ParkedSends:
         return config
 
     def _release(self, name: str, since_s: float, failure: Failure | None) -> None:
-        """Append one batch of the sends that wait for topic `name`. The next batch follows once this one is committed.
+        """Append a batch of the sends that wait for topic `name`. The next batch follows once this batch is committed.
 
-        The sends have waited since the monotonic time `since_s`. If `failure` is set, they all fail instead.
+        `since_s` is the monotonic time at which the wait began. If `failure` is set, all waiting sends fail with it
+        instead.
         """
         state = self._state
         parked = self._parked[name]

@@ -27,9 +27,10 @@ class PropertyCompleter:
         self._wall_ms = state.env.clock.wall_ms
 
     def keyed(self, properties: bytes) -> tuple[bytes, bytes, Facts]:
-        """Parse a send's properties, generating a UNIQ_KEY if there is none.
+        """Parse a send's properties, and add a generated UNIQ_KEY if there is none.
 
-        Returns (properties including the key, the key, values derived from the properties such as the tag hash).
+        Returns (the properties with their UNIQ_KEY, the UNIQ_KEY, `Facts`). `Facts` holds values derived from the
+        properties, such as the tag hash.
         """
         found = self._facts.keyed(properties)
         if found is not None:
@@ -38,9 +39,9 @@ class PropertyCompleter:
         return properties, unique, self._facts.of(rest)
 
     def complete(self, properties: bytes) -> tuple[bytes, bytes, bytes]:
-        """Add the final property separator (0x02) and a generated UNIQ_KEY, where they are missing.
+        """Ensure that encoded properties end with the separator 0x02 and contain a UNIQ_KEY.
 
-        Returns (properties including the key, the key, properties without a generated key).
+        Returns (the completed properties, the UNIQ_KEY, the properties before any generated key was appended).
         """
         if properties and properties[-1] != 2:
             properties += b"\x02"

@@ -11,27 +11,30 @@ from typing import Final
 from broker.service import Caller, ErrorCode, Failure
 
 BURST_S: Final = 1.0
-"""The burst allowance, in seconds of a quota."""
+"""The size of a permitted burst: a client or topic may use this many seconds' worth of its quota at once."""
 KEYS_MAX: Final = 100_000
-"""Maximum clients or topics that one rate limiter tracks. On overflow, all budgets are reset."""
+"""Maximum number of clients or topics that one rate limiter tracks. Beyond it, the limiter forgets all usage."""
 
 
 class Rate:
-    """A rate limiter with a separate budget for each key."""
+    """A token-bucket rate limiter, with a separate bucket for each key (a client or a topic)."""
 
     __slots__ = ("_paid_until", "per_second")
 
     def __init__(self) -> None:
         self.per_second = 0
-        """The allowed units per second. 0 means unlimited."""
+        """The allowed messages or bytes per second. 0 means unlimited."""
         self._paid_until: dict[object, float] = {}
-        """For each key, the time at which its budget is full again."""
+        """For each key, the time at which its token bucket will be full again."""
 
     def __len__(self) -> int:
         return len(self._paid_until)
 
     def allows(self, key: object, units: int, now: float) -> bool:
-        """Return whether `key` may use `units` now. A full budget allows any amount, even above the burst size."""
+        """Return whether `key` may send `units` more messages or bytes now.
+
+        A full token bucket allows any amount, even more than the burst size.
+        """
         if not self.per_second:
             return True
         owed = self._paid_until.get(key, now) - now
@@ -44,12 +47,12 @@ class Rate:
             self._paid_until[key] = max(now, self._paid_until.get(key, now)) + units / self.per_second
 
     def evict(self, now: float) -> None:
-        """Drop the keys whose budget is full."""
+        """Forget the keys whose token bucket is full again."""
         self._paid_until = {key: until for key, until in self._paid_until.items() if until > now}
 
 
 class Quotas:
-    """The send quotas of one node. Only the leader charges sends to them."""
+    """The send quotas of one node. They are enforced only while the node is the leader."""
 
     def __init__(self, monotonic: Callable[[], float]) -> None:
         self._monotonic = monotonic
@@ -72,7 +75,10 @@ class Quotas:
             listener()
 
     def charge(self, caller: Caller, topic: str, body: bytes, *, is_batch: bool) -> Failure | None:
-        """Charge a send to its client and its topic. If it exceeds a quota, charge nothing and return the failure."""
+        """Count a send against the quotas of its client and its topic.
+
+        If the send would exceed a quota, count nothing and return a failure.
+        """
         if not self.are_set:
             return None
         client, nbytes = caller.peer, len(body)

@@ -1,6 +1,6 @@
-"""Appends copies of stored messages to the log, atomically with related table operations.
+"""Appends copies of stored messages to the log, in the same entry as the table changes that belong to them.
 
-Used for delayed messages that are due, for committed transactions and for redeliveries.
+Copies are needed when a delayed message is due, a transaction commits, or a message is redelivered.
 """
 
 from __future__ import annotations
@@ -45,18 +45,24 @@ class Reappend(NamedTuple):
 
 
 def as_sent(record: Record, topic: bytes, queue_id: int) -> Reappend:
-    """Return a copy of the message for this queue, with its properties unchanged and its transaction bits cleared."""
+    """Describe a copy of `record` for the given topic and queue.
+
+    The copy keeps the original's properties, but is not marked as transactional.
+    """
     return Reappend(record, topic, queue_id, record.properties, record.sys_flag & ~SYS_TRANSACTION_MASK)
 
 
 def is_fenced(state: BrokerState, waiting: Record) -> bool:
-    """Return whether the topic of a delayed or timer message has been deleted since it was stored."""
+    """Return whether the destination topic of the delayed message `waiting` was deleted after the message was sent."""
     topic = find_property(waiting.properties, b"REAL_TOPIC\x01") or b""
     return state.tables.fences.is_fenced(topic, waiting.properties, waiting.physical_offset)
 
 
 def due_message(state: BrokerState, data: bytes | memoryview) -> Reappend | None:
-    """Return the copy of a due delayed message for its real topic, or None if that topic was deleted."""
+    """Describe the copy that delivers a delayed message to its destination topic, or return None if that was deleted.
+
+    `data` is the delayed message as it is stored in the log.
+    """
     record = decode_record(data)
     topic = find_property(record.properties, b"REAL_TOPIC\x01")
     queue = find_property(record.properties, b"REAL_QID\x01")
@@ -72,7 +78,7 @@ def due_message(state: BrokerState, data: bytes | memoryview) -> Reappend | None
 def propose_reappends(
     state: BrokerState, messages: Sequence[Reappend], ops: Sequence[tuple[Any, ...]], done: Done
 ) -> None:
-    """Propose copies of stored messages and the table operations `ops` as one log entry.
+    """Propose one log entry that holds copies of stored messages and the operations `ops` on replicated tables.
 
     Either raises NotLeader, Overloaded or TooLarge, or calls `done` exactly once.
     """
@@ -86,9 +92,9 @@ def propose_reappends(
 def propose_copies(
     state: BrokerState, messages: Sequence[Reappend], ops: Sequence[tuple[Any, ...]], done: Done
 ) -> None:
-    """Propose copies of messages at the end of the log, so that retention can delete their old segments.
+    """Copy messages that are still needed to the end of the log, so that retention can delete their old segments.
 
-    Works like `propose_reappends`, and also counts the copied bytes against the limit on such copies.
+    Works like `propose_reappends`, but also reports the copied bytes to `ReappendLimiter`, which limits such copying.
     """
     nbytes = sum(message.size(state) for message in messages)
     gap_bytes = state.group.position_for(nbytes) - state.group.position_for(0)

@@ -1,7 +1,8 @@
-"""Limits how often timer and half messages are copied to the end of the log to free old segments.
+"""Limits how often pending timer and half messages are copied to the end of the log.
 
-If these messages exceed the retention size, the copies would be copied again endlessly. So a message is copied again
-only after enough other data has been written, and an idle Raft group stops copying.
+These messages are copied so that retention can delete their old segments. If they alone exceed the retention size,
+retention would soon reach the copies too, and the copying would never end. A copy is therefore copied again only after
+enough other data has been written. An idle Raft group stops copying.
 """
 
 from __future__ import annotations
@@ -13,27 +14,29 @@ if TYPE_CHECKING:
     from quorate.runtime.logs import Logger
 
 AMPLIFICATION_MAX: Final = 4
-"""Bytes that may be re-appended for each byte of other entries."""
+"""How many bytes of old messages may be copied to the end of the log for each byte of other writes."""
 WARN_EVERY_S: Final = 600.0
 
 
 class ReappendLimiter:
-    """Limits re-appending to once per message and round. A new round begins after enough other log writes.
+    """Stops retention from endlessly copying the same pending messages to the end of the log.
 
-    All services must share one instance, so that their copies are not mistaken for other writes.
+    Copying proceeds in rounds, and each message is copied at most once per round. A new round begins only after enough
+    other data has been written to the log. All services must share one instance, or one service's copies would count as
+    other data for the rest.
     """
 
     def __init__(self, clock: Clock, log: Logger) -> None:
         self._clock = clock
         self._log = log
         self._round_start = 0
-        """The end position of the log when the round began."""
+        """The log's end position when the current round of copying began. Messages before it may be copied."""
         self._round_bytes = 0
-        """The bytes that the round's copies have added to the log."""
+        """The bytes that copied messages have added to the log in the current round of copying."""
         self._warn_at = 0.0
 
     def allow(self, position: int, end: int) -> bool:
-        """Return whether the message at `position` may be re-appended now. `end` is the log's end position."""
+        """Return whether the message at `position` may now be copied. `end` is the log's end position."""
         if position < self._round_start:
             return True
         if (end - self._round_start - self._round_bytes) * AMPLIFICATION_MAX >= self._round_bytes:

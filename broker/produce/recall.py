@@ -14,14 +14,14 @@ if TYPE_CHECKING:
 
 
 class RecallService:
-    """Validates recall handles and logs recalls."""
+    """Cancels timer messages: validates the producer's recall handle, and records the cancellation in the log."""
 
     def __init__(self, state: BrokerState) -> None:
         self._config = state.config
         self._state = state
 
     def recall(self, caller: Caller, topic: str, handle: str, done: Callback[str]) -> None:
-        """Log that the message with this handle is recalled. The result is its UNIQ_KEY.
+        """Cancel the timer message that `handle` identifies. `done` receives the message's UNIQ_KEY.
 
         As in RocketMQ, success does not prove that such a message exists.
         """

@@ -1,7 +1,8 @@
 """The reply service of request-reply messaging: pushes a consumer's reply to the client that sent the request.
 
-The leader tries its own connections first, and then relays the reply to the other nodes. After a failover, the
-requester may be connected to no node. The leader then keeps the reply until the requester reconnects or times out.
+The leader first looks for the requester among its own connections, and then relays the reply to the other nodes. After
+a failover, the requester may not be connected to any node. The leader then keeps the reply until the requester
+reconnects or its request times out.
 """
 
 from __future__ import annotations
@@ -33,9 +34,12 @@ if TYPE_CHECKING:
     from quorate.runtime.env import Clock
 
 PUSH_S: Final = 2.0
-"""How long a client may take to accept a reply. Shorter than the timeout of a forwarded request."""
+"""How long to wait for a requester to confirm a pushed reply.
+
+This is shorter than the time that a follower waits for the leader's response to a forwarded request.
+"""
 PUSHES_MAX: Final = 1_024
-"""The limit of concurrent pushes."""
+"""Maximum number of replies that are being pushed to requesters at the same time."""
 KEPT_MAX: Final = 10_000
 KEPT_BYTES_MAX: Final = 16 * 1024 * 1024
 KEPT_S_MAX: Final = 60.0
@@ -52,11 +56,11 @@ _NAME_LENGTH = struct.Struct("<H")
 TAKEN: Final = b"taken"
 ABSENT: Final = b"absent"
 FAILED: Final = b"failed"
-"""The outcomes of a push, as they are sent between nodes."""
+"""The outcomes of pushing a reply to its requester, as one node reports them to another."""
 
 SENDERS_MAX: Final = 100_000
 READ_AGAIN_S: Final = 0.25
-"""The minimum interval between two scans of the registered producers."""
+"""The minimum time between two rebuilds of the map from producers' client ids to their connections."""
 
 
 class ReplyPush(Protocol):
@@ -66,7 +70,7 @@ class ReplyPush(Protocol):
     def body_bytes(self) -> int: ...
 
     def encode(self) -> bytes:
-        """Serialize the push for another node of the group."""
+        """Serialize the reply, so that another node of the Raft group can deliver it."""
 
     async def deliver(self, requester: Caller, timeout_s: float) -> bytes:
         """Send the reply on the requester's connection, and wait up to `timeout_s` for the response.
@@ -103,23 +107,26 @@ class _Kept:
 
 
 class Requesters:
-    """Finds the connection of a client that waits for a reply.
+    """Finds the connection of a client that waits for a reply (request-reply messaging).
 
-    Client ids are learned from heartbeats and also from request messages, because a new leader may get no heartbeat for
-    30 s.
+    Heartbeats tell which client id belongs to which connection. A new leader may get no heartbeat for 30 s, so the
+    client id in each request message is used as well.
     """
 
     def __init__(self, clients: ClientTable, clock: Clock) -> None:
         self._clients = clients
         self._clock = clock
         self._senders: dict[str, Caller] = {}
-        """The connection on which each client sent its last request."""
+        """Maps a client id to the connection on which that client last sent a message that expects a reply."""
         self._producers: dict[str, Caller] = {}
-        """The connection of each producer that has sent a heartbeat, as of the last scan."""
+        """Maps a producer's client id to its connection. Rebuilt on demand from the heartbeat table."""
         self._read_again_at = 0.0
 
     def note(self, caller: Caller, topic: str, properties: bytes) -> None:
-        """Remember the connection that sent a request message. Resent and retried messages are ignored."""
+        """If this message expects a reply, remember `caller` as the connection to which the reply must go.
+
+        Messages that a consumer resends or retries are ignored, because they do not come from the requester.
+        """
         if b"REPLY_TO_CLIENT\x01" not in properties or caller.is_forwarded:
             return
         if topic.startswith(RETRY_TOPIC_PREFIX) or b"CLUSTER\x01" in properties:
@@ -155,7 +162,7 @@ class Requesters:
 
 
 class ReplyRelay:
-    """Delivers replies to requesters on any node of the Raft group. Start `run` first."""
+    """Delivers replies to requesters that are connected to any node of the Raft group. `run` must be running."""
 
     def __init__(self, state: BrokerState, requesters: Requesters, decode: Callable[[bytes], ReplyPush]) -> None:
         self._clock = state.env.clock
@@ -260,8 +267,10 @@ class ReplyRelay:
     # ---------------------------------------------------------------------------------------------- absent clients
 
     def keep(self, client_id: str, correlation_id: str, push: ReplyPush, seconds: float) -> None:
-        """Push this reply if the client connects to this node within `seconds`. A retried reply replaces the earlier
-        one."""
+        """Keep a reply for a disconnected requester, and push it if the client connects to this node within `seconds`.
+
+        A later reply with the same `client_id` and `correlation_id` replaces this one.
+        """
         key = client_id, correlation_id
         self._drop(key)
         nbytes = push.body_bytes
@@ -314,7 +323,7 @@ class ReplyService:
         self._rng = state.env.rng("broker.replies")
 
     def reply(self, caller: Caller, request: SendRequest, push: ReplyPush, done: Callback[ReplyResult]) -> None:
-        """Handle a reply in a background job. `done` is called when both the push and the append have ended."""
+        """Push a reply to its requester and store it, in a background job. Call `done` after both steps."""
 
         async def job() -> None:
             stored = trio.Event()
@@ -366,7 +375,7 @@ class ReplyService:
         return f"push reply message fail, channel of <{client_id}> not found."
 
     def _store(self, caller: Caller, request: SendRequest, stored: trio.Event) -> tuple[int, int, int | None]:
-        """Append the reply to its topic, if reply storage is enabled. Return its queue id, queue offset and position.
+        """Append the reply to its topic, if reply storage is enabled. Return (queue id, queue offset, log position).
 
         The event `stored` is set once the append has committed, failed or been skipped.
         """

@@ -32,7 +32,7 @@ class SendRequest:
     """Overrides the consumer group's redelivery limit for a send to a retry topic."""
     producer_group: str = ""
     template: str = ""
-    """The topic whose configuration is copied if this send creates its topic."""
+    """The template topic: if this send auto-creates its topic, the new topic copies the template's configuration."""
     template_queues: int = 0
     unit_mode: bool = False
     is_batch: bool = False
@@ -66,14 +66,17 @@ class IncomingSend:
         self.request = request
         self.done = done
         self.committed = committed
-        """The log's committed position when the send arrived."""
+        """The log position up to which entries were committed when the send arrived."""
         self.newest = NO_LIMIT
-        """Only messages up to this log position are checked as possible originals of a retry."""
+        """When checking whether this send is a retry, ignore stored messages beyond this log position."""
         self._pairs: dict[bytes, bytes] | None = None
 
     @property
     def pairs(self) -> dict[bytes, bytes]:
-        """The properties by name, minus delay properties left over from an earlier delivery. Do not modify."""
+        """The message's properties as a dict. Do not modify it.
+
+        If a consumer resends a delayed message that it received, the old delay properties are left out.
+        """
         if self._pairs is None:
             self._pairs = pairs_of_send(self.request.properties)
         return self._pairs
@@ -91,4 +94,4 @@ class IncomingSend:
 
 
 RestartSend = Callable[[IncomingSend], None]
-"""Processes a send again from its first step."""
+"""A function that processes a send from the beginning. It is called for a send that had to wait."""

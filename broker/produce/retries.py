@@ -37,13 +37,19 @@ if TYPE_CHECKING:
 
 
 VERSION_READS_LONG_TOPICS: Final = 413
-"""The version code of RocketMQ 5.0.0, whose clients are the first to read records with long topic names."""
+"""The version code of RocketMQ 5.0.0. Older clients cannot decode messages with long topic names."""
 REMEMBERED_S: Final = 5.0
-"""How long a send-back is remembered for deduplication. Clients stop retrying within this time."""
+"""How long the broker remembers a consumer's redelivery request (send-back), to detect duplicates.
+
+Clients stop retrying within this time.
+"""
 REMEMBERED_MAX: Final = 10_000
 
 Key = tuple[str, int, int, bool]
-"""Identifies a send-back: (group, position of the message, delay level, whether it becomes a dead letter)."""
+"""Identifies a consumer's redelivery request (send-back).
+
+The fields are (group, log position of the message, delay level, whether the message becomes a dead letter).
+"""
 
 
 @define(eq=False)
@@ -54,9 +60,9 @@ class _Attempt:
 
 
 class RecentSendBacks:
-    """Deduplicates send-backs that a consumer retries because the first response was late or lost.
+    """Detects duplicate redelivery requests (send-backs), which consumers send if a response is late or lost.
 
-    This state is in the leader's memory only, so after a leader change a message may be redelivered twice.
+    This state is only in the leader's memory, so after a leader change a message may be redelivered twice.
     """
 
     def __init__(self, monotonic: Callable[[], float]) -> None:
@@ -65,9 +71,9 @@ class RecentSendBacks:
         """The send-backs of the last few seconds, oldest first."""
 
     def begin(self, key: Key, done: Done) -> Done | None:
-        """Register a send-back, and return the callback to call with its outcome.
+        """Register a consumer's redelivery request. Return a callback, which the caller must call with the outcome.
 
-        If the send-back is a duplicate, return None and give `done` the first attempt's outcome.
+        If the request is a duplicate, return None instead. `done` then receives the outcome of the first request.
         """
         now = self._monotonic()
         self._forget_old(now)
@@ -110,19 +116,23 @@ class SendBack:
     position: int
     """The position of the message in the log."""
     delay_level: int = 0
-    """0 derives the delay from the redelivery count. A negative level sends the message to the dead-letter topic."""
+    """The delay level of the redelivery.
+
+    0 lets the broker choose a level from the redelivery count. A negative level sends the message to the dead-letter
+    topic.
+    """
     delay_ms: int | None = None
-    """Takes precedence over a positive or zero `delay_level`."""
+    """An exact delay for the redelivery. If set, it replaces `delay_level`, unless that is negative."""
     max_reconsume_times: int | None = None
     """Overrides the consumer group's redelivery limit."""
     origin_topic: str = ""
-    """The topic under which the statistics count this send-back."""
+    """The message's original topic, used only for statistics."""
     unit_mode: bool = False
     client_version: int = VERSION_READS_LONG_TOPICS
 
 
 class SendBackService:
-    """Re-appends messages that consumers could not handle to their group's retry topic or dead-letter topic."""
+    """Handles messages that a consumer failed to process, by copying them to its retry topic or dead-letter topic."""
 
     def __init__(self, state: BrokerState, clients: ClientTable, stats: BrokerStats, jobs: Jobs) -> None:
         self._state = state
@@ -144,7 +154,11 @@ class SendBackService:
         self._send_back(caller, request, done, None)
 
     def _send_back(self, caller: Caller, request: SendBack, done: Done, from_disk: bytes | None) -> None:
-        """Handle a send-back. On a retry after a disk read, `from_disk` is the message, or b"" if none was found."""
+        """Read the message that a consumer failed to process, and schedule its redelivery.
+
+        If the message is not in memory, a background job reads it and calls this method again. `from_disk` is then the
+        message, or b"" if it was not found.
+        """
         state, position = self._state, request.position
         group = self._validate(request)
         if isinstance(group, Failure):
@@ -214,9 +228,10 @@ class SendBackService:
         state.proposer.ensure_topic(topic, ready)
 
     def _why_unreadable(self, group_name: str, version: int) -> str | None:
-        """Return an error message if the group's retry topic name is too long for any of its clients, else None.
+        """Return an error message if some client of the group could not read the group's retry topic, else None.
 
-        Clients before RocketMQ 5 cannot decode long topic names. `version` is the calling client's version.
+        Clients before RocketMQ 5 cannot decode messages with long topic names. `version` is the calling client's
+        version.
         """
         limit = MAX_V1_TOPIC_BYTES - len(retry_topic(""))
         if len(group_name) <= limit:

@@ -2,13 +2,14 @@
 
 A send passes these steps in order:
 
-1. It is charged to the quotas (`quotas`) and validated (`validation`).
+1. It is counted against the quotas (`quotas`) and validated (`validation`).
 2. It waits if its topic is being created or changed (`pending_topics`).
-3. It gets its destination, which may be a delay queue, the half messages or a dead-letter topic (`destinations`).
-4. It is compared with earlier sends (`duplicates`).
-5. It is appended to the open batch (`Proposer.append`), and completes when that entry is applied.
+3. Its destination is chosen: its own topic, a delay queue, or the half-message or dead-letter topic (`destinations`).
+4. It is checked for being a retry of an earlier send (`duplicates`).
+5. It is added to the next log entry (`Proposer.append`), and completes when that entry is applied.
 
-This is the slow path, which can handle any send. Plain messages to a `cacheable_topic` may take a fast path instead.
+This is the slow path, which can handle any send. Protocol handlers have a fast path for ordinary messages (see
+`cacheable_topic`).
 """
 
 from __future__ import annotations
@@ -43,7 +44,7 @@ KEY_RESERVE_BYTES: Final = 64
 
 
 class SendCounters:
-    """Counts sends that were not stored, including those on the protocol handlers' fast paths."""
+    """Counts the sends that were not stored, whether they took the fast path or the slow path."""
 
     __slots__ = ("busy", "dropped_oneway")
 
@@ -61,13 +62,13 @@ class SendCounters:
             self.dropped_oneway[reason] += 1
 
     def retract_busy_oneway(self) -> None:
-        """Undo the count of a one-way send that was just rejected as busy, because the broker will retry it."""
+        """Undo the counting of a one-way send that was rejected for overload, because the broker will retry it."""
         self.busy -= 1
         self.dropped_oneway["overload"] -= 1
 
 
 class SendService:
-    """Stores producers' messages. `on_send(caller, topic, properties)` is called for each send handled here."""
+    """Stores producers' messages. Calls `on_send(caller, topic, properties)` for each send that it receives."""
 
     def __init__(self, state: BrokerState, on_send: Callable[[Caller, str, bytes], None] | None = None) -> None:
         self._state = state
@@ -95,9 +96,9 @@ class SendService:
             self.process(self.begin(caller, request, done))
 
     def cacheable_topic(self, name: str) -> TopicConfig | None:
-        """Return the topic's configuration if plain sends to it may take the fast path, else None.
+        """Return the topic's configuration if ordinary sends to it may bypass this service (the fast path), else None.
 
-        The result may be cached until `BrokerState.on_topic_outdated` reports the topic.
+        The caller may cache the result until the `BrokerState.on_topic_outdated` callbacks are called for the topic.
         """
         topics = self._state.topics
         # Sends to these topics depend on the consumer group and its redelivery limit.
@@ -106,7 +107,7 @@ class SendService:
         return topics.get(name) if self._validator.validate_topic(name) is None else None
 
     def begin(self, caller: Caller, request: SendRequest, done: Callback[SendResult]) -> IncomingSend:
-        """Create the state for a send whose quotas are already charged. Pass the result to `process`."""
+        """Create the `IncomingSend` that `process` takes. The caller must already have checked the send quotas."""
         if self._on_send is not None:
             self._on_send(caller, request.topic, request.properties)
         return IncomingSend(caller, request, done, self._state.group.committed_position)
@@ -145,7 +146,10 @@ class SendService:
         self._state.proposer.ensure_topic(one_queue_topic(name), ready)
 
     def _store(self, send: IncomingSend, target: Target, config: TopicConfig) -> None:
-        """Append the message unless it is a retry. `config` describes the topic that the producer named."""
+        """Append the message to `target`, unless the send is a retry of a message that is already stored.
+
+        `config` belongs to the topic that the producer named, which may differ from `target`.
+        """
         state = self._state
         request = send.request
         unique = target.unique

@@ -1,8 +1,11 @@
 """Prevents the delay and transaction properties of a delivered message from taking effect again when it is resent.
 
-Stock clients resend all properties of a received message, but a producer may also set the same delay on purpose. To
-tell these cases apart, the broker marks a delivered property as spent by respelling it: a number gets a leading zero,
-and `true` is capitalized. Clients parse the value as before, and their setters restore the usual spelling.
+When an application resends a message that it received, RocketMQ clients send all of its old properties. The broker must
+tell an old delay from one that the application has set again on purpose.
+
+On delivery, the broker therefore marks such properties as spent by changing their spelling: a number gets a leading
+zero, and `true` becomes `TRUE`. Clients parse these values as before. If the application sets the property again, the
+client writes the usual spelling, which removes the mark.
 """
 
 from __future__ import annotations
@@ -21,9 +24,10 @@ _GROUP_TOPICS: Final = (RETRY_TOPIC_PREFIX.encode(), DLQ_TOPIC_PREFIX.encode())
 
 
 def with_spent_delay(properties: bytes, *, is_retry: bool) -> bytes:
-    """Mark a due message's delay properties with a leading zero, so that resending it does not delay it again.
+    """Mark the delay of a message that is now due as used, so that resending the message does not delay it again.
 
-    A default delay level set by a producer stays unmarked, as in RocketMQ.
+    The mark is a leading zero in each delay property. Only timer messages and consumer retries (`is_retry`) are marked.
+    A delay level that a producer has set applies again on a resend, as in RocketMQ.
     """
     if not is_retry and _DUE not in properties:
         return properties
@@ -42,13 +46,19 @@ def spend_transaction(pairs: dict[bytes, bytes]) -> None:
 
 
 def begins_transaction(pairs: dict[bytes, bytes]) -> bool:
-    """Return whether the producer has set the transaction flag for this send."""
+    """Return whether the properties `pairs` ask for a new transaction.
+
+    A transaction flag that is left over from an earlier delivery of the message does not count.
+    """
     flag = pairs.get(b"TRAN_MSG", b"")
     return flag.lower() == b"true" and not (flag == _SPENT_TRANSACTION and b"REAL_TOPIC" in pairs)
 
 
 def pairs_of_send(properties: bytes) -> dict[bytes, bytes]:
-    """Return a send's properties by name, minus delay properties left over from an earlier delivery."""
+    """Parse a send's properties into a dict.
+
+    If a consumer resends a delayed message that it received, the old delay properties are left out.
+    """
     pairs = properties_dict(properties)
     had_due_time = pairs.pop(_DUE, None) is not None
     if not had_due_time and b"REAL_TOPIC" not in pairs:
@@ -64,10 +74,10 @@ def pairs_of_send(properties: bytes) -> dict[bytes, bytes]:
 
 
 def pairs_of_retry(record: Record) -> dict[bytes, bytes]:
-    """Return the properties for redelivering a failed message.
+    """Return the properties for redelivering a message that a consumer failed to process.
 
-    RETRY_TOPIC is dropped from a message in an ordinary topic, because clients would show that stale value as the
-    topic.
+    Clients display the RETRY_TOPIC property as the message's topic. If `record` is in an ordinary topic, that property
+    is left over from an earlier retry, and is dropped.
     """
     pairs = properties_dict(record.properties)
     if not record.topic.startswith(_GROUP_TOPICS):

@@ -18,8 +18,10 @@ _SCHEDULE: Final = SCHEDULE_TOPIC.encode()
 
 @define
 class Target:
-    """The place where a message is stored. It differs from the real topic for delayed, half and dead-letter
-    messages."""
+    """The topic and queue in which a message is stored, with its final properties.
+
+    Delayed, half and dead-letter messages are stored in a different topic than the one the producer named.
+    """
 
     topic: bytes
     queue_id: int
@@ -32,8 +34,10 @@ class Target:
 
 
 def delayed(topic: bytes, queue_id: int, level: int, pairs: dict[bytes, bytes]) -> Target:
-    """Return the target for a delay level. The message waits in the schedule topic until it is due for its real
-    topic."""
+    """Return where to store a message with the delay level `level`.
+
+    The message waits in the system's schedule topic until it is due, and is then delivered to `topic`.
+    """
     pairs[b"DELAY"] = b"%d" % level
     pairs[b"REAL_TOPIC"] = topic
     pairs[b"REAL_QID"] = b"%d" % queue_id

@@ -29,7 +29,10 @@ class SendValidator:
         self._max_properties = max_properties
 
     def validate_topic(self, name: str) -> Failure | None:
-        """Check leadership, the write permission and the topic's name. The topic need not exist."""
+        """Check that this node is the leader and accepts writes, and that the topic name is valid.
+
+        The topic need not exist.
+        """
         state = self._state
         if not state.is_ready_leader:
             return Failure(ErrorCode.UNAVAILABLE, "this node is not the leader of its group")
@@ -46,7 +49,7 @@ class SendValidator:
         return None
 
     def validate_message(self, send: IncomingSend, config: TopicConfig) -> Failure | None:
-        """Check the queue id against the topic's configuration, and the message's size, transaction flags and delay."""
+        """Validate the message's queue id, size, transaction flags and delay. `config` is its topic's configuration."""
         request = send.request
         queue_limit = max(config.write_queue_nums, config.read_queue_nums)
         if request.queue_id >= queue_limit or (request.queue_id < 0 and config.write_queue_nums <= 0):
@@ -78,7 +81,7 @@ class SendValidator:
         return self._state.due_times.validate(pairs)
 
     def _validate_half(self) -> Failure | None:
-        """Return the reason why no transaction can begin now, or None."""
+        """Return a failure if the broker cannot accept a new transaction now, else None."""
         state = self._state
         if self._config.reject_transactions:
             return Failure(

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from broker.context import BrokerContext
 
 ACKS_MAX: Final = 4_096
-"""Maximum number of batches in one request."""
+"""Maximum number of items in one BATCH_ACK_MESSAGE request."""
 _LONG_NAMES: Final = {
     "consumerGroup": "c",
     "topic": "t",
@@ -38,7 +38,7 @@ _LONG_NAMES: Final = {
     "invisibleTime": "it",
     "bitSet": "b",
 }
-"""Maps the long field names of a batch, which RocketMQ also accepts, to the short ones."""
+"""Maps the long field names in a BATCH_ACK_MESSAGE body to their short forms. RocketMQ accepts both."""
 
 
 class PopAckProcessor:
@@ -76,7 +76,10 @@ class PopAckProcessor:
 
 
 def _receipt_of(request: Command) -> tuple[PopInfo, Receipt]:
-    """Decode a request's `extraInfo` field and the receipt of the popped message. Raises HeaderError."""
+    """Return the request's parsed `extraInfo` field, and the `Receipt` that identifies the popped message.
+
+    Raises HeaderError.
+    """
     ext = request.ext
     info = PopInfo.parse(require(ext, "extraInfo", str))
     queue_id = require(ext, "queueId", int, bits=32)

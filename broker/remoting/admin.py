@@ -78,9 +78,9 @@ class AdminProcessor:
     def _propose_all(
         self, request: Command, conn: Client, ops: list[tuple[Any, ...]], *, routed: bool = False
     ) -> bytes | None:
-        """Propose the table operations `ops` as one log entry, and respond once it is committed.
+        """Propose the metadata changes `ops` as one log entry, and respond once that entry is committed.
 
-        With `routed`, the response also waits until the name servers know about the change.
+        If `routed` is set, the response also waits until the name servers know about the change.
         """
         respond = respond_when_logged(self._state, request, conn)
 
@@ -128,7 +128,7 @@ class AdminProcessor:
         return self._put_topics(request, conn, [config])
 
     def create_static_topic(self, request: Command, conn: Client) -> bytes | None:
-        """Handle UPDATE_AND_CREATE_STATIC_TOPIC by creating an ordinary topic with this group's share of the queues."""
+        """Handle UPDATE_AND_CREATE_STATIC_TOPIC by creating an ordinary topic with this broker's queues."""
         hosted = decode_body(request.body, TopicQueueMappingDetail).hosted_queues
         if any(item.gen or item.logic_offset for items in hosted.values() for item in items):
             remark = "queues of a static topic cannot be remapped: create a new topic on the groups that should host it"
@@ -152,7 +152,10 @@ class AdminProcessor:
         return self._put_topics(request, conn, configs)
 
     def create_cluster_topics(self, request: Command, conn: Client) -> bytes | None:
-        """Handle CREATE_CLUSTER_TOPICS: create the topics that another group auto-created, unless they exist here."""
+        """Handle CREATE_CLUSTER_TOPICS, with which another Raft group announces the topics that it has auto-created.
+
+        The topics are created in this group too, unless they already exist.
+        """
         topics = self._state.topics
         template = topics.get(SYSTEM_TOPIC_TEMPLATE)
         if template is None or not template.perm & PERM_INHERIT:
@@ -461,15 +464,18 @@ class AdminProcessor:
         return encode_response(request, ResponseCode.SUCCESS, body=encode_body(body))
 
     def epoch_cache(self, request: Command, conn: Client) -> bytes:
-        """Reject GET_BROKER_EPOCH_CACHE, because there is no controller. The runtime information shows the term."""
+        """Reject GET_BROKER_EPOCH_CACHE, which applies only to RocketMQ's controller mode.
+
+        Quorate's equivalent of the epoch is the Raft term, which GET_BROKER_RUNTIME_INFO reports.
+        """
         return self._reject(request, ResponseCode.SYSTEM_ERROR, "this request only for controllerMode ")
 
 
 def attributes_after(old: dict[str, str], wanted: dict[str, str]) -> dict[str, str]:
-    """Return the attributes that result from applying `wanted` to `old`.
+    """Return the attributes that result from applying the update `wanted` to the attributes `old`.
 
-    If any key starts with `+` or `-`, keys are set or removed individually. Otherwise a non-empty `wanted` replaces all
-    attributes.
+    If any key in `wanted` has a prefix, the update is a patch: `+key` sets an attribute and `-key` removes one.
+    Otherwise `wanted` replaces all attributes, unless it is empty.
     """
     if wanted and not any(key[:1] in ("+", "-") for key in wanted):
         return wanted

@@ -1,7 +1,7 @@
 """Assigns queues to consumers that leave rebalancing to the broker (Java's `setClientRebalance(false)`).
 
-Any node can respond, because consumers send heartbeats to all nodes. The queue list comes from the name servers. If
-this node cannot determine a client's share, it returns no assignment, and the consumer keeps its queues.
+Any node can compute the assignment: it knows the group's members from their heartbeats, and gets the topic's queues
+from the name servers. If it lacks that information, it returns no assignment, and the consumer keeps its queues.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ class AssignmentProcessor:
         self._broker = broker
         self._clock = broker.env.clock
         self._queues: dict[str, tuple[float, list[MessageQueue]]] = {}
-        """Route cache, oldest first: for each topic, the time of the lookup and the readable queues."""
+        """Caches routes, oldest first. Maps a topic to (the time of the lookup, the topic's readable queues)."""
 
     def query(self, request: Command, conn: Client) -> bytes | None:
         """Handle QUERY_ASSIGNMENT."""
@@ -105,9 +105,10 @@ class AssignmentProcessor:
 def shared_queues(
     wanted: QueryAssignmentRequestBody, queues: list[MessageQueue], members: list[str], share: int
 ) -> list[MessageQueue]:
-    """Return the queues that a POP client reads: its own and those of the next `share` clients.
+    """Return the queues that a POP client reads: its own, plus those of the `share` members that follow it by id.
 
-    If `share` is 0 or less or covers all clients, return one wildcard queue per broker.
+    If `share` is 0 or less, or covers all members, the client reads all queues. The result then has one entry per
+    broker, with the wildcard queue id ANY_QUEUE.
     """
     if share <= 0 or share >= len(members) - 1:
         names = dict.fromkeys(queue.broker_name for queue in queues)

@@ -29,11 +29,14 @@ if TYPE_CHECKING:
 
 CLIENT_TIMEOUT_S: Final = 10.0
 STATUS_TIMEOUT_S: Final = 3.0
-"""Timeout for each member's status. Admin tools wait 5 s for the combined response."""
+"""How long to wait for each consumer to report its offsets. Admin tools give up on the whole request after 5 s."""
 
 
 def connection_of(member: Caller) -> Connection:
-    """Return a registered client's connection, which is always direct because heartbeats are never forwarded."""
+    """Return the connection of a consumer or producer.
+
+    The client is always connected to this node itself, because the heartbeats that register clients are not forwarded.
+    """
     return cast("Connection", member)
 
 
@@ -48,7 +51,7 @@ class ClientCallProcessor:
         self._broker = broker
 
     def running_info(self, request: Command, conn: Client) -> bytes | None:
-        """Handle GET_CONSUMER_RUNNING_INFO: relay it to the client, and return its response unchanged."""
+        """Handle GET_CONSUMER_RUNNING_INFO: relay the request to the consumer, and return its response unchanged."""
         ext = request.ext
         group = require(ext, "consumerGroup", str)
         client_id = require(ext, "clientId", str)
@@ -56,7 +59,7 @@ class ClientCallProcessor:
         return self._relay(request, conn, group, client_id, forwarded, b"")
 
     def consume_directly(self, request: Command, conn: Client) -> bytes | None:
-        """Handle CONSUME_MESSAGE_DIRECTLY: relay it to the client together with the stored message."""
+        """Handle CONSUME_MESSAGE_DIRECTLY: send a stored message to the named consumer, to be consumed at once."""
         require(request.ext, "consumerGroup", str)
         message_id = require(request.ext, "msgId", str)
         try:

@@ -75,7 +75,7 @@ class ConsumerProcessor:
         return encode_response(request, ResponseCode.SUCCESS, {}, body=body)
 
     def check_client_config(self, request: Command, conn: Client) -> bytes:
-        """Handle CHECK_CLIENT_CONFIG, with which clients validate a filter that is not a list of tags."""
+        """Handle CHECK_CLIENT_CONFIG, with which a client asks whether its SQL92 filter is valid."""
         subscription = decode_body(request.body, CheckClientRequestBody).subscription_data
         if subscription is None or is_tag_type(subscription.expression_type):
             return encode_response(request, ResponseCode.SUCCESS)

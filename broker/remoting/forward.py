@@ -16,25 +16,36 @@ if TYPE_CHECKING:
     from broker.state.machine import BrokerState
 
 OFFSET_QUERY_S: Final = 3.0
-"""How long QUERY_CONSUMER_OFFSET waits for a leader before this node responds with the offset that it knows. Clients
-wait 5 s."""
+"""How long QUERY_CONSUMER_OFFSET waits for a leader. Clients give up after 5 s.
+
+After this time, the node responds with its own copy of the offset, which may be stale.
+"""
 
 _SENDS: Final = frozenset({RequestCode.SEND_MESSAGE, RequestCode.SEND_MESSAGE_V2, RequestCode.SEND_BATCH_MESSAGE})
 _WITH_SEND_FIELDS: Final = _SENDS | {RequestCode.SEND_REPLY_MESSAGE, RequestCode.SEND_REPLY_MESSAGE_V2}
-"""Requests whose responses need the extFields of a send response, or the Java client fails."""
+"""The request codes whose responses must carry the header fields of a send response, even for an error.
+
+The Java client fails without those fields.
+"""
 _SEND_FIELDS: Final = {"MSG_REGION": "DefaultRegion", "TRACE_ON": "true"}
 _OFFSET_QUERY: Final = int(RequestCode.QUERY_CONSUMER_OFFSET)
 _OFFSET_RESPONSES: Final = frozenset({ResponseCode.SUCCESS, ResponseCode.QUERY_NOT_FOUND})
-"""Response codes that are safe for an offset query. Clients mistake errors for "no offset" (`stale_offsets`)."""
+"""The only response codes that may be returned for QUERY_CONSUMER_OFFSET.
+
+Clients would mistake any other error for "no offset is stored" (see `stale_offsets`).
+"""
 _NEVER_LOGGED: Final = b'{"code":14,'
-"""The start of a SERVICE_NOT_AVAILABLE header, which means that the request was not stored and never will be."""
+"""The first bytes of a response header with the code SERVICE_NOT_AVAILABLE.
+
+That code guarantees that the request was not stored, so it is safe to retry.
+"""
 _DISK_FULL: Final = DISK_FULL.message.encode()
-"""The remark of a disk-full response. Such a request is not worth retrying soon."""
+"""The error text by which a "disk full" response is recognized. The forwarder does not retry such requests."""
 _HEADER_SCAN_BYTES: Final = 1_024
 
 
 class RemotingOperation:
-    """Implements `Operation` for one remoting request."""
+    """Wraps a remoting request so that it can be forwarded to the leader. Implements `Operation`."""
 
     __slots__ = ("_is_idempotent", "_request", "_state", "caller", "is_oneway", "is_send", "payload", "time_limits_s")
 

@@ -1,6 +1,7 @@
-"""Builds responses that cover thousands of queues or groups in steps, letting other tasks run in between.
+"""Builds large admin responses in steps, and lets other tasks run between the steps.
 
-Otherwise one admin request could block the event loop for seconds, and the Raft group would elect another leader.
+A response can cover thousands of queues or groups. Building it in one go could block the event loop for seconds, and
+the Raft group would then elect another leader.
 """
 
 from __future__ import annotations
@@ -28,8 +29,8 @@ def respond_in_steps(
 ) -> bytes | None:
     """Run the generator `steps`, which fills the response `body`, and then respond.
 
-    Returns the response if few steps were needed. Otherwise a background job finishes and responds, and this returns
-    None.
+    If the generator finishes within a few steps, return the response. Otherwise return None: a background job then runs
+    the remaining steps and sends the response.
     """
     if _take(steps) < STEPS_AT_ONCE:
         return encode_response(request, ResponseCode.SUCCESS, body=encode_body(body))

@@ -17,10 +17,10 @@ if TYPE_CHECKING:
 
 
 def map_messages(group: RaftGroup, units: bytes, *, is_hot: bool) -> Mapped | None:
-    """Memory-map the messages that the index entries `units` point to, for sending.
+    """Memory-map the messages that the ConsumeQueue entries `units` point to, so they can be sent without copying.
 
-    `is_hot` means that the messages are recent enough to skip the page cache check. Returns None if the C extension is
-    missing, or the messages span segments or are not in the page cache.
+    Returns None if the C extension is missing, or if the messages span several log segments or are not in the page
+    cache. `is_hot` means that the messages are so recent that they are assumed to be in the page cache.
     """
     if hot is None:
         return None
@@ -35,22 +35,29 @@ def map_messages(group: RaftGroup, units: bytes, *, is_hot: bool) -> Mapped | No
 
 
 class MessagesInLog:
-    """Responses whose message bodies are still in the log. Implements `quorate.remoting.outbox.Stored`."""
+    """Pull responses that refer to messages in the log instead of holding copies.
+
+    Implements `quorate.remoting.outbox.Stored`.
+    """
 
     __slots__ = ("_group", "_nbytes", "_pieces", "_responses", "mapped")
 
     def __init__(
         self, group: RaftGroup, responses: list[tuple[bytes, bytes]], nbytes: int, mapped: Mapped | None = None
     ) -> None:
-        """`responses` holds (header bytes, ConsumeQueue units of the body) for each response, `nbytes` in total.
+        """Describe pull responses of `nbytes` bytes in total.
 
-        `mapped` is the same data memory-mapped, or None if it must be copied.
+        Each item of `responses` is (encoded response header, ConsumeQueue entries of the response's messages). `mapped`
+        provides the same bytes through a memory map. If it is None, the messages must be copied from the log.
         """
         self._group = group
         self._responses = responses
         self._nbytes = nbytes
         self._pieces: list[bytes | tuple[int, int]] | None = None
-        """The unsent response headers and log ranges. Built only after a partial socket write."""
+        """What remains to be sent: response headers as bytes, and messages as ranges of the log.
+
+        The list is built only if the socket does not accept everything in one write.
+        """
         self.mapped = mapped
 
     def __len__(self) -> int:
@@ -99,7 +106,7 @@ class MessagesInLog:
         return self._pieces
 
     def _first(self, nbytes: int) -> Ranges:
-        """Return the log ranges of the next `nbytes` unsent bytes, stopping at the next response header."""
+        """Return the log ranges that hold the next `nbytes` bytes to send, up to the next response header."""
         found: Ranges = []
         for piece in self._left():
             if isinstance(piece, bytes):

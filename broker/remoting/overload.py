@@ -1,7 +1,7 @@
 """Sheds load cheaply while too much data is waiting for replication.
 
-After the log rejects a send as overload, further sends are rejected for a few milliseconds without being decoded.
-Decoding each send and offering it to the log would cost as much as storing it.
+Once the Raft log has rejected a send because of overload, further sends are rejected for a few milliseconds without
+being decoded. Otherwise rejecting a send would cost as much CPU as storing it.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ PAUSE_S: Final = 0.005
 
 
 class _Head(msgspec.Struct, gc=False):
-    """The two header fields that a rejection needs."""
+    """The only two fields of a request header that must be decoded to reject the request."""
 
     opaque: int
     flag: int = 0
@@ -51,15 +51,20 @@ class Overload:
         self._monotonic = monotonic
         self._counters = counters
         self.seen = 0
-        """The value of `SendCounters.busy` when load shedding last ended. A higher count signals a new overload."""
+        """The number of sends rejected for overload (`SendCounters.busy`) when load shedding last ended.
+
+        If that counter has grown since, the log is overloaded again.
+        """
         self._until = 0.0
         text = responses.failed(0, BUSY)[8:]
         self._before, _, self._behind = text.partition(b'"opaque":0')
 
     def is_on(self) -> bool:
-        """Return whether to shed sends. Call this only after the log has rejected a send.
+        """Return whether sends should be rejected without being decoded.
 
-        The first call starts a short shedding period. The first call after that period returns False.
+        Call this only after the log has reported overload. The first call starts a period of a few milliseconds in
+        which the result is True. The first call after that period returns False, and resets the state for the next
+        overload.
         """
         now = self._monotonic()
         if not self._until:

@@ -18,7 +18,10 @@ from quorate.remoting.message_codec import encode_record
 from quorate.remoting.pop_info import ORDERED, PROPERTIES_MAX, PopInfo, kind_of, message_offset_info, start_offset_info
 
 REVIVE_QUEUES: Final = 8
-"""RocketMQ's number of revive queues. This broker uses the revive queue id only to mark ordered pops."""
+"""RocketMQ's number of revive queues, which are its internal queues for redelivering popped messages.
+
+Quorate has no such queues, but POP responses must still contain a revive queue id.
+"""
 _ACCEPTED: Final = (ErrorCode.TOO_MANY_POLLS, ErrorCode.OVERLOADED, ErrorCode.MESSAGE_NOT_FOUND, ErrorCode.INTERNAL)
 
 
@@ -133,7 +136,10 @@ def _is_rejection(failure: Failure) -> bool:
 
 
 def _order_count_info(batches: list[PoppedBatch]) -> str:
-    """Encode the redelivery counts of an ordered pop: per message, and the minimum per queue for older clients."""
+    """Encode the `orderCountInfo` response field, which tells how often an ordered pop's messages were redelivered.
+
+    The field holds a count for each redelivered message. For older clients, it also holds the lowest count per queue.
+    """
     parts: list[str] = []
     for key, messages, redeliveries in batches:
         parts += [f"0 qo{key.queue_id}%{offset} {redeliveries[offset]}" for offset in messages if redeliveries[offset]]
@@ -142,10 +148,10 @@ def _order_count_info(batches: list[PoppedBatch]) -> str:
 
 
 def _renamed(message: bytes, topic: str, info: PopInfo) -> bytes:
-    """Rewrite a stored retry message to show its original `topic`, and store its receipt `info` as POP_CK.
+    """Rewrite a message from a retry topic so that the consumer sees its original `topic`.
 
-    Clients use the POP_CK property to acknowledge the message in the retry topic. If the property does not fit, the
-    message is returned unchanged. Clients read both forms.
+    The consumer must still acknowledge the message in the retry topic. The data for that, `info`, is added as the
+    property POP_CK. If the property does not fit, the message is returned unchanged, which clients also accept.
     """
     record = decode_record(message)
     pairs = properties_dict(record.properties)

@@ -48,7 +48,10 @@ class ProgressProcessor:
     # ----------------------------------------------------------------------------------------------------- queries
 
     def consume_stats(self, request: Command, conn: Client) -> bytes | None:
-        """Handle GET_CONSUME_STATS: a group's offsets per queue. `withLag` adds Quorate's lag figures."""
+        """Handle GET_CONSUME_STATS: return a group's offsets in each queue.
+
+        If the request sets `withLag`, a Quorate extension, the response also includes the lag.
+        """
         ext = request.ext
         group = require(ext, "consumerGroup", str)
         topics = [name for name in [ext.get("topic"), *(ext.get("topicList") or "").split(";")] if name]
@@ -217,7 +220,7 @@ class ProgressProcessor:
         return None
 
     def clone_offsets(self, request: Command, conn: Client) -> None:
-        """Handle CLONE_GROUP_OFFSET: the destination group continues where the source group is."""
+        """Handle CLONE_GROUP_OFFSET, which copies one consumer group's offsets to another group."""
         ext = request.ext
         source, destination = require(ext, "srcGroup", str), require(ext, "destGroup", str)
         done = respond_when_done(self._state, request, conn)

@@ -31,9 +31,12 @@ if TYPE_CHECKING:
     from quorate._native._hot import Mapped
 
 NANOSECONDS_FROM: Final = 1_000_000_000
-"""A suspend time this large is read as nanoseconds, which older Go clients send. As milliseconds it is 11 days."""
+"""A pull's suspend timeout of at least this value is taken to be in nanoseconds, as older Go clients send it.
+
+In milliseconds, the usual unit, such a value would mean more than 11 days.
+"""
 SMALL_BYTES: Final = 65_536
-"""Under memory pressure, larger responses are not read from the log until the client's socket is writable."""
+"""When memory is short, a pull response above this size is read from the log only once the socket can take it."""
 
 _LITE_PULL: Final = int(RequestCode.LITE_PULL_MESSAGE)
 _CODES: Final = {
@@ -90,7 +93,10 @@ class _Response(Struct):
     conn: DirectClient
     header: PullHeader
     frame: Frame | None
-    """The request, or None once the handler has returned. A deferred response must schedule its own flush."""
+    """The raw request. Set to None when the request handler returns.
+
+    None thus means that the response is late, for example after long polling, and must be flushed explicitly.
+    """
     mapped: Mapped | None = None
 
     def send(self, result: PullResult | Failure) -> None:
@@ -119,7 +125,10 @@ class _Response(Struct):
             self.broker.state.flush_later(conn)
 
     def send_next(self, request: PullRequest, messages_max: int) -> bool:
-        """Try to build the response in the C extension, which needs the index and the messages to be in memory."""
+        """Try to build and queue the pull's response with the C extension. Return whether that succeeded.
+
+        It fails unless the ConsumeQueue entries and the messages are in memory.
+        """
         if hot is None:
             return False
         broker, conn = self.broker, self.conn

@@ -1,8 +1,10 @@
-"""The native pull path: the C extension serves repeated pulls directly from the memory-mapped log.
+"""The fast path for pulls: the C extension serves repeated pulls directly from the memory-mapped log.
 
-A consumer's pulls differ only in request id (opaque), queue offset and commit offset. Once an unfiltered pull is
-validated, the rest of its header is cached on the connection. The C extension then serves matching pulls without
-decoding or validation, until a change of topics, groups, settings, clients or offsets invalidates the cache.
+A consumer's successive pulls from one queue differ only in three header fields: request id (opaque), queue offset and
+commit offset. Once a pull without a filter has been validated, the rest of its header is cached on the connection. The
+C extension serves later pulls with a cached header without decoding or validating them.
+
+The cache is invalidated when topics, groups, settings or clients change, or when offsets are reset.
 """
 
 from __future__ import annotations
@@ -34,7 +36,10 @@ CACHE: Final = "cached pulls"
 
 
 class CachedPull(NamedTuple):
-    """A pull request that has passed validation. The C extension reads `queue` and `messages_max` by position."""
+    """A validated pull, cached so that the C extension can serve repeats of it.
+
+    Do not reorder the fields: the C extension reads `queue` and `messages_max` by index.
+    """
 
     queue: QueueState
     messages_max: int
@@ -46,7 +51,7 @@ class CachedPull(NamedTuple):
 
 
 class CachedPulls(dict[bytes, CachedPull]):
-    """One connection's validated pulls, keyed by the header minus its request id and offsets."""
+    """One connection's validated pulls. The key is the request header without its request id and offsets."""
 
     __slots__ = ("epoch",)
 
@@ -55,7 +60,7 @@ class CachedPulls(dict[bytes, CachedPull]):
 
 
 class NativePulls:
-    """Maintains the pull caches of all connections, and runs the C extension over them."""
+    """Serves repeated pulls through the C extension, and maintains each connection's cache of validated pulls."""
 
     def __init__(self, broker: BrokerContext) -> None:
         self._broker = broker
@@ -67,10 +72,16 @@ class NativePulls:
         self._served = self._epoch
         self._now = broker.env.clock.monotonic
         self.fast_path: ShortCut | None = None if hot is None else self._serve
-        """The server's fast-path hook. Pulls that it does not serve go to `PullProcessor.handle`."""
+        """The function that the server calls first for incoming pulls, or None without the C extension.
+
+        Pulls that the function does not serve go to `PullProcessor.handle`.
+        """
 
     def _current_epoch(self) -> object:
-        """Return the version token of the pull caches. It changes whenever cached pulls must be validated again."""
+        """Return an object that stands for the current topics, groups, settings and clients.
+
+        A new object is returned after any change that requires cached pulls to be validated again.
+        """
         topics, groups, settings, clients, resets, queues = self._tables
         # Versions are compared by identity, because restored tables have new queues.
         if (
@@ -126,10 +137,11 @@ class NativePulls:
         return group.view(position, nbytes, can_verify=True) if group.is_hot(position) else None
 
     def _view_around(self, start: int, end: int) -> tuple[memoryview, int, int, int] | None:
-        """Return a memory-mapped view of the log that covers the positions [start, end), or None if unavailable.
+        """Return a memory-mapped view that covers the log positions [start, end), or None if unavailable.
 
-        The result is (view, log position of the view's first byte, start of the usable range, end of that range). If
-        possible, the range is the segment's whole committed part, so that later responses can reuse the view.
+        The result is (view, log position of the view's first byte, first readable position, end of the readable
+        positions). If possible, all committed bytes of the segment are readable, so that later responses can reuse the
+        view.
         """
         group, segment_bytes = self._broker.group, self._broker.config.group.segment_bytes
         first = start - start % segment_bytes
@@ -141,9 +153,9 @@ class NativePulls:
         return None if found is None else (*found, start, end)
 
     def _queue_unsent(self, conn: DirectClient, head: bytes, units: bytes, left: int) -> None:
-        """Queue the last `left` bytes of a response, which did not fit into the socket buffer.
+        """Queue the last `left` bytes of a pull response, which did not fit into the socket buffer.
 
-        The response consists of the header `head` and the messages that the index entries `units` point to.
+        The response consists of the header `head` and the messages that the ConsumeQueue entries `units` point to.
         """
         whole = len(head) + bytes_of_messages(units)
         stored = MessagesInLog(self._broker.group, [(head, units)], whole)
@@ -181,9 +193,9 @@ class NativePulls:
 
 
 def is_key_of(found: tuple[bytes, int, int, int], frame: Frame) -> bool:
-    """Verify that the C extension has split the header of the pull `frame` correctly.
+    """Return whether the C extension has parsed the header of the pull `frame` correctly, by decoding it in Python.
 
-    `found` is the result of the split: (cache key, request id, queue offset, commit offset).
+    `found` is the C extension's result: (cache key, request id, queue offset, commit offset).
     """
     key, *numbers = found
     try:

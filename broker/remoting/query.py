@@ -1,4 +1,4 @@
-"""Handles lookups: messages by offset id or key, offsets by queue or time, and raw ConsumeQueue units."""
+"""Handles lookups: messages by id or key, queue offsets, and raw ConsumeQueue entries."""
 
 from __future__ import annotations
 
@@ -29,12 +29,15 @@ if TYPE_CHECKING:
 KEYS_PER_QUERY_MAX: Final = 64
 UNIQUE_KEYS_PER_QUERY: Final = 32
 QUERY_BODY_BYTES_MAX: Final = 12 * 1024 * 1024
-"""Size limit that keeps a response within a 16 MiB frame. The oldest messages are omitted beyond it."""
+"""Maximum bytes of messages in a query response, so that it fits into a 16 MiB frame.
+
+If more messages match, the oldest are omitted.
+"""
 UNITS_PER_QUERY_MAX: Final = 1_024
 
 
 def _as_many_as_fit(newest_first: Iterable[bytes | memoryview | None]) -> list[bytes]:
-    """Return the newest messages that fit into one response, oldest first."""
+    """Select the newest messages that fit into one response, and return them sorted from oldest to newest."""
     found: list[bytes] = []
     total = 0
     for record in newest_first:
@@ -49,7 +52,7 @@ def _as_many_as_fit(newest_first: Iterable[bytes | memoryview | None]) -> list[b
 
 
 def _in_job(broker: BrokerContext, job: Any, request: Command, conn: Client, what: Any) -> bytes | None:
-    """Run a query that reads from disk in the background. Return an error response if the job limit is reached."""
+    """Run `job`, a query that reads from disk, in the background. Return an error response if too many jobs run."""
     return None if start_job(broker.jobs, job, request, conn, what) else failure_response(request, TOO_MANY_READS)
 
 
@@ -148,7 +151,10 @@ class QueryProcessor:
         self._broker.offsets.search(conn, topic, queue_id, timestamp, boundary, done)
 
     def query_consumer_offset(self, request: Command, conn: Client) -> None:
-        """Handle QUERY_CONSUMER_OFFSET. The only error response is "not found"; `stale_offsets.py` explains why."""
+        """Handle QUERY_CONSUMER_OFFSET.
+
+        The only error that this returns is "not found", because clients mistake any error for "no offset is stored".
+        """
         ext = request.ext
         group = require(ext, "consumerGroup", str)
         topic, queue_id = self._queue_of(request)
@@ -165,7 +171,7 @@ class QueryProcessor:
         self._broker.offsets.query(conn, group, topic, queue_id, done, is_held=is_held, zero_if_new=zero_if_new)
 
     def query_consume_queue(self, request: Command, conn: Client) -> bytes:
-        """Handle QUERY_CONSUME_QUEUE: return raw ConsumeQueue units, for diagnosis."""
+        """Handle QUERY_CONSUME_QUEUE: return raw ConsumeQueue entries, for diagnosis."""
         ext = request.ext
         topic, queue_id = self._queue_of(request)
         index = optional(ext, "index", int, 0)

@@ -37,7 +37,7 @@ CHUNK_BYTES_MAX: Final = 1024 * 1024
 BACKUP_IDLE_S: Final = 600.0
 """How long the checkpoint of an abandoned backup is kept in memory."""
 BACKUP_LEASE_S: Final = 60.0
-"""How long after each chunk request a backup's remaining segments are protected from deletion."""
+"""After each RAFT_BACKUP_CHUNK request, the log segments still to be copied are protected from deletion this long."""
 
 Body = TypeVar("Body", bound=msgspec.Struct)
 
@@ -84,7 +84,7 @@ class RaftProcessor:
         self._group = broker.group
         self._clock = broker.env.clock
         self._backup: tuple[int, bytes] | None = None
-        """The checkpoint of the backup in progress: the last entry that it covers, and the file's content."""
+        """The checkpoint being backed up: (index of the last log entry that it covers, the file's content)."""
         self._backup_at = 0.0
         broker.on_evict.append(self._forget_abandoned_backup)
 
@@ -133,8 +133,8 @@ class RaftProcessor:
     def accept_loss(self, request: Command, conn: Client) -> bytes:
         """Handle RAFT_ACCEPT_LOSS, with which an operator accepts possible data loss on this node.
 
-        A node that is recovering from a power loss rejoins with the log that it has. A node that is repairing its log
-        gives up the entries that no other node has.
+        If the node may have lost entries in a power loss, it rejoins its Raft group with the log that it has. If the
+        node is repairing a damaged log, it gives up the damaged entries that no other node can supply.
         """
         before = self._group.statistics()
         if not before.recovering and not before.damaged:
@@ -153,7 +153,10 @@ class RaftProcessor:
         return _json(request, {name: getattr(before, name) for name in names})
 
     def delete_expired(self, request: Command, conn: Client) -> bytes:
-        """Handle RAFT_DELETE_EXPIRED: apply retention now, whatever the hour, or trim the log up to a position."""
+        """Handle RAFT_DELETE_EXPIRED: delete old log segments now, without waiting for the configured hour.
+
+        The request may name a log position to delete up to. Otherwise the retention rules decide.
+        """
         body = _body(request, DeleteExpiredBody) if request.body else DeleteExpiredBody()
         position: int | None = None
         if body.position is None:
@@ -227,7 +230,7 @@ class RaftProcessor:
         return _chunk(request, self._backup[1][body.offset : body.offset + body.nbytes])
 
     def _hold(self, conn: Client, position: int) -> None:
-        """Renew the backup's lease on the segments from `position` on, so that a trim does not delete them."""
+        """Postpone the deletion of the log segments from `position` on, because a backup is copying them."""
         self._group.hold_segments(f"backup to {conn.peer_text}", position, BACKUP_LEASE_S)
 
     async def _log_chunk(self, request: Command, conn: Client, where: tuple[int, int]) -> bytes:
@@ -267,7 +270,7 @@ def description(broker: BrokerContext) -> dict[str, Any]:
 
 
 def _settings(broker: BrokerContext) -> dict[str, Any]:
-    """Return the settings that this node runs with, by their names in cluster.toml, including changes by mqadmin."""
+    """Return this node's current settings, including changes made with mqadmin. The keys are those of cluster.toml."""
     config, changed = broker.config, broker.settings
     settings = {name: getattr(config.group, name) for name in GROUP_SETTINGS}
     settings |= {name: getattr(config, name) for name in BROKER_SETTINGS}

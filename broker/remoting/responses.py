@@ -44,7 +44,7 @@ RESPONSE_CODES: Final[dict[ErrorCode, ResponseCode]] = {
 
 
 class Client(Caller, Protocol):
-    """A caller that takes remoting responses: a direct connection, or a request that another node forwarded."""
+    """The recipient of a response: a client connected to this node, or a client whose request was forwarded here."""
 
     @property
     def closed_reason(self) -> str | None: ...
@@ -57,7 +57,7 @@ class Client(Caller, Protocol):
 
 
 class DirectClient(Client, Protocol):
-    """A client with a connection to this node. `quorate.remoting.connection.Connection` documents the members."""
+    """A client that is connected to this node. See `quorate.remoting.connection.Connection` for the methods."""
 
     @property
     def outbox_bytes(self) -> int: ...
@@ -76,7 +76,7 @@ class DirectClient(Client, Protocol):
 
 
 def failure_response(request: Command, failure: Failure, fields: Mapping[str, object] | None = None) -> bytes:
-    """Encode the response to a request that failed. Without `fields`, the response has no extFields."""
+    """Encode the response to a request that failed. `fields` holds optional header fields (extFields)."""
     return encode_response(request, RESPONSE_CODES[failure.code], fields, remark=failure.message)
 
 
@@ -91,14 +91,21 @@ def service_failure_response(request: Command, failure: Failure, fields: Mapping
 
 
 def respond_later(state: BrokerState, request: Command, conn: Client, response: bytes) -> None:
-    """Queue a deferred response. It is flushed when the current socket read, Raft driver iteration or job ends."""
+    """Send a response after the request's handler has returned.
+
+    The response is only queued here. It is flushed when the broker finishes its current work: a socket read, an
+    iteration of the Raft loop, or a background job.
+    """
     if not request.is_oneway:
         conn.write(response)
         state.flush_later(conn)
 
 
 def respond_when_done(state: BrokerState, request: Command, conn: Client) -> Done:
-    """Return a callback for a service call without a result. It responds with success or with the failure."""
+    """Return a `done` callback for a service call that has no result value.
+
+    The callback responds to `request` with success, or with the failure that it receives.
+    """
 
     def done(failure: Failure | None) -> None:
         if failure is None:
@@ -116,7 +123,11 @@ def respond_with(
     encode: Callable[[_Result], bytes],
     rejection_fields: Mapping[str, object] | None = None,
 ) -> Callback[_Result]:
-    """Return a callback for a service call. It responds with `encode(result)` or with the failure."""
+    """Return a `done` callback for a service call, which responds to `request` with `encode(result)`.
+
+    After a failure, the callback sends an error response instead. `rejection_fields` are the header fields for that
+    response (see `service_failure_response`).
+    """
 
     def done(result: _Result | Failure) -> None:
         if isinstance(result, Failure):
@@ -128,7 +139,10 @@ def respond_with(
 
 
 def respond_when_logged(state: BrokerState, request: Command, conn: Client) -> Done:
-    """Return a callback for a proposal, which responds with success after the commit, or with the failure."""
+    """Return a `done` callback for a Raft proposal.
+
+    The callback responds to `request` with success once the entry is committed, or with the failure that it receives.
+    """
 
     def done(failure: Failure | None) -> None:
         if failure is None:

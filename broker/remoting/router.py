@@ -1,8 +1,8 @@
 """Dispatches incoming frames to their handlers, according to the route table (`broker.remoting.routes`).
 
-All frames of one socket read arrive in one call. Sends and pulls are the hot paths, and their handlers get the raw
-frames. Other requests are decoded first. They are served immediately, served after this node has confirmed its
-leadership, or forwarded to the leader.
+All frames of one socket read are handled in one call. Sends and pulls are the hot paths, so their handlers get the raw
+frames. Any other request is decoded first. Depending on its code, it is then served immediately, served once this node
+has confirmed its leadership, or forwarded to the leader.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ if TYPE_CHECKING:
 BAD_INPUT: Final = (HeaderError, BodyError)
 """The errors of a malformed request. The client gets SYSTEM_ERROR with the error's text."""
 PULLED_AT_ONCE_BYTES: Final = 65_536
-"""The size of unsent output above which a client's next pull waits for the socket to drain."""
+"""If a client has more than this many bytes of unsent responses, its next pull waits until the socket drains."""
 
 
 class _TimeSliceOver(Exception):
@@ -52,7 +52,10 @@ class _TimeSliceOver(Exception):
 
 
 def _time_sliced(pull: HotHandler) -> HotHandler:
-    """Wrap a pull handler with backpressure, so that one client's many pulls cannot delay other clients."""
+    """Wrap a pull handler so that one client's many pulls cannot delay other clients.
+
+    The wrapper raises `_TimeSliceOver` if the client has used up its time slice or has too many unsent responses.
+    """
 
     def pull_time_sliced(frame: Frame, conn: DirectClient) -> None:
         if conn.outbox_bytes > PULLED_AT_ONCE_BYTES or not conn.has_time_slice:
@@ -88,7 +91,7 @@ class Router:
         self._forwarder.register(self.execute, SERIALIZE_JSON, SERIALIZE_ROCKETMQ)
 
     def _choose_sends(self) -> None:
-        """Select the send handlers. Quotas disable the C extension's path, because each send must be charged."""
+        """Choose the handlers for sends. The C extension does not check quotas, so it is not used if any are set."""
         quotas = self._broker.quotas
         self._native = {} if quotas.are_set else self._all_native
         for code, send in self._sends.items():
@@ -106,9 +109,10 @@ class Router:
         self._broker.state.flush_responses()
 
     def on_frames(self, conn: Client, frames: list[Frame]) -> list[Frame] | None:
-        """Handle the requests of one socket read. Return the frames that must be offered again later, if any.
+        """Handle the requests of one socket read.
 
-        Raises RemoteProtocolError for an unreadable header, which closes the connection.
+        Return any frames that cannot be handled yet, which the server must pass in again later. Raises
+        RemoteProtocolError for an unreadable header, which closes the connection.
         """
         self._group.defer_iteration()
         try:
@@ -118,10 +122,10 @@ class Router:
             raise
 
     def _take(self, conn: Client, frames: list[Frame], *, can_pause: bool) -> list[Frame] | None:
-        """Handle frames in order, and return any that must wait.
+        """Handle frames in order. Return the remaining frames if one of them must wait, else None.
 
-        With `can_pause`, overload pauses the connection instead of dropping a one-way send, which the client would not
-        retry.
+        If `can_pause` is set and the broker is too busy for a one-way send, the connection is paused and the send
+        waits. Dropping the send would lose it, because clients do not retry one-way sends.
         """
         counters = self._counters
         ready = self._group.is_ready_leader
@@ -170,7 +174,10 @@ class Router:
     # -------------------------------------------------------------------------------------------------- dispatching
 
     def execute(self, conn: Client, frame: Frame) -> None:
-        """Serve a request that was forwarded here or waited for this node to lead. Raises ValueError if malformed."""
+        """Serve a request that another node forwarded here, or that was waiting when this node became the leader.
+
+        Raises ValueError if the request is malformed.
+        """
         try:
             self._take(conn, [frame], can_pause=False)
         except RemoteProtocolError as error:
@@ -179,9 +186,10 @@ class Router:
             self._broker.state.flush_later(conn)
 
     def _dispatch(self, code: int, frame: Frame, conn: Client, ready: bool) -> None:
-        """Decode a request, and serve or forward it. `ready` says whether this node is the leader and ready to serve.
+        """Decode a request, and serve it or forward it to the leader.
 
-        This is the slow path. It also handles the sends that arrive on a follower.
+        This is the slow path, which also handles the sends that arrive on a follower. `ready` is True if this node is
+        the leader and has applied the first entry of its term.
         """
         request = decode_frame(frame)
         route = self._routes.get(code)
