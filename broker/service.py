@@ -44,7 +44,7 @@ class ErrorCode(Enum):
     """This node does not lead its Raft group. Nothing was stored."""
     DISK_FULL = auto()
     OUTCOME_UNKNOWN = auto()
-    """The request is in the log, and may still be committed."""
+    """The request was appended to the log, but it is not known whether it will be committed."""
 
 
 @frozen
@@ -84,11 +84,11 @@ class Caller(Protocol):
 
     @property
     def is_forwarded(self) -> bool:
-        """Whether the request came through another node. Such a caller lasts for one request."""
+        """Whether another node forwarded the request. If so, this `Caller` object is used for that request only."""
 
     @property
     def attributes(self) -> dict[str, Any]:
-        """Per-connection state that services store, so that it is freed with the connection."""
+        """A place where services keep their own data about this connection. It is freed with the connection."""
 
 
 class Flushable(Protocol):
@@ -121,7 +121,7 @@ LOG_FAILURES: Final = frozenset(
 
 
 def failure_of(error: LedgerError) -> Failure:
-    """Return the failure for a proposal that the Raft group rejected."""
+    """Convert the exception with which the Raft group rejected a proposal to a `Failure` for the client."""
     if isinstance(error, DiskFull):
         return DISK_FULL
     if isinstance(error, Overloaded):
@@ -130,8 +130,8 @@ def failure_of(error: LedgerError) -> Failure:
 
 
 def failure_before_logging(failure: Failure) -> Failure:
-    """Return the failure for a request whose topic could not be created.
+    """Convert the failure to auto-create a topic into a failure of the request that needed the topic.
 
-    The request itself was never appended, so the result is never "outcome unknown".
+    The result is never "outcome unknown", because the request itself was not appended to the log.
     """
     return failure if failure in (BUSY, DISK_FULL) else NOT_LEADER

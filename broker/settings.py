@@ -26,7 +26,7 @@ OVERRIDES_FILE: Final = "broker_properties.json"
 PULL_MESSAGES_LIMIT: Final = 1_024
 """Upper limit of the messages per pull. Java clients accept no larger `pullBatchSize`."""
 PULL_BYTES_LIMIT: Final = 8 * 1024 * 1024
-"""Upper limit of the bytes per pull. This plus one maximum-size message must fit a 16 MiB frame."""
+"""Upper limit of the bytes per pull. A response of this size plus one largest message must fit a 16 MiB frame."""
 
 __all__ = ["BLACK_LIST", "OVERRIDES_FILE", "BrokerSettings", "read_overrides"]
 
@@ -107,7 +107,10 @@ class BrokerSettings:
         return Failure(code, f"The broker does not support consumer to filter message by {expression_type}")
 
     def change(self, wanted: Mapping[str, str], wall_ms: int) -> bool | Failure:
-        """Apply all changes or none. Return whether any value changed, or a Failure if the request is rejected."""
+        """Change the broker properties in `wanted`, either all of them or none.
+
+        Returns whether any value changed, or a Failure if the request is rejected.
+        """
         for key in wanted:
             if key in BLACK_LIST:
                 return Failure(ErrorCode.FORBIDDEN, "Can not update config in black list.")

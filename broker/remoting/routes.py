@@ -34,19 +34,28 @@ if TYPE_CHECKING:
     from broker.remoting.pull import PullProcessor
 
 Handler = Callable[[Command, Any], bytes | None]
-"""f(request, connection) returns the response, or None if a callback will send it or none is wanted."""
+"""A request handler, called as `handler(request, connection)`.
+
+It returns the encoded response. It returns None if a callback will respond later, or if the client expects no response.
+"""
 HotHandler = Callable[[Frame, Any], None]
-"""f(frame, connection) decodes the frame itself, and writes the response to the connection."""
+"""A handler for sends or pulls, called as `handler(frame, connection)`.
+
+It decodes the frame itself, and writes the response to the connection.
+"""
 
 
 class Node(Enum):
     """The node that serves a request. Other nodes forward the request to the leader."""
 
     LEADER = "leader"
-    """The leader, once the first entry of its term is applied."""
+    """Only the leader serves the request, and only after it has applied the first log entry of its term."""
     ANY = "any"
     HOLDER = "holder"
-    """Any node that has committed the log beyond the request's `offset`, and otherwise the leader."""
+    """A node serves the request itself if its committed log contains the position in the request's `offset` field.
+
+    Otherwise the node forwards the request to the leader.
+    """
 
 
 class Lead(Enum):
@@ -58,18 +67,24 @@ class Lead(Enum):
     This prevents stale reads from a deposed leader. Followers skip the check and read their own tables.
     """
     WITH_OFFSETS = "with offsets"
-    """Like CONFIRMED, but buffered consumer offsets are committed first. Used for progress reports."""
+    """Like CONFIRMED, but the leader first commits the consumer offsets that it has buffered in memory.
+
+    Used for requests that report a consumer group's progress.
+    """
     ASSUMED = "assumed"
     """No leadership check. Used for writes, which need a quorum anyway, and for reads that may be stale."""
 
 
 class Log(Enum):
-    """Whether a request needs the replicated tables, which are unavailable during a log repair or install."""
+    """Whether a request reads the replicated state, such as topics and offsets.
+
+    That state is unavailable while the node repairs its log or installs a snapshot from the leader.
+    """
 
     NEEDED = "needed"
-    """During a repair or installation, the request is forwarded to the leader."""
+    """The request needs the replicated state. A node whose state is unavailable forwards it to the leader."""
     NOT_NEEDED = "not needed"
-    """The request is always served here."""
+    """The request does not need the replicated state, so a node can serve it even while repairing its log."""
 
 
 class Effect(Enum):
@@ -78,7 +93,10 @@ class Effect(Enum):
     READS = "reads"
     """The request is idempotent, so it is retried."""
     CHANGES = "changes"
-    """The request is not idempotent, so it fails with "outcome unknown". Only deduplicated sends are retried."""
+    """The request is not idempotent, so the client gets the error "outcome unknown" instead of a retry.
+
+    The exception is a send that the broker can deduplicate, which is retried.
+    """
 
 
 class Route(NamedTuple):
@@ -103,7 +121,7 @@ class HotRoute(NamedTuple):
     log: Log
     effect: Effect
     take_native: NativeSends | None = None
-    """Handles consecutive frames in the C extension, and leaves the others to `handler`."""
+    """An optional C function that handles many consecutive frames in one call. Frames it skips go to `handler`."""
 
 
 Routes = dict[int, Route | HotRoute]

@@ -1,13 +1,15 @@
-"""Handles SEND_MESSAGE, SEND_MESSAGE_V2 and SEND_BATCH_MESSAGE. A send takes one of three paths.
+"""Handles SEND_MESSAGE, SEND_MESSAGE_V2 and SEND_BATCH_MESSAGE.
 
-- The native path (`take_native`): the C extension stores consecutive plain sends and client batches of one socket read,
-  with a constant amount of Python work for all of them.
-- The Python fast path (`handle_send`): stores one plain send. It is the reference for the native path.
+A send is "plain" if it only needs to be appended to an existing topic. Each send takes one of three paths:
+
+- The native fast path (`take_native`): the C extension stores consecutive plain sends and client batches from one
+  socket read. The Python work does not grow with the number of sends.
+- The Python fast path (`handle_send`): stores one plain send. The native path must behave like this one.
 - The slow path (`broker.produce.service`): handles everything else, such as new topics, delays, transactions, retries
   and invalid messages.
 
-Both fast paths only cache the service's decision that a topic accepts plain messages. All paths append to the open
-batch, and the responses are written by callbacks when that entry is applied.
+The send service decides whether a topic accepts plain sends, and the fast paths only cache that decision. All paths
+append to the log entry that the leader is currently filling. Callbacks write the responses when that entry is applied.
 """
 
 from __future__ import annotations
@@ -66,7 +68,10 @@ _ORDINARY_SYS_FLAGS: Final = ~0x703
 """The sysFlag bits that need the slow path: all except those for compression and multiple tags."""
 
 NativeSends = Callable[[list[Frame], int, Client], int]
-"""f(frames, at, conn) stores plain sends from `frames[at]` on, and returns the first unhandled index."""
+"""The C extension's send handler, called as `handler(frames, at, conn)`.
+
+It stores consecutive sends starting at `frames[at]`, and returns the index of the first frame that it did not handle.
+"""
 _Waiter = tuple[Client, int, int, int, int, str]
 """A fast-path send that awaits its commit: (connection, opaque, position, queue id, queue offset, UNIQ_KEY)."""
 
@@ -101,12 +106,12 @@ class SendResponses:
         self._id_prefix = state.store_host.hex().upper()
         self.fields = {"MSG_REGION": config.region_id, "TRACE_ON": "true" if config.trace_on else "false"}
         self.has_default_fields = config.region_id == DEFAULT_REGION and config.trace_on
-        """Whether the preformatted responses of the fast paths apply."""
+        """Whether the region id is the default. Only then can the preformatted send response be used."""
 
     def stored(
         self, opaque: int, message_id: str, queue_id: int, queue_offset: int, unique_key: str, recall_handle: str = ""
     ) -> bytes:
-        """Encode the response to a stored send. `unique_key` is "" for a batch."""
+        """Encode the success response to a send. `opaque` is the request's id. `unique_key` is "" for a batch."""
         if self.has_default_fields and not recall_handle:
             return format_send_response(opaque, message_id, queue_id, queue_offset, unique_key)
         fields: dict[str, object] = {"msgId": message_id, "queueId": queue_id, "queueOffset": queue_offset}
@@ -117,7 +122,7 @@ class SendResponses:
         return encode_response(opaque, ResponseCode.SUCCESS, {**fields, **self.fields})
 
     def of_result(self, opaque: int, result: SendResult) -> bytes:
-        """Encode the response for a result of the send service. The ids of a batch are separated by commas."""
+        """Encode the success response to a send from its `SendResult`. A batch's message ids are joined by commas."""
         host = result.store_host
         ids = (host + host.join([position.to_bytes(8) for position in result.positions])).hex(",", len(host) + 8)
         return self.stored(
@@ -129,7 +134,10 @@ class SendResponses:
         return encode_response(opaque, RESPONSE_CODES[failure.code], self.fields, remark=failure.message)
 
     def write_all(self, waiters: list[_Waiter], failure: Failure | None) -> None:
-        """Respond to the fast-path sends of one entry, with one write for consecutive sends of a connection."""
+        """Respond to the sends in `waiters` after their log entry has committed (`failure` is None) or failed.
+
+        Consecutive responses to the same connection are combined into one write.
+        """
         prefix = self._id_prefix
         stored = format_send_response if self.has_default_fields else self.stored
         for conn, sends in groupby(waiters, _connection_of):
@@ -144,7 +152,11 @@ class SendResponses:
             self._flush_later(conn)
 
     def write_native(self, conn: Client, responses: bytes, opaques: bytes, failure: Failure | None) -> None:
-        """Respond to sends that the C extension stored. `responses` holds their pre-encoded success responses."""
+        """Respond to sends that the C extension stored.
+
+        On success, write the already encoded `responses`. On failure, write an error response for each request id in
+        `opaques`, which holds packed 32-bit integers.
+        """
         self._flush_later(conn)
         if failure is None:
             conn.write(responses)
@@ -170,7 +182,7 @@ class SendTopic:
 
 
 class SendProcessor:
-    """Decodes sends, stores plain ones on a fast path, and passes the others to the send service."""
+    """Handles send requests. Simple appends take a fast path, and all other sends go to the send service."""
 
     def __init__(self, state: BrokerState, service: SendService) -> None:
         self._state = state
@@ -185,20 +197,21 @@ class SendProcessor:
         self._suffix = self.completer.suffix
         self.responses = SendResponses(state)
         self.has_fast_path = len(state.store_host) == 8
-        """False on a node with an IPv6 address, whose records have another layout."""
+        """Whether sends may take a fast path. False on a node with an IPv6 address, whose record layout differs."""
         self.topics: dict[str, SendTopic] = {}
         """The topics whose sends may take a fast path."""
         state.on_topic_outdated.append(self._forget_topic)
         self._batch: Staged | None = None
-        """The log entry whose commit the sends in `_waiters` await."""
+        """The uncommitted log entry that holds the sends in `_waiters`."""
         self._waiters: list[_Waiter] = []
         self.take_native = self._native_path()
         """The C extension's send handler, if available. Sends that it skips go to `handle_send`."""
 
     def handle_send(self, frame: Frame, conn: Client) -> None:
-        """Handle one send, direct or forwarded. The response is written on failure, or when the entry is applied.
+        """Handle one send request, which comes from a client or was forwarded by another node.
 
-        Raises RemoteProtocolError if the header cannot be parsed at all.
+        The response is written when the send fails, or when its log entry has been committed and applied. Raises
+        RemoteProtocolError if the header cannot be parsed at all.
         """
         try:
             header = decode_send(frame)
@@ -331,7 +344,10 @@ class SendProcessor:
             self._waiters.append((conn, header.opaque, physical, queue_id, queue_offset, unique.decode()))
 
     def _await_batch(self, staged: Staged) -> None:
-        """Start a new list of sends that await the commit of `staged`. One callback responds to them all."""
+        """Start a new list of sends that wait for the log entry `staged` to commit.
+
+        A single callback on that entry responds to all sends in the list.
+        """
         waiters: list[_Waiter] = []
 
         def done(failure: Failure | None) -> None:
@@ -343,7 +359,10 @@ class SendProcessor:
         staged.callbacks.append(done)
 
     def _native_path(self) -> NativeSends | None:
-        """Build the C extension's send handler. None if it is missing, or with IPv6 or custom response fields."""
+        """Build the C extension's send handler.
+
+        Returns None if the extension is missing, the node has an IPv6 address, or responses need non-default fields.
+        """
         if hot is None or not self.responses.has_default_fields or not self.has_fast_path:
             return None
         state, respond = self._state, self.responses.write_native
@@ -395,7 +414,10 @@ class SendProcessor:
         return take
 
     def _remember_topic(self, name: str) -> None:
-        """Enable the fast paths for a topic, if the send service allows it and the name fits a V1 record."""
+        """Enable the fast paths for a topic, if the send service allows them for it.
+
+        Topics whose names are too long for RocketMQ's V1 record format stay on the slow path.
+        """
         config = self._service.cacheable_topic(name) if self.has_fast_path else None
         if config is not None and len(name.encode()) <= MAX_V1_TOPIC_BYTES:
             self.topics[name] = SendTopic(config, topic_seed(name.encode()))
@@ -404,7 +426,10 @@ class SendProcessor:
         self.topics.pop(name, None)
 
     def handle_with_quotas(self, frame: Frame, conn: Client) -> None:
-        """Charge a send to the quotas before handling it. The router calls this only while a quota is set."""
+        """Count a send against the quotas, and then handle it, or reject it if a quota is exceeded.
+
+        This replaces `handle_send` as the request handler while any quota is configured.
+        """
         try:
             header = decode_send(frame)
         except HeaderError as error:

@@ -38,9 +38,10 @@ def stale_offset_response(state: BrokerState, request: Command) -> bytes | None:
 
 
 def respond_with_stale_offset(broker: BrokerContext, request: Command, conn: Client) -> None:
-    """Respond with this node's possibly stale offset.
+    """Respond to a consumer offset query with this node's copy of the offset, which may be stale.
 
-    If this node has no offset, a forwarded request goes back to the forwarding node, and a direct one gets no response.
+    If this node has no such offset, the client gets no response from it. A request that another node forwarded is then
+    handed back to that node.
     """
     response = stale_offset_response(broker.state, request)
     if response is not None:

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 UNDECIDED: Final = 0
 DECISIONS: Final = {8: Decision.COMMIT, 12: Decision.ROLL_BACK}
-"""The values of commitOrRollback, which are the transaction bits of a sysFlag."""
+"""Maps the `commitOrRollback` field of END_TRANSACTION to a decision. Its values are RocketMQ's sysFlag bits."""
 
 
 class TransactionProcessor:
@@ -31,7 +31,7 @@ class TransactionProcessor:
         self._service = broker.transactions
 
     def end(self, request: Command, conn: Client) -> bytes | None:
-        """Handle END_TRANSACTION. A producer that has not decided yet gets success, and nothing changes."""
+        """Handle END_TRANSACTION. If the producer has not decided yet, respond with success and change nothing."""
         ext = request.ext
         group = require(ext, "producerGroup", str)
         transaction = require(ext, "tranStateTableOffset", int)
@@ -56,10 +56,11 @@ class TransactionProcessor:
 
 
 def push_check_back(producer: Caller, broker_name: str, transaction: int, times: int, half: Record) -> bool:
-    """Send CHECK_TRANSACTION_STATE to a producer. Return False if its connection is closed.
+    """Ask a producer for a transaction's outcome with CHECK_TRANSACTION_STATE.
 
-    `times` is the number of check-backs, including this one. The request carries the half message under its real topic,
-    and the offsets that the producer must repeat in END_TRANSACTION.
+    Returns False if the producer's connection is closed. `times` is the number of check-backs so far, including this
+    one. The request contains the half message with its original topic restored. It also contains the offsets that the
+    producer must send back in END_TRANSACTION.
     """
     pairs = properties_dict(half.properties)
     unique = pairs[b"UNIQ_KEY"].decode()

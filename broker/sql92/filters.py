@@ -11,15 +11,18 @@ from broker.storage.records import find_property, properties_dict
 LENGTH_MAX: Final = 8_192
 """Maximum length of an expression, in characters."""
 CACHED_LENGTH_MAX: Final = 262_144
-"""Maximum total length of the cached expressions, in characters."""
+"""Capacity of the filter cache, measured as the total characters of all cached expressions."""
 _ENTRY_OVERHEAD: Final = 32
-"""Fixed cost that each cached expression adds to the cache's total length."""
+"""Number of characters added to each expression's length when it is counted against the cache's capacity."""
 _SEARCHED_MAX: Final = 8
-"""Up to this many properties are looked up one by one. A filter that uses more parses the whole property string."""
+"""A filter that uses at most this many properties searches a message for each of them separately.
+
+A filter that uses more parses all of the message's properties into a dict.
+"""
 
 
 class Filter:
-    """A compiled SQL92 expression. The cost per message grows with `size`, the number of terms."""
+    """A compiled SQL92 filter. `size` is the number of nodes in its syntax tree, a measure of its cost per message."""
 
     __slots__ = ("_evaluate", "_names", "_searched", "ignored_from", "size")
 
@@ -32,7 +35,7 @@ class Filter:
         self._names = [name.encode() for name in parser.names]
         self._searched = [name + b"\x01" for name in self._names]
         self.ignored_from = parser.ignored_from
-        """The 1-based position of trailing text that RocketMQ ignores, or None if there is none."""
+        """The 1-based position of any extra text after the complete expression, or None. RocketMQ ignores such text."""
 
     def evaluate(self, data: bytes, start: int, end: int) -> bool | None:
         """Evaluate the filter on the properties in data[start:end]. Raises ValueError if a comparison is invalid."""
@@ -45,7 +48,7 @@ class Filter:
         return outcome
 
     def matches(self, data: bytes, start: int, end: int) -> bool:
-        """Return whether a message's properties match the filter. As in RocketMQ, an evaluation error returns False."""
+        """Return whether a message's properties match. As in RocketMQ, an evaluation error counts as no match."""
         try:
             return self.evaluate(data, start, end) is True
         except ValueError:

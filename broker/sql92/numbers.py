@@ -15,7 +15,7 @@ _JAVA_BLANKS: Final = bytes(range(33))
 
 
 def number(text: bytes) -> int | float:
-    """Return the value of a number in any notation. Integers stay exact, even beyond the 53 bits of a float."""
+    """Parse an integer or floating-point number. Integers are returned as `int`, so large ones lose no precision."""
     if len(text) <= _SHORT and text.isdigit():
         return int(text)
     found = _INTEGER.fullmatch(text.strip(_JAVA_BLANKS).decode())
@@ -23,7 +23,10 @@ def number(text: bytes) -> int | float:
 
 
 def _double(text: bytes) -> float:
-    """Parse like Java's `Double.valueOf`, except for hex. NaN becomes infinity, because Java sorts it highest."""
+    """Parse a float like Java's `Double.valueOf`, but without support for hexadecimal notation.
+
+    NaN is returned as infinity, because Java orders NaN above all other numbers.
+    """
     text = text.strip(_JAVA_BLANKS)
     if _REAL.fullmatch(text.decode()) is not None:
         return float(text.rstrip(b"fFdD"))

@@ -25,12 +25,12 @@ class Parser:
         self._token = self._scanner.next()
         self._depth = 0
         self.names: dict[str, int] = {}
-        """Maps each property name in the expression to its index in `terms.Values`."""
+        """Maps each property name in the expression to its index in the list of values that evaluation receives."""
         self.ignored_from: int | None = None
-        """The 1-based position of trailing text that RocketMQ ignores, or None if there is none."""
+        """The 1-based position of any extra text after the complete expression, or None. RocketMQ ignores such text."""
 
     def parse(self) -> Term:
-        """Parse the expression and return its root term. Raises InvalidExpression."""
+        """Parse the expression and return the root of its syntax tree. Raises InvalidExpression."""
         condition = terms.as_condition(self._any())
         if self._token.kind != END:
             self.ignored_from = self._token.at + 1

@@ -1,10 +1,10 @@
-"""The terms of an SQL92 expression. Each is type-checked as in RocketMQ and compiled to a closure.
+"""The nodes ("terms") of an SQL92 syntax tree. Each is type-checked as in RocketMQ and compiled to a closure.
 
-A closure takes the values of the named properties and returns True, False, None (SQL null), a string or a number. It
-raises ValueError where RocketMQ's evaluation fails, for example on a string that should be a number.
+A closure takes a message's property values and returns True, False, None (SQL null), a string or a number. It raises
+ValueError where RocketMQ's evaluation fails, for example on a string that should be a number.
 
-RocketMQ treats null inconsistently, and so does this module: without property `x`, `x = 5` is null but `5 = x` is
-false.
+RocketMQ treats null inconsistently, and this module copies that. If a message has no property `x`, then `x = 5` is null
+but `5 = x` is false.
 """
 
 from __future__ import annotations
@@ -23,13 +23,19 @@ DEPTH_MAX: Final = 100
 """Maximum nesting of terms, so that neither parsing nor evaluation can overflow the stack."""
 
 Values = Sequence[bytes | None]
-"""A message's values for the properties that an expression names, in order of first mention."""
+"""One message's values of the properties that an expression uses. A missing property is None.
+
+The values are in the order in which the properties first appear in the expression.
+"""
 Evaluate = Callable[[Values], Any]
 Test = Callable[[Any, Any], bool]
 
 
 class Kind(Enum):
-    """The type of a term's value when not null. It is known at compile time, because all properties are strings."""
+    """The type of a subexpression's value, unless that is null.
+
+    The type is known at compile time, because message properties are always strings.
+    """
 
     TEXT = "text"
     NUMBER = "number"
@@ -97,7 +103,7 @@ def real(text: str, at: int) -> Term:
 
 
 def negative(term: Term, at: int) -> Term:
-    """Compile unary minus. A numeric term yields its negative; any other term, including a property, yields null."""
+    """Compile `-term`. The result is null unless `term` is numeric. Message properties do not count as numeric."""
     evaluate = term.evaluate
     if term.kind is Kind.NUMBER:
         return _made_of([term], at, lambda values: -evaluate(values), term.kind)
@@ -114,7 +120,7 @@ def negative(term: Term, at: int) -> Term:
 def as_condition(term: Term) -> Term:
     """Convert a term to a boolean condition. Raises InvalidExpression for a value such as a number or a string.
 
-    A bare property yields false if the message has it, and null otherwise.
+    A property name used as a condition evaluates to false if the message has that property, and to null otherwise.
     """
     if term.kind is Kind.BOOLEAN or (term.kind is Kind.NOTHING and term.is_constant):
         return term
@@ -231,7 +237,10 @@ def is_null(term: Term) -> Term:
 
 
 def _as_numbers(test: Test, left: Kind, right: Kind) -> Test:
-    """Wrap `test` to parse string operands as numbers. Unlike in RocketMQ, any numeric notation is accepted."""
+    """Wrap the comparison `test` so that it first parses string operands as numbers.
+
+    `left` and `right` are the operand types. Unlike in RocketMQ, any numeric notation is accepted.
+    """
     if left is Kind.TEXT and right is Kind.TEXT:
         return lambda one, other: test(number(one), number(other))
     if left is Kind.TEXT:
@@ -267,9 +276,10 @@ SEARCHES: Final[dict[str, Callable[[bytes, bytes], bool]]] = {
 
 
 def has_text(term: Term, search: str, text: bytes, *, wanted: bool) -> Term:
-    """Compile CONTAINS, STARTSWITH or ENDSWITH, or its NOT form if `wanted` is false.
+    """Compile `term CONTAINS text`, or STARTSWITH or ENDSWITH, depending on `search`.
 
-    Both forms yield false if `term` is null or `text` is empty.
+    If `wanted` is false, compile the negated form, such as NOT CONTAINS. Negated or not, the result is false if `term`
+    is null or `text` is empty.
     """
     evaluate, find = term.evaluate, SEARCHES[search]
     if not text:

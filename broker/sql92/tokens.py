@@ -1,4 +1,8 @@
-"""Lazy SQL92 tokenizer. It scans on demand, because RocketMQ ignores any text after a complete expression."""
+"""The SQL92 tokenizer.
+
+It reads a token only when the parser asks for it. RocketMQ ignores any text after a complete expression, so invalid
+characters there must not cause an error.
+"""
 
 from __future__ import annotations
 
@@ -68,7 +72,10 @@ class Scanner:
         return Token(kind, word, at)
 
     def _skip_blanks(self, at: int) -> int:
-        """Return the position after whitespace and comments. `--` starts a comment only if a line break follows it."""
+        """Skip whitespace and comments from `at` on, and return the next position.
+
+        `--` starts a comment only if there is a line break somewhere after it.
+        """
         text = self._text
         while True:
             found = _BLANKS.match(text, at)

@@ -1,10 +1,11 @@
 """Checkpoints of the broker's state: their format, when and how they are taken, and how a node restores one.
 
-A checkpoint is a snapshot of all tables (the blob), plus the files of the consume queues, key index and dedup window.
-The files are synced first, then the blob is saved, and only then are obsolete files deleted. So after any crash, the
-files that the newest blob refers to exist.
+A checkpoint has two parts. The "blob" is a serialized snapshot of all replicated tables. The index files hold the
+ConsumeQueues, the key index and the keys for deduplicating sends.
 
-If the disk has lost one of these files anyway, all of them are rebuilt from the retained log at startup.
+The index files are synced first, then the blob is saved, and only then are obsolete files deleted. So after any crash,
+the files that the newest blob refers to exist. If the disk has lost one of these files anyway, all of them are rebuilt
+from the retained log at startup.
 """
 
 from __future__ import annotations
@@ -32,11 +33,12 @@ if TYPE_CHECKING:
     from quorate.runtime.logs import Logger
 
 TABLES_VERSION: Final = 2
-"""Format version of the blob. Version 2 added each queue's last message position and the dedup window's files.
+"""Format version of a checkpoint. Version 2 added each queue's last log position and the deduplication files.
 
-A new table needs no new version, because unknown names are ignored and missing tables start empty. Before raising this
-number, teach `decode_checkpoint` the older format. Otherwise checkpoints from before the upgrade are unusable, and a
-node whose log was trimmed loses its tables.
+Adding a table needs no new version, because unknown tables are ignored and missing tables start empty.
+
+Before raising this number, make `decode_checkpoint` accept the older format. Otherwise an upgraded node cannot read its
+checkpoint, and loses its tables if the start of its log has already been deleted.
 """
 MAP: Final = 0xA0
 ARRAY: Final = 0x80
@@ -46,8 +48,11 @@ BYTES_AT_ONCE: Final = 16 * 1024
 SOON_INTERVAL_S: Final = 1.0
 """Minimum interval between two explicitly requested checkpoints."""
 FREE_BYTES_MIN: Final = 64 * 1024 * 1024
-"""With less free space than this (or 1/16 of the disk, if smaller), periodic checkpoints are skipped, because they
-might fail halfway. Requested ones still run: they may allow log segments to be deleted, which frees space."""
+"""Periodic checkpoints are skipped when the disk has less free space than this, because they might fail halfway.
+
+On a small disk, the limit is 1/16 of the disk instead. Explicitly requested checkpoints still run, because they may
+allow log segments to be deleted.
+"""
 FULL_PAUSE_S: Final = 5.0
 """Pause before the next attempt after a checkpoint failed with a transient error, such as a disk quota."""
 
@@ -57,7 +62,10 @@ class CheckpointUnusable(Exception):
 
 
 async def encode_in_parts(tables: dict[str, Any]) -> bytes:
-    """Encode a checkpoint, yielding to other tasks between parts. In a thread, cbor2 would block them throughout."""
+    """Encode a checkpoint as CBOR in small parts, letting other tasks run between the parts.
+
+    A background thread would not help, because cbor2 would block the event loop until it had finished.
+    """
     parts: list[bytes] = []
     nbytes = 0
     for part in parts_of({"version": TABLES_VERSION, **tables}):
@@ -130,11 +138,14 @@ class Checkpoints:
         self._log = log
         self._group = group
         self.runs = 0
-        """Number of times the tables were loaded. A checkpoint begun before the latest load must not be saved."""
+        """Number of times the tables have been loaded. A checkpoint in progress is abandoned if this changes."""
         self.covered_index = 0
-        """Index of the last entry covered by the checkpoint that the tables were restored from."""
+        """Index of the last log entry included in the checkpoint from which this node restored its tables."""
         self._rebuild_bounds: list[list[Any]] | None = None
-        """The queue bounds from the restored checkpoint while queues and indexes are being rebuilt, else None."""
+        """Each queue's offset range according to the restored checkpoint, for checking queues rebuilt from the log.
+
+        None unless such a rebuild is in progress.
+        """
         self._lock = trio.Lock()
         self._position = 0
         self._at = 0.0
@@ -178,7 +189,10 @@ class Checkpoints:
         self._tables.put_messages = contents.get("put_messages", 0)
 
     def _load_files(self, contents: dict[str, Any]) -> None:
-        """Restore the consume queues, key index and dedup window. Raises CheckpointUnusable or QueueFilesShort."""
+        """Restore the ConsumeQueues, the key index and the deduplication keys from the files that a checkpoint lists.
+
+        Raises CheckpointUnusable or QueueFilesShort.
+        """
         indexes = self._indexes
         generations = [SavedGeneration(*row) for row in contents["dedup"]]
         window = indexes.dedup_files.load(generations)
@@ -192,7 +206,7 @@ class Checkpoints:
     # --------------------------------------------------------------------------------------------- taking a checkpoint
 
     def soon(self) -> None:
-        """Request a checkpoint at the next maintenance run, however little has changed."""
+        """Request a checkpoint at the next periodic maintenance, even if little has changed since the last one."""
         self._wanted = True
 
     @property
@@ -212,10 +226,10 @@ class Checkpoints:
         return grown >= config.checkpoint_log_bytes or self._tables.operation_bytes >= config.checkpoint_meta_bytes
 
     async def save(self) -> None:
-        """Take a checkpoint of the queues, key index, dedup window and tables. Raises OSError.
+        """Take a checkpoint of the replicated tables and of all indexes over the log. Raises OSError.
 
-        Gives up silently if the tables are reloaded meanwhile or the disk is full. That is safe, because the log has
-        everything and the unsaved data is kept for the next checkpoint.
+        The checkpoint is abandoned without an error if the disk is full or the tables are reloaded meanwhile. No data
+        is lost: the log still has it, and the next checkpoint saves it.
         """
         async with self._lock:
             free, total = self._env.files.free_space(self._config.data_dir)
@@ -287,10 +301,11 @@ class Checkpoints:
         self._rebuild_bounds = None
 
     def restore(self, checkpoint: bytes | None, first_index: int) -> int:
-        """Load a checkpoint into the empty tables, and truncate the derived files to match it.
+        """Load a checkpoint into the empty tables, and truncate the index files to their state at that checkpoint.
 
-        Returns the index after which the log must be replayed. Raises LogDamaged if there is a gap between the
-        checkpoint and the log, and InvariantBroken if they contradict each other.
+        `first_index` is the index of the oldest entry in the log. Returns the entry index after which the log must be
+        replayed. Raises LogDamaged if entries are missing between the checkpoint and the log, and InvariantBroken if
+        the two contradict each other.
         """
         contents = self._contents_of(checkpoint, first_index)
         self._mark_taken(0)
@@ -312,7 +327,10 @@ class Checkpoints:
         return self.covered_index
 
     def _contents_of(self, checkpoint: bytes | None, first_index: int) -> dict[str, Any] | None:
-        """Decode a checkpoint and load its tables. Return None if the whole log must be replayed instead."""
+        """Decode a checkpoint, load its tables, and return its decoded contents.
+
+        Returns None if there is no usable checkpoint, so that the whole log must be replayed.
+        """
         reason = "there is no checkpoint of the tables"
         if checkpoint is not None:
             try:
@@ -332,7 +350,10 @@ class Checkpoints:
         return None
 
     def apply_covered(self, index: int, term: int, staged: Staged) -> None:
-        """Replay an entry that is already in the checkpoint, to rebuild only the consume queues and the key index."""
+        """Replay a log entry to rebuild lost index files: the ConsumeQueues and the key index.
+
+        The tables are left alone, because the restored checkpoint already includes this entry.
+        """
         for queue, parts in staged.by_queue.items():
             self._indexes.queues.append(queue, b"".join(parts))
         if staged.hashes:

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 def delete_topic(state: BrokerState, name: str, done: Done) -> None:
-    """Log the deletion of a topic and of the POP retry topics of all its groups."""
+    """Propose the deletion of a topic, along with the retry topics that POP consumers use for it."""
     topics = [name, *(topic for topic in _topic_names(state) if topic.endswith(f"+{name}"))]
     topics += _own_v1_topics(state, ((group, name) for group in state.offsets.groups_of(name)))
     group = name.removeprefix(RETRY_TOPIC_PREFIX)
@@ -29,7 +29,10 @@ def delete_topic(state: BrokerState, name: str, done: Done) -> None:
 
 
 def delete_group(state: BrokerState, name: str, done: Done, *, clean: bool) -> None:
-    """Log the deletion of a group. `clean` also deletes its offsets and retry topics, but never its dead letters."""
+    """Propose the deletion of a consumer group.
+
+    If `clean` is true, the group's offsets and retry topics are deleted too. Its dead-letter topic is always kept.
+    """
     topics = [retry_topic(name), *_pop_retry_topics(state, name)] if clean else []
     _propose(state, [("group_del", name, clean)], topics, done)
 
@@ -45,7 +48,11 @@ def _pop_retry_topics(state: BrokerState, group: str) -> list[str]:
 
 
 def _own_v1_topics(state: BrokerState, consumed: Iterable[tuple[str, str]]) -> list[str]:
-    """Return the old-style (V1) POP retry topics of these (group, topic) pairs that no other group shares."""
+    """Return the names of the V1 POP retry topics for the (group, topic) pairs in `consumed`.
+
+    In RocketMQ's older (V1) naming scheme, different groups can end up with the same retry topic. Such shared topics
+    are left out.
+    """
     names = ((group, pop_retry_topic(group, topic, RETRY)) for group, topic in consumed)
     return [name for group, name in names if not is_shared(state, group, name)]
 

@@ -1,9 +1,9 @@
-"""The replicated table of fences: the log positions at which topics were deleted.
+"""The replicated table of "fences". A fence is the log position at which a topic was deleted.
 
-Delayed, timer, retry and half messages wait in system topics before delivery. A fence keeps those stored before a
-deletion from reaching a recreated topic of the same name.
+Delayed, timer, retry and half messages wait in system topics until they are delivered to their real topic. That topic
+may be deleted and recreated meanwhile. A message stored before the fence is then not delivered to the new topic.
 
-Fences have their own log operation, so that `topic_del` entries in older logs replay unchanged.
+A fence is logged as a separate operation, so that `topic_del` entries in older logs replay unchanged.
 """
 
 from __future__ import annotations
@@ -15,21 +15,21 @@ from broker.storage.records import find_property
 from quorate.remoting.codes import RETRY_TOPIC_PREFIX
 
 FENCES_SINCE: Final = 4
-"""The first peer protocol version whose nodes keep this table."""
+"""The first version of the protocol between brokers in which nodes record where a topic was deleted."""
 FENCES_MAX: Final = 10_000
-"""Maximum number of fences. Beyond it, the oldest is dropped."""
+"""Maximum number of deleted topics that are remembered. Beyond it, the oldest deletion is forgotten."""
 _RETRY_PREFIX: Final = RETRY_TOPIC_PREFIX.encode()
 
 
 class TopicFences(PendingTable[str, int]):
-    """Maps a topic name to the log position of its latest deletion, oldest first."""
+    """Maps each deleted topic's name to the log position of its latest deletion. The oldest deletion comes first."""
 
     __slots__ = ()
 
     def is_fenced(self, topic: bytes, properties: bytes, position: int) -> bool:
         """Return whether `topic` was deleted after the message at log `position` was stored.
 
-        For a retry message, its original topic is checked too.
+        If `topic` is a retry topic, also return True if the message's original topic was deleted since then.
         """
         if not self.committed and not self._pending:
             return False

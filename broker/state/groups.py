@@ -18,7 +18,10 @@ if TYPE_CHECKING:
     from dledger.group import RaftGroup
 
 STORED_TOPIC_LIMIT: Final = 255
-"""Maximum name length of a topic that stores messages, including retry topics. The name is used for a directory."""
+"""Maximum name length of any topic that stores messages, including retry topics.
+
+The limit exists because the topic's name is used as a directory name.
+"""
 ALL_SETTINGS_SINCE: Final = 3
 """The first peer protocol version whose nodes store all settings of a consumer group."""
 
@@ -53,10 +56,10 @@ def check_upgraded(config: SubscriptionGroupConfig, group: RaftGroup) -> str | N
 
 
 def validate_retry_topic(name: str) -> str | None:
-    """Return an error message if the group's name is too long for a retry topic, otherwise None.
+    """Return an error message if a consumer group's name is too long to form its retry topic's name, else None.
 
-    Such a group can consume but not request redeliveries. A message in its retry topic would crash older releases on
-    every start.
+    Such a group can consume, but cannot ask for redeliveries. A message stored under so long a topic name would crash
+    older Quorate releases on every start.
     """
     limit = STORED_TOPIC_LIMIT - len(retry_topic(""))
     if len(name) <= limit:
@@ -80,9 +83,10 @@ def retry_topic_config(group: SubscriptionGroupConfig, *, unit_mode: bool = Fals
 
 
 def with_retry_queues(ops: Iterable[tuple[Any, ...]], topics: TopicTable) -> Iterator[tuple[Any, ...]]:
-    """Yield `ops`, adding a topic update wherever a group asks for more queues than its retry topic has.
+    """Yield the log operations `ops`, plus operations that add queues to retry topics where needed.
 
-    A retry topic never shrinks, because its queues may hold unconsumed messages.
+    Queues are added when an operation configures a consumer group with more retry queues than its retry topic has.
+    Queues are never removed, because they may hold unconsumed messages.
     """
     for op in ops:
         yield op
@@ -125,7 +129,10 @@ class GroupTable(ConfigTable[SubscriptionGroupConfig]):
         }
 
     def find(self, name: str) -> SubscriptionGroupConfig | None:
-        """Return a group's committed configuration, or the defaults if the group could be auto-created, else None."""
+        """Return a consumer group's committed configuration.
+
+        For an unknown group, return the default configuration if the group may be auto-created, and None otherwise.
+        """
         config = self.committed.get(name)
         if config is None and self._auto_create and validate_group(name) is None:
             return SubscriptionGroupConfig(group_name=name)

@@ -1,8 +1,11 @@
-"""Queue locks for orderly consumers. Owners are replicated, while leases exist only in the leader's memory.
+"""Queue locks, which give one orderly consumer exclusive use of a queue.
 
-Only a change of owner is logged. A renewal extends the lease on the leader's monotonic clock. A new leader assumes that
-every owner has just renewed, so a failover never lets two clients hold one lock. These assumed leases are short
-(`CLIENT_LEASE_S`), so that failovers do not keep dead clients' locks for long.
+A lock expires unless its owner renews it within the lease time. The owner is replicated through the log. The expiry
+time exists only in the leader's memory, so a renewal needs no log entry.
+
+A new leader does not know the expiry times, so it assumes that every owner has just renewed. A failover therefore never
+lets two clients hold one lock. The new leader grants only a short lease (`CLIENT_LEASE_S`), so that the locks of dead
+clients expire soon.
 """
 
 from __future__ import annotations
@@ -19,14 +22,18 @@ LockKey = tuple[str, str, int]
 LockRow = list[Any]
 """A change of owner as stored in the log: [group, topic, queue id, client id or None]."""
 CLIENT_LEASE_S: Final = 35.0
-"""Lease granted after a failover. Clients rely on a lock for 30 s after a renewal, whose response may be delayed."""
+"""How long a queue lock stays valid after a failover unless its owner renews it.
+
+A client relies on its lock for 30 s after a renewal. The extra 5 s allow for a delayed response to that renewal.
+"""
 ProposeLocks = Callable[[list[LockRow], Done], None]
 
 
 class QueueLocks:
-    """Replicated table of queue lock owners, plus their leases on the leader.
+    """Tracks which client owns each queue lock. Owners are replicated, but only the leader knows when locks expire.
 
-    `propose` logs changes of owner and calls back after the commit. `lease_s` is measured on the `monotonic` clock.
+    `propose` writes changes of owner to the log and calls back after the commit. A lock expires `lease_s` seconds after
+    its last renewal, measured on the `monotonic` clock.
     """
 
     def __init__(self, propose: ProposeLocks, monotonic: Callable[[], float], lease_s: float) -> None:
@@ -99,9 +106,10 @@ class QueueLocks:
         self._propose(changes, done)
 
     def unlock_all(self, group: str, client_id: str) -> None:
-        """Release all locks of a client that leaves its group. Takes effect only on the leader.
+        """Release all locks of a client that leaves its consumer group. Has an effect only on the leader.
 
-        The client's own unlock request may be lost or omit a queue, as the C++ client's does.
+        The broker cannot rely on the client to unlock its queues. The unlock request may be lost, and RocketMQ's C++
+        client can omit a queue from it.
         """
         locked = dict.fromkeys([*self._owners.committed, *self._owners.pending_keys()])
         held = [key for key in locked if key[0] == group and self._owners.get_pending(key) == client_id]
@@ -115,16 +123,19 @@ class QueueLocks:
         return self._owners.get(key) == client_id and self._leases.get(key, 0.0) > self._monotonic()
 
     def is_ordered(self, group: str) -> bool:
-        """Return whether the group holds an unexpired queue lock. Valid only on the leader."""
+        """Return whether any member of the consumer group holds an unexpired queue lock. Valid only on the leader."""
         now = self._monotonic()
         return any(key[0] == group and self._leases.get(key, 0.0) > now for key in self._owners.committed)
 
     def holder(self, group: str, queue: MessageQueue) -> str | None:
-        """Return the committed owner of a lock, even if its lease has expired."""
+        """Return the id of the client that owns a queue's lock in the committed state, even if the lock has expired."""
         return self._owners.get((group, queue.topic, queue.queue_id))
 
     def leading(self) -> None:
-        """Renew all leases on becoming the leader, because the previous leader may just have renewed any of them."""
+        """Renew all locks when this node becomes the leader.
+
+        The previous leader may have just renewed any of them, and renewals are not replicated.
+        """
         until = self._monotonic() + min(self._lease_s, CLIENT_LEASE_S)
         self._leases = dict.fromkeys([*self._owners.committed, *self._owners.pending_keys()], until)
 

@@ -1,11 +1,14 @@
 """The broker's replicated state machine, which the Raft group drives.
 
-An entry holds `count` message records and an optional CBOR tail of table operations, which take effect together. Every
-table that proposals depend on has a committed and a pending side. `stage` updates the pending side when an entry enters
-the log, `apply` updates the committed side, and `discard` undoes truncated entries, newest first.
+A log entry holds message records, optionally followed by a CBOR list of operations on tables such as topics and
+offsets. The messages and the operations take effect together.
 
-`proposer` creates entries on the leader. `staging` handles their records and `replicated` their operations.
-`checkpoints` saves and loads the state.
+The leader must validate new proposals against changes that are not committed yet. So tables keep pending changes next
+to their committed state. `stage` records an entry's changes as pending when the entry is appended to the log. `apply`
+commits them. `discard` undoes them if the entry is truncated, newest entry first.
+
+Related modules: `proposer` creates entries on the leader, `staging` handles their message records, `replicated` handles
+their operations, and `checkpoints` saves and loads the state.
 """
 
 from __future__ import annotations
@@ -49,14 +52,15 @@ RoleListener = Callable[[Role, int, str | None, bool], None]
 
 
 def call_now(callback: Callable[[], None]) -> None:
-    """Call `callback` at once. Replaces `when_registered` on a node without name servers."""
+    """Call `callback` at once. A node without name servers uses this instead of waiting to register with them."""
     callback()
 
 
 class BrokerState:
     """The broker's replicated state. Implements dledger.group.StateMachine. Use it only from the trio thread.
 
-    `make_group` creates its Raft group. `when_registered` calls its argument once the name servers know all topics.
+    `make_group` creates the Raft group that drives this state. `when_registered(callback)` must call `callback` once
+    the name servers know all topics.
     """
 
     def __init__(
@@ -120,7 +124,10 @@ class BrokerState:
         self.on_groups_changed = self.groups.on_changed
         self.on_iteration_done: list[Callable[[], None]] = []
         self.on_topic_outdated = self.topics.on_outdated
-        """Cache invalidation callbacks. Each gets a topic's name when the topic or the broker's permission changes."""
+        """Callbacks that invalidate cached data about a topic.
+
+        Each is called with the topic's name when the topic's configuration or the broker's permission changes.
+        """
         self.on_topics_changed.append(self._warn_of_unread)
         self.on_topics_changed.append(self._forget_files)
 
@@ -137,7 +144,10 @@ class BrokerState:
 
     @property
     def runs(self) -> int:
-        """The number of times that the tables have been loaded. When it changes, derived state is stale."""
+        """How many times the tables have been loaded from a checkpoint or reset.
+
+        Code that caches data from the tables must discard its cache when this number changes.
+        """
         return self.checkpoints.runs
 
     @property
@@ -171,7 +181,11 @@ class BrokerState:
     # ------------------------------------------------------------------------------------------ StateMachine: staging
 
     def stage(self, entry: EntryView) -> Staged:
-        """Decode an uncommitted entry and record its pending effects. Raises InvariantBroken if it is inconsistent."""
+        """Decode a log entry that is not committed yet, and record its changes as pending.
+
+        Returns those changes, for a later `apply` or `discard`. Raises InvariantBroken if the entry contradicts the
+        state.
+        """
         data = entry.body
         staged = Staged(entry.body_position)
         staged.covered = entry.index <= self.checkpoints.covered_index
@@ -224,9 +238,9 @@ class BrokerState:
         self._fail(staged, TRUNCATED)
 
     def orphan(self, staged: Staged) -> None:
-        """Fail the callbacks of a log entry with OUTCOME_UNKNOWN.
+        """Tell the requests that wait for the log entry `staged` that their outcome is unknown (OUTCOME_UNKNOWN).
 
-        The entry's pending effects (`staged`) are kept, because the entry may still be committed.
+        The entry's pending changes are kept, because the entry may still be committed.
         """
         staged.is_orphan = True
         self.dedup.late_before = staged.start + 1
@@ -237,8 +251,7 @@ class BrokerState:
         self._notify(callbacks, failure)
 
     def _notify(self, waiting: Sequence[Callable[..., None]], *outcome: Any) -> None:
-        """Call the callbacks. An exception in one of them is logged, and affects neither the entry nor the other
-        callbacks."""
+        """Call the completion callbacks in `waiting`. If one raises an exception, log it and continue with the rest."""
         for call in waiting:
             try:
                 call(*outcome)
@@ -259,7 +272,7 @@ class BrokerState:
         self.peer_messages.received(peer_id, payload)
 
     def iteration_done(self) -> None:
-        """Run the deferred calls and flush responses, at the end of a Raft driver iteration."""
+        """Run the calls queued by `defer` and flush responses. Called after each pass of the Raft event loop."""
         if self._deferred:
             deferred, self._deferred = self._deferred, []
             self._notify(deferred)
@@ -268,8 +281,11 @@ class BrokerState:
         self.flush_responses()
 
     def _warn_of_unread(self, topics: list[str]) -> None:
-        """Warn if a topic has messages in queues beyond its number of read queues. As in RocketMQ, they stay unread
-        until the number is raised again."""
+        """Log a warning for each topic that has messages in queues that consumers do not read.
+
+        Consumers read only the first `read_queue_nums` queues. As in RocketMQ, messages in the other queues stay unread
+        until that setting is raised.
+        """
         if not self.group.is_serving:
             return  # old entries are being replayed
         queues = self.queues
@@ -291,8 +307,8 @@ class BrokerState:
     def _forget_files(self, topics: list[str]) -> None:
         """Request a checkpoint if one of `topics` was deleted.
 
-        The previous checkpoint lists the deleted queue files, so a restart from it would rebuild all queues from the
-        log.
+        The last checkpoint still lists the deleted topic's queue files. A restart from that checkpoint would find the
+        files missing, and would rebuild all queues from the log.
         """
         if any(self.topics.get(topic) is None for topic in topics):
             self.checkpoint_soon()
@@ -301,17 +317,19 @@ class BrokerState:
         self.proposer.propose_op(("locks", rows), done)
 
     def defer(self, call: Callable[[], None]) -> None:
-        """Run `call` at the end of this Raft driver iteration, when the newly applied messages are readable."""
+        """Run `call` after the current pass of the Raft event loop, when newly applied messages are readable."""
         self._deferred.append(call)
 
     # ---------------------------------------------------------------------------------- start, stop and retention
 
     def restore(self, checkpoint: bytes | None, *, first_index: int = 1, first_position: int = 0) -> int:
-        """Load the tables from a checkpoint, and return the entry index to replay from.
+        """Load the tables from a checkpoint, and return the entry index from which to replay the log.
 
-        The queues, key index and dedup window are truncated to the checkpoint, or rebuilt from the log if their files
-        are incomplete. May be called again after `stopped`. Raises LogDamaged if there is a gap between checkpoint and
-        log, and InvariantBroken if they contradict each other.
+        The index files are truncated to their state at the checkpoint. If they are incomplete, they are rebuilt from
+        the log. This method may be called again after `stopped`.
+
+        Raises LogDamaged if entries are missing between the checkpoint and the log, and InvariantBroken if the two
+        contradict each other.
         """
         self._reset()
         self.store_files.opened()
@@ -337,13 +355,13 @@ class BrokerState:
         self.tables.clear()
 
     def stopped(self) -> None:
-        """Handle the end of the Raft group's run. The tables keep their contents until the next `restore`."""
+        """Called when the Raft group stops running. The tables keep their contents until the next `restore`."""
         self.role_changed(Role.FOLLOWER, self.term, None, False)
         self.iteration_done()
         self.in_flight.clear()
 
     def trim(self, first_position: int) -> None:
-        """Hide all messages before this position from the queues and indexes."""
+        """Make the messages before log position `first_position` unreadable, because retention is deleting them."""
         self.indexes.trim(first_position)
 
     def trim_floor(self) -> int:
@@ -351,8 +369,10 @@ class BrokerState:
         return retention_floor(self.tables, self.queues, self.due_times)
 
     def reappend_before(self, position: int) -> None:
-        """Ask the timer service to re-append the waiting messages before this position, so that the log can be
-        trimmed."""
+        """Ask for the undelivered timer messages before log `position` to be copied to the end of the log.
+
+        Retention can then delete the old part of the log without losing them.
+        """
         self.due_times.needed_to = max(self.due_times.needed_to, position)
 
     def store_time_ms(self, entry: EntryView) -> int | None:
@@ -365,13 +385,14 @@ class BrokerState:
     # --------------------------------------------------------------------------------------- checkpoints and close
 
     async def checkpoint(self) -> None:
-        """Write the queues, the index and the tables, so that a restart replays from here. Raises OSError."""
+        """Save the tables and indexes to disk, so that a restart replays only later log entries. Raises OSError."""
         await self.checkpoints.save()
 
     async def close(self) -> None:
-        """Flush and close the files and remove the `abort` marker. Call this after the Raft group has stopped.
+        """Flush and close the files, and remove the `abort` file to record a clean shutdown.
 
-        The last checkpoint must be taken earlier, while the group still runs.
+        Call this after the Raft group has stopped. It takes no checkpoint: the final one must be taken while the group
+        still runs.
         """
         self.queues.flush()
         self.queues.close()

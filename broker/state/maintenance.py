@@ -15,7 +15,10 @@ if TYPE_CHECKING:
 
 
 class Maintenance:
-    """Logs offsets every 200 ms and maintains the files every second, by default. Run it while the Raft group runs."""
+    """A background task that commits buffered consumer offsets, flushes index files and takes checkpoints.
+
+    By default it handles offsets every 200 ms and files every second. Run it for as long as the Raft group runs.
+    """
 
     def __init__(self, state: BrokerState) -> None:
         self._state = state

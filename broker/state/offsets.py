@@ -1,7 +1,8 @@
-"""Consumer offsets: the committed table, and the leader's buffer of one-way updates (the delta).
+"""Consumer offsets: the replicated table, and the leader's buffer of updates that are not in the log yet.
 
-The delta is proposed as one entry every 200 ms, so a failover loses at most that much progress. Queries return only
-committed offsets, so an offset that a client has seen never goes back.
+The leader buffers one-way updates, for which clients expect no response. It proposes the buffer (the "delta") as one
+log entry every 200 ms, so a failover loses at most that much progress. Queries return only committed offsets, so a
+failover never takes back an offset that a client has seen.
 
 Deleting a topic deletes its offsets. The table remembers which groups had offsets there, because their consumers may
 still use the old offsets after the topic is recreated.
@@ -18,11 +19,14 @@ OffsetRow = list[Any]
 
 DELTA_LIMIT: Final = 65_536
 BEGUN: Final = -1
-"""Placeholder offset of a group that has queried its start offset but not consumed anything yet."""
+"""Placeholder stored as the offset of a consumer group that has asked where to start but consumed nothing yet."""
 ROWS_PER_ENTRY: Final = 4_096
 """Maximum offset updates per log entry. With the longest names that is 1.7 MB, well below the entry size limit."""
 FORMER_MAX: Final = 10_000
-"""Maximum (group, topic) pairs in `FormerOffsets`. On overflow, only the last deleted topic's are kept."""
+"""Maximum number of (group, topic) pairs remembered for deleted topics.
+
+If a deletion exceeds this limit, the pairs of all earlier deletions are forgotten.
+"""
 
 
 def _offsets_in(queues: dict[int, int]) -> dict[int, int]:
@@ -30,13 +34,19 @@ def _offsets_in(queues: dict[int, int]) -> dict[int, int]:
 
 
 class FormerOffsets:
-    """Remembers which groups had a non-zero offset in the queues of deleted topics."""
+    """Remembers which consumer groups had a non-zero offset in the queues of deleted topics.
+
+    Their consumers may still use those old offsets after the topic is recreated.
+    """
 
     __slots__ = ("queues",)
 
     def __init__(self) -> None:
         self.queues: dict[tuple[str, str], set[int]] = {}
-        """Queue ids by (group, topic). An entry for the group "" marks the topic itself as deleted."""
+        """Maps (group, deleted topic) to the ids of the queues in which the group had an offset.
+
+        The special key ("", topic) only records that the topic was deleted.
+        """
 
     def add(self, topic: str, passed: dict[str, set[int]]) -> None:
         """Record a topic's deletion. `passed` maps each group to the queues in which it had a non-zero offset."""
@@ -48,7 +58,10 @@ class FormerOffsets:
         self.queues.update(rows)
 
     def settle(self, group: str, topic: str, queue_id: int) -> None:
-        """Forget the group's offset in the deleted topic's queue, now that it has one in the recreated queue."""
+        """Forget that the group had an offset in this queue before the topic was deleted.
+
+        Called once the group has an offset in the same queue of the recreated topic.
+        """
         queues = self.queues.get((group, topic))
         if queues is not None:
             queues.discard(queue_id)
@@ -56,7 +69,7 @@ class FormerOffsets:
                 del self.queues[group, topic]
 
     def operations(self) -> dict[str, Operation]:
-        """Return no log operations: `OffsetTable` updates this table."""
+        """Return an empty dict. This table has no log operations of its own, because `OffsetTable` updates it."""
         return {}
 
     def snapshot(self) -> list[list[Any]]:
@@ -87,7 +100,11 @@ class OffsetTable:
         return offset if offset >= 0 else None
 
     def has_begun(self, group: str, topic: str, queue_id: int) -> bool:
-        """Return whether the group has an offset in this queue, or has queried one since the topic was recreated."""
+        """Return whether the group has a committed offset in this queue, counting the placeholder `BEGUN`.
+
+        The placeholder means that the group has asked where to start in a recreated topic, but has consumed nothing
+        yet.
+        """
         return queue_id in self._committed.get((group, topic), ())
 
     @property
@@ -125,7 +142,10 @@ class OffsetTable:
         return sorted(key[0] for key in self._committed if key[1] == topic and self._has_any(key))
 
     def topics_by_group(self) -> dict[str, list[str]]:
-        """Return the topics of every group with offsets. Calling `topics_of` for thousands of groups takes minutes."""
+        """Return, for every consumer group, the topics in which it has offsets.
+
+        Use this instead of calling `topics_of` for each group, which takes minutes with thousands of groups.
+        """
         found: dict[str, list[str]] = {}
         for group, topic in sorted(filter(self._has_any, self._committed)):
             found.setdefault(group, []).append(topic)
@@ -149,9 +169,9 @@ class OffsetTable:
     # --------------------------------------------------------------------------------------------------- leader's side
 
     def update(self, group: str, topic: str, queue_id: int, offset: int) -> None:
-        """Buffer a one-way offset update on the leader. It is proposed within `offsets_interval_ms`.
+        """Buffer a consumer offset update on the leader. The buffer is written to the log within `offsets_interval_ms`.
 
-        Clients resend all their offsets every few seconds, so an update that equals the committed offset is dropped.
+        An update that equals the committed offset is dropped, because clients resend all offsets every few seconds.
         """
         key = group, topic, queue_id
         if key not in self._in_flight and self.query(*key) == offset:
@@ -160,11 +180,11 @@ class OffsetTable:
             self._delta[key] = offset
 
     def begin(self, group: str, topic: str, queue_id: int) -> None:
-        """Buffer a placeholder offset for a group that has queried its start offset but consumed nothing yet."""
+        """Record that a group has asked where to start in this queue, by buffering the placeholder offset `BEGUN`."""
         self._delta.setdefault((group, topic, queue_id), BEGUN)
 
     def drop_unlogged(self, group: str, topic: str, queue_id: int) -> None:
-        """Drop a buffered update, because another operation logs a newer offset."""
+        """Drop the buffered update of this offset. Call this when a newer offset is written to the log directly."""
         self._delta.pop((group, topic, queue_id), None)
 
     @property
@@ -172,18 +192,21 @@ class OffsetTable:
         return len(self._delta)
 
     def take_delta(self) -> list[OffsetRow]:
-        """Return the buffered updates as rows for the log, and clear the buffer."""
+        """Return the buffered offset updates, each as [group, topic, queue id, offset], and clear the buffer."""
         rows = [[group, topic, queue_id, offset] for (group, topic, queue_id), offset in self._delta.items()]
         self._delta.clear()
         return rows
 
     def put_back(self, rows: list[OffsetRow]) -> None:
-        """Return rows to the buffer after their proposal failed. Newer updates take precedence."""
+        """Put offset updates from `take_delta` back into the buffer, because proposing them failed.
+
+        If the buffer already has a newer update of the same offset, the newer one is kept.
+        """
         for group, topic, queue_id, offset in rows:
             self._delta.setdefault((group, topic, queue_id), offset)
 
     def drop_delta(self) -> None:
-        """Discard the buffered updates after losing leadership. One-way updates are allowed to be lost."""
+        """Discard the buffered offset updates after losing leadership. Losing them is safe: none was acknowledged."""
         self._delta.clear()
 
     # --------------------------------------------------------------------------------------------------- state machine
@@ -234,7 +257,7 @@ class OffsetTable:
             raise InvariantBroken(f"offset of {key!r} is applied or discarded without having been staged")
 
     def move(self, group: str, topic: str, queue_id: int, offset: int) -> None:
-        """Set a committed offset directly. For other tables to call while they apply a log entry."""
+        """Set a committed offset without a log operation of its own. Call this only while applying a log entry."""
         self._committed.setdefault((group, topic), {})[queue_id] = offset
         if self.former.queues:
             self.former.settle(group, topic, queue_id)
@@ -262,7 +285,7 @@ class OffsetTable:
         return list(self.lazy_snapshot().rows)
 
     def lazy_snapshot(self) -> LazyRows:
-        """Return a cheap copy of the offsets, whose checkpoint rows are built only during encoding."""
+        """Return a snapshot of the offsets for a checkpoint. Its items are built only during encoding."""
         copies = {key: queues.copy() for key, queues in self._committed.items()}
         return LazyRows(len(copies), ([*key, sorted(copies.pop(key).items())] for key in sorted(copies)))
 

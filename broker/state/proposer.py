@@ -23,10 +23,10 @@ if TYPE_CHECKING:
 
 
 class Proposer:
-    """Proposes entries to the Raft group.
+    """Builds log entries on the leader and proposes them to the Raft group.
 
-    `discard` undoes the pending effects of a rejected entry. `when_registered` calls its argument once the name servers
-    know all current topics.
+    `discard` is called to undo the pending changes of an entry that the Raft group rejects. `when_registered(callback)`
+    must call `callback` once the name servers know all current topics.
     """
 
     def __init__(
@@ -52,9 +52,9 @@ class Proposer:
         self._topic_waiters: dict[str, list[Done]] = {}
 
     def open_staged(self, physical_offset: int) -> Staged:
-        """Return the object that collects the pending effects of the log entry currently being filled with messages.
+        """Return the `Staged` (the uncommitted changes) of the log entry that the leader is filling with messages.
 
-        If the entry has no such object yet, create one that starts at log position `physical_offset`. Call this after
+        If the entry has none yet, create one that starts at log position `physical_offset`. Call this after
         `RaftGroup.reserve`.
         """
         staged: Staged | None = self._group.staged_of_open_batch()
@@ -80,10 +80,11 @@ class Proposer:
         body: bytes,
         properties: bytes,
     ) -> tuple[Staged, int, int]:
-        """Append one message to the log entry that is being filled.
+        """Append one message to the log entry that the leader is filling.
 
-        Return the entry's `Staged`, the message's log position and its queue offset. Raises NotLeader, Overloaded or
-        TooLarge without appending. Plain sends and client batches inline these steps for speed.
+        Returns (the entry's uncommitted changes, the message's log position, its queue offset). Raises NotLeader,
+        Overloaded or TooLarge without appending. For speed, the fast paths for sends have their own copies of this
+        logic.
         """
         size = record_size(
             len(body),
@@ -144,10 +145,12 @@ class Proposer:
         ops: Sequence[tuple[Any, ...]],
         done: Done | None = None,
     ) -> None:
-        """Propose records and operations as one entry. Raises NotLeader, Overloaded or TooLarge without appending.
+        """Propose one log entry that holds both message records and the table operations `ops`.
 
-        `make_records(start, staged)` must build `total_bytes` of records from log position `start` on, using
-        `Staging.make_record`, and must not fail.
+        `make_records(start, staged)` is called to build the records, which begin at log position `start`. It must use
+        `Staging.make_record`, produce `total_bytes` in all, and not fail.
+
+        Raises NotLeader, Overloaded or TooLarge without appending.
         """
         plain = [self._tables.to_log(op) for op in ops]
         tail = cbor2.dumps(plain) if plain else b""
@@ -171,10 +174,10 @@ class Proposer:
         self._group.schedule_iteration()
 
     def ensure_topic(self, config: TopicConfig, done: Done) -> None:
-        """Create the topic unless it exists without pending changes, and then call `done`.
+        """Create a topic if necessary, and call `done` once the topic exists.
 
-        For a new topic, `done` also waits for name server registration, so that the client can find the route at once,
-        as with RocketMQ.
+        If the topic already exists and has no uncommitted changes, `done` is called at once. For a new topic, `done` is
+        delayed until the name servers know it. As with RocketMQ, the client can then find the route immediately.
         """
         name = config.topic_name
         if self._topics.get(name) is None:

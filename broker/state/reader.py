@@ -18,7 +18,7 @@ class MessageReader:
         self._group = group
 
     def read_message(self, physical_offset: int) -> memoryview | None:
-        """Return the stored bytes of a message, or None if no message begins there or it is not in memory."""
+        """Return the message record at a log position, or None if no record begins there or it is not in memory."""
         size = _record_size(self._group.read(physical_offset, 8))
         data = self._group.read(physical_offset, size) if size else None
         return data if data is not None and _is_record(data, physical_offset) else None
@@ -61,7 +61,7 @@ def _record_size(head: bytes | memoryview | None) -> int:
 
 
 def _is_record(data: bytes | memoryview, physical_offset: int) -> bool:
-    """Return whether `data` is a record with consistent lengths and the given `physical_offset`."""
+    """Return whether `data` is a message record whose lengths add up and whose position is `physical_offset`."""
     try:
         return decode_record(data).physical_offset == physical_offset
     except RecordError:

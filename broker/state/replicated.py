@@ -1,11 +1,11 @@
-"""The set of a node's replicated tables: dispatches logged operations to them, and snapshots them for checkpoints.
+"""Holds all of a node's replicated tables, dispatches log operations to them, and snapshots them for checkpoints.
 
-An operation is a list that begins with its name, and a log entry ends with a CBOR list of operations. Each table
-declares which operations it handles. Register a new table in `ReplicatedTables`.
+An operation is a list of its name and its arguments. Operations are stored as CBOR at the end of a log entry. Each
+table declares which operations it handles. To add a table, register it in `ReplicatedTables`.
 
-A committed operation that crashes one node crashes every member, on every start. The error therefore names the entry,
-so that an operator can skip it with `quorate raft skip-entry`. A skipped entry keeps its messages, but its operations
-have no effect.
+If applying a committed operation crashes one node, it crashes every member, on every start. The error message therefore
+names the entry, so that an operator can skip it with `quorate raft skip-entry`. A skipped entry keeps its messages, but
+its operations have no effect.
 """
 
 from __future__ import annotations
@@ -46,13 +46,19 @@ T = TypeVar("T", bound=ReplicatedTable)
 RESERVED_NAMES: Final = frozenset(
     {"version", "index", "position", "queues", "key_index", "last_store_ms", "put_messages", "dedup"}
 )
-"""Keys of a checkpoint that are not tables, and so cannot be table names."""
+"""Top-level keys that a checkpoint uses for other data. No table may have one of these names."""
 SKIPPED_FILE: Final = "skipped-entries"
-"""File that lists the entries to skip, as "index term" lines. The term is needed because indexes can be reused."""
+"""Name of the file that lists the log entries that an operator chose to skip, one "index term" per line.
+
+The term is included because a new leader can write a different entry at the same index.
+"""
 
 
 class ReplicatedTables:
-    """All replicated tables of a node. Only `stage`, `apply` and `discard` change them, so all nodes agree."""
+    """All replicated tables of a node, such as topics, consumer groups and offsets.
+
+    They change only through log entries (`stage`, `apply` and `discard`), so they are the same on all nodes.
+    """
 
     def __init__(
         self, env: Env, config: BrokerConfig, queues: QueueTable, propose_locks: ProposeLocks, log: Logger
@@ -64,7 +70,10 @@ class ReplicatedTables:
         self._tables: dict[str, ReplicatedTable] = {}
         """The tables by their names in a checkpoint, in checkpoint order."""
         self._queue_operations = queues.operations()
-        """Operations on the consume queues. They are also replayed when lost queue files are rebuilt from the log."""
+        """Handlers of the log operations that affect ConsumeQueues, such as deleting a topic.
+
+        They are kept separately because they must also be replayed when lost queue files are rebuilt from the log.
+        """
         self._operations = {name: [operation] for name, operation in self._queue_operations.items()}
         self._timestamped: set[str] = set()
 
@@ -89,11 +98,14 @@ class ReplicatedTables:
         self.operation_bytes = 0
         """Total bytes of table operations added to the log since the last checkpoint."""
         self._skipped: dict[int, int] = {}
-        """Maps the index of each entry that an operator chose to skip to its term."""
+        """The log entries that an operator chose to skip, as {index: term}."""
         self.skipped_entries = 0
 
     def add(self, name: str, table: T) -> T:
-        """Register a table for log operations and for checkpoints under `name`. Raises ValueError if that is taken."""
+        """Register a table, so that it receives log operations and is saved in checkpoints under `name`.
+
+        Raises ValueError if the name is already in use.
+        """
         if name in self._tables or name in RESERVED_NAMES:
             raise ValueError(f"a checkpoint already has something called {name!r}")
         self._tables[name] = table
@@ -148,7 +160,11 @@ class ReplicatedTables:
                 staged.ops.append(op)
 
     def apply(self, staged: Staged, index: int, term: int) -> None:
-        """Apply the operations of a committed entry. Raises OSError, or InvariantBroken like `stage_logged`."""
+        """Apply the table operations of a committed log entry.
+
+        Raises OSError. Raises InvariantBroken if an operation fails, with a message that tells the operator how to skip
+        the entry.
+        """
         try:
             for op in staged.ops:
                 operations = self._operations[op[0]]
@@ -163,7 +179,10 @@ class ReplicatedTables:
             raise apply_error(self._log_dir, index, error) from error
 
     def apply_covered(self, staged: Staged, term: int) -> None:
-        """Replay only the consume queue operations of an entry that is already in the restored checkpoint."""
+        """Replay only those operations of a log entry that affect ConsumeQueues.
+
+        Used while lost queue files are rebuilt. The restored checkpoint already includes the entry's other operations.
+        """
         for name, *arguments in staged.ops:
             self._queue_operations[name].apply(term, *arguments)
 
@@ -180,7 +199,7 @@ class ReplicatedTables:
         return {name: table.snapshot() for name, table in self._tables.items()}
 
     def lazy_snapshot(self) -> dict[str, Any]:
-        """Like `snapshot`, but the rows of the offset table are built lazily, so it can be encoded only once."""
+        """Like `snapshot`, but the consumer offsets are an iterator, so the result can be encoded only once."""
         return {
             name: self.offsets.lazy_snapshot() if table is self.offsets else table.snapshot()
             for name, table in self._tables.items()
@@ -205,7 +224,10 @@ class ReplicatedTables:
 
 
 def _to_plain(config: msgspec.Struct) -> Any:
-    """Convert a configuration to a dict, and check that it converts back, so that an invalid one is never logged."""
+    """Convert a configuration to a dict for the log.
+
+    The dict is also converted back as a check, so that a configuration that cannot be decoded never enters the log.
+    """
     plain = msgspec.to_builtins(config)
     msgspec.convert(plain, type(config))
     return plain
@@ -223,14 +245,17 @@ def read_skipped(files: Files, log_dir: str) -> dict[int, int]:
 
 
 def skip_entry(files: Files, log_dir: str, index: int, term: int) -> None:
-    """Make the next start skip the operations of one entry. Raises OSError, or StartupError like `read_skipped`."""
+    """Record on disk that the node must skip the table operations of one log entry from its next start on.
+
+    Raises OSError, or StartupError if the existing list of skipped entries is malformed.
+    """
     skipped = {**read_skipped(files, log_dir), index: term}
     text = "".join(f"{at} {of_term}\n" for at, of_term in sorted(skipped.items()))
     files.write_atomic(f"{log_dir}/{SKIPPED_FILE}", text.encode())
 
 
 def apply_error(log_dir: str, index: int, error: Exception) -> InvariantBroken:
-    """Build the fatal error for an entry whose operations cannot be applied, with the command that skips it."""
+    """Build the fatal error for a log entry that cannot be applied. Its text gives the command to skip the entry."""
     reason = str(error) if isinstance(error, InvariantBroken) else f"{type(error).__name__}: {error}"
     return InvariantBroken(
         f"the operations of entry {index} cannot be applied ({reason}); start the version that wrote them, or have all "

@@ -17,13 +17,14 @@ if TYPE_CHECKING:
     from broker.timers.due_times import DueTimes
 
 NOTHING_NEEDED: Final = (1 << 63) - 1
-"""The retention floor if no delayed, half or popped message is outstanding."""
+"""The result of `retention_floor` when no message is waiting, so that retention may delete any part of the log."""
 
 
 def retention_floor(tables: ReplicatedTables, queues: QueueTable, due_times: DueTimes) -> int:
-    """Return the position of the oldest delayed, half or unacknowledged popped message.
+    """Return the log position of the oldest message that retention must keep.
 
-    Return 0, which keeps everything, while a queue file is being rebuilt or no file descriptor is left.
+    Retention must keep undelivered delayed messages, half messages of open transactions, and messages that a POP
+    consumer has not acknowledged. If a ConsumeQueue cannot be read right now, return 0, which keeps the whole log.
     """
     delayed = [(SCHEDULE_TOPIC, level - 1, tables.delay.get(level) or 0) for level in range(1, MAX_LEVEL + 1)]
     half = (HALF_TOPIC, 0, tables.transactions.oldest_copy())

@@ -1,8 +1,11 @@
-"""Stages message records: computes their ConsumeQueue units, key index rows and dedup keys before the commit.
+"""Computes the index entries of messages that are in the log but not committed yet. This is called "staging".
 
-A leader stages each record as it creates it. Followers and log replay stage whole entries from their bytes. For speed,
-`broker.remoting.send` and `broker.produce.batch` have inline copies of this logic. Tests check that all these
-implementations and the C extension produce the same tables.
+Each message needs an entry in its ConsumeQueue, entries in the key index, and a deduplication key. The leader computes
+them as it creates each record. A follower, or a node that replays its log, computes them from the bytes of a whole log
+entry.
+
+For speed, `broker.remoting.send` and `broker.produce.batch` have inline copies of this logic. Tests check that all
+these implementations and the C extension produce the same tables.
 """
 
 from __future__ import annotations
@@ -45,11 +48,14 @@ _pack_unit = UNIT.pack
 _crc32 = zlib.crc32
 _IPV6_BITS = SYS_BORN_IPV6 | SYS_STORE_IPV6
 PYTHON_STEP_RECORDS: Final = 16
-"""Number of records that Python processes before retrying the C extension, after it stopped early."""
+"""When the C extension stops at a record that it cannot handle, Python takes over for up to this many records."""
 
 
 class Staged:
-    """The pending effects of one log entry, kept until the entry is applied or discarded."""
+    """The changes that one uncommitted log entry will make to the queues, indexes and tables.
+
+    It also holds the callbacks that wait for the entry. It is kept until the entry is applied or discarded.
+    """
 
     __slots__ = (
         "begun_s",
@@ -70,32 +76,38 @@ class Staged:
         self.start = start
         """Physical offset of the first record."""
         self.by_queue: dict[QueueState, list[bytes]] = {}
-        """The consume queue units of each queue, in log order. One list item may hold several units."""
+        """The encoded ConsumeQueue entries to append to each queue, in log order. One `bytes` item may hold several."""
         self.count = 0
         self.store_ms = 0
         self.begun_s = 0.0
-        """The monotonic time at which this node, as leader, began the entry. 0 for the entries of other nodes."""
+        """Monotonic time at which this node started to fill the log entry as leader. 0 if another node created it."""
         self.dedup_rows = array("Q")
-        """The entry's additions to the dedup window, as alternating keys and positions."""
+        """The deduplication keys of the entry's messages, as a flat array: key, log position, key, log position, ..."""
         self.hashes = array("I")
         self.positions = array("Q")
-        """The entry's key index rows, as two parallel arrays: `hashes` and `positions`."""
+        """The log positions of the messages to add to the key index. `hashes` holds the matching key hashes."""
         self.callbacks: list[Done] = []
         self.ops: list[list[Any]] = []
         self.is_orphan = False
-        """True once the callbacks have been called with an unknown outcome. No further callback may be added."""
+        """True once the waiting requests have been told "outcome unknown". No callback may be added after that."""
         self.covered = False
-        """True if a checkpoint already includes this entry in the tables. Only derived files are rebuilt from it."""
+        """True if the restored checkpoint includes this log entry, so that replaying it only rebuilds indexes."""
 
     def wait(self, done: Done) -> None:
-        """Call `done` once this log entry commits or fails, or at once if it has failed with "outcome unknown"."""
+        """Register `done` to be called when this log entry commits or fails.
+
+        If the entry has already been reported as "outcome unknown", `done` gets that failure at once.
+        """
         if self.is_orphan:
             done(OUTCOME_UNKNOWN)
         else:
             self.callbacks.append(done)
 
     def add_rows(self, by_queue: Iterable[tuple[QueueState, bytes]], hashes: bytes, positions: bytes) -> None:
-        """Add the ConsumeQueue units and key index rows that the C extension computed for several records."""
+        """Add the index entries that the C extension computed for several messages of this log entry.
+
+        `by_queue` holds the ConsumeQueue entries. `hashes` and `positions` are parallel arrays for the key index.
+        """
         for queue, units in by_queue:
             self.by_queue.setdefault(queue, []).append(units)
         self.hashes.frombytes(hashes)
@@ -103,7 +115,7 @@ class Staged:
 
 
 class PendingEntries:
-    """The pending effects of the entries that are in the log but not yet applied, in log order."""
+    """The log entries that are appended but not yet applied, in log order. Each is represented by its `Staged`."""
 
     def __init__(self) -> None:
         self._entries: deque[Staged] = deque()
@@ -118,12 +130,15 @@ class PendingEntries:
         self._entries.append(staged)
 
     def open(self, staged: Staged) -> None:
-        """Add a new entry that has no records yet."""
+        """Add a log entry that the leader has just started and that has no messages yet."""
         self.append(staged)
         self._opened = staged
 
     def _drop_unused(self) -> None:
-        """Drop the last opened entry if it stayed empty because its first record could not be created."""
+        """Remove the log entry from the last `open` call if it is still empty.
+
+        An entry stays empty if creating its first message record failed.
+        """
         opened = self._opened
         if opened is not None and not opened.count and self._entries and self._entries[-1] is opened:
             self._entries.pop()
@@ -147,9 +162,9 @@ class PendingEntries:
         return bool(self._entries) and physical_offset >= self._entries[0].start
 
     def find(self, physical_offset: int, count: int) -> tuple[Staged, QueueState] | None:
-        """Find `count` consecutive records that start at this log position and are not applied yet.
+        """Find `count` consecutive messages that start at this log position and are not applied yet.
 
-        Returns the pending effects of their log entry and their queue, or None if there are no such records.
+        Returns (the `Staged` of their log entry, their queue), or None if there are no such messages.
         """
         at = bisect_right(self._entries, physical_offset, key=lambda staged: staged.start) - 1
         if at < 0:
@@ -164,7 +179,7 @@ class PendingEntries:
 
 
 class Staging:
-    """Computes the pending effects of uncommitted records on the queues, the dedup window and the key index."""
+    """Assigns queue offsets to uncommitted messages, and computes the index entries that their commit will add."""
 
     def __init__(
         self,
@@ -207,9 +222,10 @@ class Staging:
         properties: bytes,
         prepared_offset: int = 0,
     ) -> tuple[bytes, int]:
-        """Encode and stage one message for an entry of this leader. Return the record and its queue offset.
+        """Encode one message as a log record on the leader, and add its index entries to `staged`.
 
-        `prepared_offset` is the position of the half message that the message comes from, if any.
+        Returns (the record, its queue offset). For a message that comes from a transaction, `prepared_offset` is the
+        log position of its half message.
         """
         queue = self._queues.pending_queue(topic, queue_id)
         queue_offset = queue.next_offset
@@ -239,7 +255,7 @@ class Staging:
         return record, queue_offset
 
     def stage_keys(self, staged: Staged, topic: bytes, properties: bytes, physical_offset: int) -> None:
-        """Add one record's keys to the entry's pending key index rows."""
+        """Hash a message's UNIQ_KEY and KEYS, and add the hashes to `staged`. They enter the key index on commit."""
         seed = topic_seed(topic)
         unique = find_property(properties, b"UNIQ_KEY\x01")
         if unique is not None:
@@ -252,7 +268,7 @@ class Staging:
                 staged.positions.append(physical_offset)
 
     def stage_dedup(self, staged: Staged, topic: bytes, unique: bytes, body_crc: int, physical_offset: int) -> None:
-        """Record a client's message in the deduplication window."""
+        """Remember a message that a client sent, so that a retry of the same send is recognized as a duplicate."""
         if self._dedup.enabled:
             key = dedup_key(topic_seed(topic), unique, body_crc)
             staged.dedup_rows += self._dedup.enter(array("Q", [key, physical_offset]))
@@ -266,9 +282,10 @@ class Staging:
         return find_property(properties, b"UNIQ_KEY\x01") or b"", self._facts.of(properties)
 
     def stage_records(self, staged: Staged, count: int, data: bytes | memoryview, base: int) -> int:
-        """Record the pending effects of the first `count` records in `data`, which begins at log position `base`.
+        """Compute the index entries of the first `count` message records in `data`, and add them to `staged`.
 
-        Returns the index in `data` after the last of these records. This is the followers' hot path.
+        `base` is the log position at which `data` begins. Returns the index in `data` after the last of these records.
+        This is the followers' hot path.
         """
         dedup_rows = array("Q")
         staged.store_ms = self.last_store_ms
@@ -304,8 +321,11 @@ class Staging:
         base: int,
         dedup_rows: array[int],
     ) -> tuple[int, int]:
-        """Stage records in the C extension until one needs Python. Return the number staged and the offset after
-        them."""
+        """Compute index entries for up to `count` records from `data[at]` on, using the C extension.
+
+        The extension stops at the first record that it cannot handle. Returns (the number of records handled, the index
+        in `data` after them).
+        """
         assert hot is not None
         done, at, store_ms, by_queue, columns = hot.stage(data, at, count, base, self._queues.pending)
         hashes, positions, rows = columns
@@ -316,7 +336,10 @@ class Staging:
         return done, at
 
     def _stage_each(self, staged: Staged, count: int, data: bytes, at: int, base: int, dedup_rows: array[int]) -> int:
-        """Stage `count` records in Python, beginning at offset `at`. Return the offset after them."""
+        """Compute index entries for `count` records from `data[at]` on, in Python.
+
+        Returns the index in `data` after those records.
+        """
         by_queue = staged.by_queue
         pending = self._queues.pending
         topic, queue_id = b"", -1

@@ -1,9 +1,14 @@
 """Base classes of the broker's replicated tables.
 
-A table that proposals depend on has a committed and a pending part. Staging an uncommitted entry adds its changes to
-the pending part, applying it moves them to the committed part, and discarding it (newest entry first) undoes them. The
-leader stages when it proposes and followers when the entry arrives, so all compute the same pending view, and a log
-truncation needs no rescan.
+The leader must validate new proposals against changes that are not committed yet. So a table can keep pending changes
+next to its committed state. A log entry changes such a table in these steps:
+
+- `stage` records the entry's changes as pending when the entry is appended to the log.
+- `apply` moves the changes to the committed state.
+- `discard` undoes the changes if the entry is truncated. The newest entry is discarded first.
+
+Followers stage entries just as the leader does. So every node knows the pending changes, and no node has to rescan its
+log after a truncation.
 """
 
 from __future__ import annotations
@@ -32,23 +37,34 @@ def nothing(*_arguments: Any) -> None:
 
 @frozen
 class Operation:
-    """One table's callbacks for one kind of log operation. Each receives the operation's arguments from the log."""
+    """The callbacks with which one table handles one kind of log operation.
+
+    `stage` runs when the operation is appended to the log, `apply` when it is committed, and `discard` if it is
+    truncated. Each receives the operation's arguments.
+    """
 
     stage: Callable[..., object] = nothing
     apply: Callable[..., object] = nothing
-    """Called on commit with the entry's term and the operation's arguments. Do not use the node's current term."""
+    """Called on commit with the log entry's term, followed by the operation's arguments.
+
+    The callback must use this term. The node's current term can differ between replicas.
+    """
     discard: Callable[..., object] = nothing
     applied: Callable[..., object] = nothing
     """Called after every table has applied the operation, to notify listeners."""
     has_timestamp: bool = False
-    """Whether the wall time of the proposal is appended to the operation as its last argument."""
+    """If true, the leader appends its wall-clock time to the operation's arguments when it proposes the operation."""
 
 
 class ReplicatedTable(Protocol):
     """A table that is derived from the Raft log alone, and is therefore the same on every node."""
 
     def operations(self) -> Mapping[str, Operation]:
-        """Return the table's handlers by operation name, including other tables' operations that affect it."""
+        """Return this table's handlers, keyed by the name of the log operation.
+
+        A table may also handle another table's operation. For example, the offset table handles the deletion of a
+        topic.
+        """
 
     def snapshot(self) -> Any:
         """Return the committed state as plain values, for a checkpoint."""
@@ -61,14 +77,14 @@ class ReplicatedTable(Protocol):
 
 
 class LazyRows(NamedTuple):
-    """A list in a checkpoint whose rows are built only while it is being encoded."""
+    """A list for a checkpoint, given as its length and an iterator, so that items are built only during encoding."""
 
     length: int
     rows: Iterator[Any]
 
 
 class PendingTable(Generic[K, V]):
-    """A mapping whose changes stay pending until their log entry is committed. A pending None is a deletion."""
+    """A mapping whose changes stay pending until their log entry is committed. Setting a key to None deletes it."""
 
     __slots__ = ("_pending", "committed")
 
@@ -127,10 +143,11 @@ class PendingTable(Generic[K, V]):
 
 
 class ConfigTable(PendingTable[str, C]):
-    """A replicated table of configurations by name, with a `DataVersion` that clients and name servers compare.
+    """A replicated table of named configurations, such as those of topics or consumer groups.
 
-    `kind` is the type of the values, and `key` the attribute that holds their name. `defaults` exist without having
-    been logged. Never modify a stored configuration in place.
+    The table has a `DataVersion`, which clients and name servers use to detect changes. `kind` is the class of the
+    configurations, and `key` is the attribute of that class that holds the name. `defaults` are built-in
+    configurations, which exist without a log entry. Never modify a stored configuration in place.
     """
 
     __slots__ = ("_defaults", "_key", "_kind", "_plain_key", "data_version", "on_changed", "on_outdated")
@@ -143,9 +160,15 @@ class ConfigTable(PendingTable[str, C]):
         self._defaults = defaults
         self.data_version = DataVersion()
         self.on_changed: list[Callable[[list[str]], None]] = []
-        """Listeners that get the changed names once a change is committed and all tables have applied it."""
+        """Listeners that are called with the names of the changed configurations.
+
+        They run after the change is committed and all tables have applied it.
+        """
         self.on_outdated: list[Callable[[str], None]] = []
-        """Cache invalidation callbacks. Each gets a name when a change to it is appended, applied or discarded."""
+        """Callbacks that invalidate cached data about a configuration.
+
+        Each is called with the configuration's name when a change to it is appended to the log, applied or discarded.
+        """
         self._add_defaults()
 
     def _add_defaults(self) -> None:

@@ -63,7 +63,7 @@ _UNSUPPORTED_ATTRIBUTES: Final = {
     ("reserve.time", "-1"): "all topics of a group share one log, whose retention_hours applies to each of them",
     ("cleanup.policy", "DELETE"): "messages are deleted by age and size only, not by key",
 }
-"""Maps (topic attribute, its only accepted value) to the reason why other values are not supported."""
+"""The topic attributes that Quorate does not support, as {(name, the one value allowed): reason for rejection}."""
 CHANGES_KEPT: Final = 2_000
 
 
@@ -80,7 +80,10 @@ def is_forbidden_to_send(name: str) -> bool:
 
 
 def validate_attributes(old: TopicConfig | None, new: TopicConfig) -> str | None:
-    """Return an error message if `new` sets an unsupported attribute. Values already in `old` may stay."""
+    """Return an error message if the topic configuration `new` sets an unsupported attribute, else None.
+
+    A value that the topic's previous configuration `old` already has is accepted.
+    """
     for (name, harmless), reason in _UNSUPPORTED_ATTRIBUTES.items():
         value = new.attributes.get(name, harmless)
         if value != harmless and (old is None or old.attributes.get(name) != value):
@@ -108,7 +111,7 @@ def permission_text(perm: int) -> str:
 
 
 def topic_config_text(config: TopicConfig) -> str:
-    """Format a TopicConfig like Java's `toString`, for remarks that copy RocketMQ's."""
+    """Format a topic configuration like RocketMQ's `TopicConfig.toString`, so that error messages match RocketMQ's."""
     attributes = ", ".join(f"{name}={value}" for name, value in sorted(config.attributes.items()))
     return (
         f"TopicConfig [topicName={config.topic_name}, readQueueNums={config.read_queue_nums}, "
@@ -143,7 +146,7 @@ def default_topics(config: BrokerConfig) -> list[TopicConfig]:
 
 
 class FirstSendConfig(TopicConfig):
-    """Marks a topic configuration as auto-created by a send. Older releases ignore the extra field."""
+    """The configuration of a topic that a send auto-created. An extra field marks it, which older releases ignore."""
 
     is_first_send: bool = True
 
@@ -156,7 +159,7 @@ class TopicTable(ConfigTable[TopicConfig]):
     def __init__(self, config: BrokerConfig) -> None:
         super().__init__(TopicConfig, "topic_name", default_topics(config))
         self.first_sends: dict[str, int] = {}
-        """Creation times (wall ms) of the topics that sends auto-created in the last hour, oldest first."""
+        """Maps each topic that a send auto-created in the last hour to its creation time (Unix ms), oldest first."""
 
     def operations(self) -> dict[str, Operation]:
         """Return the handlers of the log operations that change topics.
@@ -199,10 +202,12 @@ class TopicTable(ConfigTable[TopicConfig]):
         self.first_sends = dict((snapshot or {}).get("first_sends", {}))
 
     def queue_to_write(self, name: str, requested: int) -> int | None:
-        """Map queue id `requested` to a writable queue that consumers read. Return None if there is no such topic.
+        """Return the id of the queue in which to store a message meant for queue `requested` of topic `name`.
 
-        A message in an unread queue would be lost silently, for example if the topic shrank while the message was
-        delayed. Uncommitted topic changes are included, because they precede the new message in the log.
+        The result is always a queue that is writable and that consumers read. It can differ from `requested`, for
+        example if the topic lost queues while the message was delayed. Returns None if the topic does not exist.
+
+        Uncommitted topic changes are taken into account, because they precede the new message in the log.
         """
         config = self.get_pending(name)
         if config is None:
@@ -213,7 +218,7 @@ class TopicTable(ConfigTable[TopicConfig]):
         return requested if 0 <= requested < count else requested % count
 
     def from_template(self, name: str, template: str, template_queues: int, *, unit_mode: bool) -> TopicConfig | None:
-        """Return the configuration for topic `name`, which its first send auto-creates from the topic `template`.
+        """Return the configuration for auto-creating topic `name`, based on the existing topic `template`.
 
         `template_queues` is the number of queues that the client asks for. Returns None if the template does not exist
         or does not allow auto-creation.
@@ -233,9 +238,9 @@ class TopicTable(ConfigTable[TopicConfig]):
 
 
 class TopicChanges:
-    """Tracks the latest changes of the topic table, for incremental registration with the name servers.
+    """Remembers which topics changed recently, so that the broker can send only those to the name servers.
 
-    Every node of a group has the same history, so a new leader can continue incrementally.
+    Every node of a Raft group has the same history, so a new leader does not have to resend all topics.
     """
 
     def __init__(self, topics: TopicTable) -> None:
@@ -255,7 +260,10 @@ class TopicChanges:
         self._last = version
 
     def since(self, version: str) -> set[str] | None:
-        """Return the names of the topics that changed after `version`, or None if the history does not reach it."""
+        """Return the names of the topics that changed after table version `version`.
+
+        Returns None if that version is not in the remembered history.
+        """
         if version == version_text(self._topics.data_version):
             return set()
         if self._last != self._topics.data_version:

@@ -1,15 +1,17 @@
 """ConsumeQueues: per-queue lists of 20-byte index entries ("units") that point to messages in the log.
 
-Units are appended in memory when their log entry is applied, so only committed messages are visible. A queue's
-unflushed units (its "tail") are written every second, or at 32 KiB. Startup truncates the files to the last checkpoint
-and replays the log from there. If the files hold less than the checkpoint records, all units are rebuilt from the log.
+Writing: units are appended in memory when their log entry is applied, so only committed messages are visible. A queue's
+unwritten units (its "tail") go to its files every second, or when they reach 32 KiB. With thousands of active queues,
+writing a few units to every file would stall the node. Short tails then stay in memory and are saved inside
+checkpoints.
 
-With thousands of queues, writing a few units to every file would stall the node. In that case short tails stay in
-memory and are saved in checkpoints. Startup then verifies only the most recently written files, and the rest are
-verified on first use.
+Startup: the files are truncated to the last checkpoint, and the log is replayed from there. If the files hold fewer
+units than the checkpoint says, all units are rebuilt from the log. With thousands of queues, startup verifies only the
+most recently written files. The other files are verified on first use.
 
-Trimming only stores a log position, and each queue updates its minimum offset on its next access. Files below the
-minimum are deleted only after a checkpoint records the new minimum, so a restart finds every file that it needs.
+Retention: trimming only records the new start of the log. Each queue updates its minimum offset when it is next
+accessed. Files below the minimum are deleted only after a checkpoint records the new minimum, so a restart finds every
+file that it needs.
 """
 
 from __future__ import annotations
@@ -31,27 +33,33 @@ from broker.storage.records import UNIT_BYTES
 from quorate.runtime.env import Files
 
 SETTLED_AT_ONCE: Final = 64
-"""After a trim, this many queues update their minimum offset before other tasks may run."""
+"""Number of queues whose minimum offset is updated, after retention trims the log, before other tasks may run."""
 AHEAD_UNITS: Final = 1_024
 AHEAD_UNITS_MAX: Final = 8_192
-"""Maximum number of ConsumeQueue units to read ahead. With many active queues it falls towards AHEAD_UNITS."""
+"""Maximum number of ConsumeQueue entries to read ahead for one queue.
+
+The more queues are being read, the smaller the read-ahead, down to AHEAD_UNITS.
+"""
 FLUSHED_AT_ONCE: Final = 256
-"""If more queues than this have unflushed data, only those with more than LONG_TAIL_BYTES are flushed."""
+"""If more queues than this have unwritten entries, a flush skips the queues with at most LONG_TAIL_BYTES of them."""
 LONG_AT_ONCE: Final = 64
 """Number of queues that `flush_long` writes before other tasks may run."""
 LONG_TAIL_BYTES: Final = 1_024
-"""A queue with more unflushed bytes than this is always flushed, to keep checkpoints small."""
+"""A flush always writes a queue that has more buffered bytes than this.
+
+Bytes that stay buffered are stored inside the next checkpoint, so this limit keeps checkpoints small.
+"""
 OPENED_AT_START: Final = 256
 """Maximum number of queues whose files are verified on startup.
 
-The most recently written queues are chosen, because outdated files would lack the newest writes first.
+The most recently written queues are chosen, because they are the most likely to have lost writes.
 """
 AHEAD_QUEUES: Final = 256
 """Number of queues in the read-ahead cache, which takes at most 17 MB."""
 
 
 class LogReader(Log, Protocol):
-    """The part of the Raft group that the queues need for repairs and for searches by time."""
+    """The methods of the Raft group that ConsumeQueues use to read the log, for repairs and for searches by time."""
 
     def read(self, physical_offset: int, nbytes: int) -> memoryview | None: ...
 
@@ -72,24 +80,26 @@ class QueueTable:
         self.files = QueueFiles(files, data_dir, file_units, open_files)
         self._flush_bytes = flush_bytes
         self.ahead: dict[QueueState, tuple[int, bytes]] = {}
-        """Read-ahead cache: maps each recently read queue to (first queue offset, ConsumeQueue units)."""
+        """Read-ahead cache: maps each recently read queue to (first cached queue offset, encoded index entries)."""
         self._topics: dict[str, dict[int, QueueState]] = {}
         self.pending: dict[bytes, dict[int, QueueState]] = {}
-        """The queues as of the newest log entry, including uncommitted ones, by topic and queue id."""
+        """All queues by topic and queue id, as they will be once every uncommitted log entry is applied."""
         self._deleting: deque[tuple[bytes, dict[int, QueueState]]] = deque()
         """The queues of each topic whose deletion is not yet committed, in log order."""
         self._dirty: dict[QueueState, None] = {}
-        """Queues with unflushed ConsumeQueue units."""
+        """The queues that have index entries in memory that are not written to their files yet."""
         self._long: dict[QueueState, None] = {}
         """Queues with more than LONG_TAIL_BYTES of unflushed data."""
         self.is_full = False
-        """True while flushing is blocked by a full disk or a file repair. Data stays in memory until `flush`
-        succeeds."""
+        """True while queue files cannot be written, because the disk is full or a file is being repaired.
+
+        New index entries stay in memory until `flush` succeeds.
+        """
         self.log = log
         self.trimmed_to = 0
-        """Messages before this log position are hidden."""
+        """The log position up to which retention has trimmed. Messages before it can no longer be read."""
         self.all_settled_to = 0
-        """All queues have updated their minimum offsets for a log trimmed up to this position."""
+        """The last value of `trimmed_to` for which every queue has updated its minimum offset."""
         self._shrunk: dict[QueueState, None] = {}
         """Queues whose minimum offset rose since the last checkpoint. The next checkpoint may delete some of their
         files."""
@@ -107,7 +117,7 @@ class QueueTable:
         return queue
 
     def append(self, queue: QueueState, units: bytes) -> None:
-        """Append the ConsumeQueue units of a committed log entry to a queue."""
+        """Append index entries to a queue once their messages are committed. `units` holds 20 bytes per message."""
         tail = queue.tail = queue.tail + units
         queue.max_offset += len(units) // UNIT_BYTES
         if not queue.dirty:
@@ -135,7 +145,10 @@ class QueueTable:
         }
 
     def _stage_delete(self, topic: bytes) -> None:
-        """Record a topic's uncommitted deletion. Later records for the same name start new queues at offset 0."""
+        """Record that a topic's deletion is in the log but not committed yet.
+
+        Messages that are appended under the same topic name afterwards go to new queues, which start at offset 0.
+        """
         self._deleting.append((topic, self.pending.pop(topic, {})))
 
     def _discard_delete(self) -> None:
@@ -144,7 +157,7 @@ class QueueTable:
             self.pending[topic] = queues
 
     def _apply_delete(self, topic: str) -> None:
-        """Delete a topic's queues, and move their files to the trash."""
+        """Delete a topic's queues, and move their files to the trash directory, which is emptied in the background."""
         _topic, removed = self._deleting.popleft()
         for queue in removed.values():
             queue.gone = True
@@ -159,7 +172,7 @@ class QueueTable:
     # ------------------------------------------------------------------------------------------------------ reading
 
     def get(self, topic: str, queue_id: int) -> QueueState | None:
-        """Return a committed queue with its minimum offset up to date, or None."""
+        """Return a queue's state with its minimum offset up to date, or None if it never had a committed message."""
         queues = self._topics.get(topic)
         queue = queues.get(queue_id) if queues is not None else None
         if queue is not None and queue.settled_to < self.trimmed_to:
@@ -185,9 +198,10 @@ class QueueTable:
         return (queue.min_offset, queue.max_offset) if queue is not None else (0, 0)
 
     def in_memory(self, topic: str, queue_id: int) -> tuple[QueueState | None, tuple[int, bytes] | None]:
-        """Return a queue's state and its cached index entries, for the C extension. Either may be None.
+        """Return (queue state, cached index entries) for a queue. Used by the C extension.
 
-        The cached entries come from the read-ahead cache, as (first queue offset, ConsumeQueue units).
+        The second item comes from the read-ahead cache, as (first cached queue offset, encoded entries). Either item
+        may be None.
         """
         queue = self.get(topic, queue_id)
         return queue, self.ahead.get(queue) if queue is not None else None
@@ -217,9 +231,10 @@ class QueueTable:
                     yield queue
 
     def units(self, topic: str, queue_id: int, from_offset: int, max_units: int) -> bytes:
-        """Return up to `max_units` ConsumeQueue units from `from_offset` on, concatenated, or b"" if there are none.
+        """Return up to `max_units` of a queue's 20-byte index entries, starting at `from_offset`, as one `bytes`.
 
-        Raises UnitsLost if a file is unreadable, and OSError if no file descriptor is available.
+        Returns b"" if there are none. Raises UnitsLost if a file is unreadable, and OSError if no file descriptor is
+        available.
         """
         queue = self.get(topic, queue_id)
         if queue is None or from_offset < queue.min_offset:
@@ -235,7 +250,7 @@ class QueueTable:
         return self._read_ahead(queue, from_offset, tail_offset) + queue.tail[: (end - tail_offset) * UNIT_BYTES]
 
     def _read_ahead(self, queue: QueueState, start: int, end: int) -> bytes:
-        """Read the queue offsets [start, end) from file, through the read-ahead cache."""
+        """Read the index entries for the queue offsets [start, end) from disk or from the read-ahead cache."""
         if end - start > AHEAD_UNITS:
             return self.files.read(queue, start, end)
         kept = self.ahead.get(queue)
@@ -307,22 +322,27 @@ class QueueTable:
     def bounds(self) -> list[tuple[str, int, int, int, int]]:
         """Return (topic, queue id, min offset, max offset, last log position) of every queue, for a checkpoint.
 
-        Call this after `flush`. The log position lets startup detect files that belong to a recreated topic.
+        Call this after `flush`. Startup compares the last log position with the queue's files. A mismatch reveals files
+        that were written after the topic was deleted and recreated.
         """
         return [
             (queue.topic, queue.queue_id, queue.min_offset, queue.max_offset, queue.last_position) for queue in self
         ]
 
     def tails(self) -> list[tuple[str, int, bytes]]:
-        """Return (topic, queue id, units) of every queue with unflushed units, for a checkpoint."""
+        """Return the index entries that are not written to files yet, so that a checkpoint can store them.
+
+        Each item is (topic, queue id, encoded index entries).
+        """
         return [(queue.topic, queue.queue_id, queue.tail) for queue in self._dirty if queue.tail]
 
     def restore(self, bounds: list[list[Any]], tails: list[list[Any]] | None = None, settled_to: int = 0) -> None:
-        """Load the queues of a checkpoint, and delete the files of topics that it does not list. Call this first.
+        """Load the queues from a checkpoint, and delete the files of topics that the checkpoint does not list.
 
-        `bounds` and `tails` are the saved results of the methods with those names. The minimum offsets in `bounds` are
-        valid for a log trimmed up to position `settled_to`. Raises QueueFilesShort, before deleting anything, if the
-        files hold less than the checkpoint records.
+        Call this before using the table. `bounds` and `tails` are what the methods of those names returned for the
+        checkpoint. `settled_to` is the log position up to which the minimum offsets in `bounds` account for retention.
+
+        Raises QueueFilesShort, before deleting anything, if the files hold fewer entries than the checkpoint says.
         """
         folders = self.files.list_folders()
         wanted: dict[str, dict[int, QueueState]] = {}
@@ -366,10 +386,10 @@ class QueueTable:
         self.all_settled_to = settled_to
 
     def _verify_newest(self, queues: list[QueueState]) -> None:
-        """Verify the files of the most recently written queues, and mark the other queues for verification on first
-        use.
+        """Verify the files of the most recently written queues. Mark the other queues to be verified on first use.
 
-        Their files are not truncated to the checkpoint. The excess is never read, and replaying the log overwrites it.
+        The files of those other queues may extend beyond the checkpoint, and are not truncated. The extra bytes are
+        never read, and replaying the log overwrites them.
         """
         newest = heapq.nlargest(OPENED_AT_START, queues, key=lambda queue: queue.last_position)
         for queue in newest:
@@ -383,16 +403,20 @@ class QueueTable:
     # ------------------------------------------------------------------------------------------ rebuilding from the log
 
     def adopt(self, queue: QueueState, queue_offset: int) -> bool:
-        """During a rebuild, make an empty queue start at `queue_offset`. Return False if the queue is not empty."""
+        """Make an empty queue start at `queue_offset`, the offset of its first message that is still in the log.
+
+        Used while queues are rebuilt from the log. Returns False if the queue is not empty.
+        """
         if queue.next_offset or queue.visible or queue_offset < 0:
             return False
         queue.min_offset = queue.max_offset = queue.next_offset = queue.tail_offset = queue_offset
         return True
 
     def finish_rebuild(self, bounds: list[list[Any]]) -> None:
-        """Verify that the queues rebuilt from the log match the checkpoint. Raises InvariantBroken if they do not.
+        """Verify that the queues rebuilt from the log match `bounds`, the offset ranges in the checkpoint.
 
-        A queue whose messages have all been trimmed continues at its maximum offset in the checkpoint.
+        Raises InvariantBroken if they do not. If retention has deleted all messages of a queue, the queue's next offset
+        is taken from the checkpoint.
         """
         for topic, queue_id, _minimum, maximum, *_last in bounds:
             queue = self.pending_queue(topic.encode(), queue_id)
@@ -415,9 +439,9 @@ class QueueTable:
         self.trimmed_to = max(self.trimmed_to, first_position)
 
     def _settle(self, queue: QueueState) -> None:
-        """Raise a queue's minimum offset to its first untrimmed message.
+        """Raise a queue's minimum offset to the first message that retention has not deleted.
 
-        This is postponed while the queue is being repaired or no file descriptor is available.
+        The update is postponed while the queue is being repaired or no file descriptor is available.
         """
         first_position = self.trimmed_to
         low, high = queue.min_offset, queue.max_offset
@@ -442,8 +466,10 @@ class QueueTable:
             await self.files.lost.repair(self.files.unit, self.log)
 
     async def _settle_all(self, first_position: int, run_in_thread: Callable[..., Awaitable[Any]]) -> int:
-        """Update the minimum offset of every queue. Return `first_position`, or 0 if some queue could not be
-        updated."""
+        """Raise every queue's minimum offset to its first message at or after log position `first_position`.
+
+        Returns `first_position`, or 0 if some queue could not be updated.
+        """
         is_whole = True
         late = [
             queue for queues in self._topics.values() for queue in queues.values() if queue.settled_to < self.trimmed_to
@@ -458,19 +484,25 @@ class QueueTable:
         return first_position if is_whole else 0
 
     def collect_shrunk(self) -> list[tuple[QueueState, int]]:
-        """Return (queue, minimum offset) for each queue that was trimmed since the last call.
+        """Return (queue, minimum offset) for each queue whose minimum offset has risen since the last call.
 
-        Pass the result to `drop_files` once the checkpoint is saved.
+        Once the checkpoint is saved, pass the result to `drop_files` to delete the files that are no longer needed.
         """
         shrunk, self._shrunk = self._shrunk, {}
         return [(queue, queue.min_offset) for queue in shrunk]
 
     def requeue_shrunk(self, shrunk: list[tuple[QueueState, int]]) -> None:
-        """Undo `collect_shrunk` after a failed checkpoint, so that the next checkpoint deletes the trimmed files."""
+        """Put back the result of `collect_shrunk` after a failed checkpoint.
+
+        The next checkpoint then deletes the obsolete files of these queues.
+        """
         self._shrunk.update((queue, None) for queue, _ in shrunk)
 
     async def drop_files(self, shrunk: list[tuple[QueueState, int]]) -> None:
-        """Delete the files that lie entirely below the given minimum offsets. Raises OSError."""
+        """Delete the queue files that hold only offsets below their queue's minimum. Raises OSError.
+
+        `shrunk` lists (queue, minimum offset).
+        """
         for queue, minimum in shrunk:
             await trio.lowlevel.checkpoint()
             if queue.gone:

@@ -1,10 +1,13 @@
-"""The deduplication window, which makes sends idempotent: a retried send gets the result of the original.
+"""The deduplication window: the set of recently sent messages, which makes sends idempotent.
 
-The window maps a hash of (topic, UNIQ_KEY, body CRC) to a physical offset. It consists of two hash tables
-("generations"), which rotate by the store timestamps in the log, and so identically on every replica. Because only
-hashes are stored, a hit is verified against the record and its age. Collisions are resolved by probing.
+A retried send that is found in the window gets the result of the original send. The window maps a hash of (topic,
+UNIQ_KEY, body CRC) to the message's log position. Only hashes are stored, so each match is verified by reading the
+message and checking its age. Collisions are resolved by probing.
 
-Keys are added before their entry commits, and the response to a duplicate waits until the original commits. Only
+The window consists of two hash tables ("generations"), and the older one is dropped periodically. The store timestamps
+in the log decide when, so every replica drops it at the same entry.
+
+A key is added before its message commits, and the response to a duplicate waits until the original commits. Only
 messages from clients are tracked, because redeliveries, delayed deliveries and dead letters reuse their key on purpose.
 
 Each checkpoint appends the new keys to one file per generation. Startup loads these files instead of reading the last
@@ -36,7 +39,10 @@ LATE_CHANGES_MAX: Final = 1_000
 
 _BODY_BITS: Final = 31
 PROBES: Final = 4
-"""Number of keys tried for one message after hash collisions. With 1,000,000 keys, even the second is rarely needed."""
+"""Maximum number of alternative hash keys tried for one message, if the earlier ones collide.
+
+Even with 1,000,000 keys stored, a second attempt is rarely needed.
+"""
 _KEY_MASK: Final = (1 << 63) - 1
 
 
@@ -57,9 +63,10 @@ class KeyDict(dict[int, int]):
         return self.pop(key, None)
 
     def enter(self, rows: array[int]) -> None:
-        """Insert `rows`, which alternates keys and log positions.
+        """Insert keys and their log positions. `rows` is a flat array: key, position, key, position, ...
 
-        A colliding key is replaced by the next free key, both in the table and in `rows`.
+        If a key is already in use, a free key is found by probing. That key is inserted instead, and written back to
+        `rows`.
         """
         new = dict(zip(rows[::2], rows[1::2], strict=True))
         if 2 * len(new) == len(rows) and self.keys().isdisjoint(new):
@@ -70,7 +77,10 @@ class KeyDict(dict[int, int]):
             self[rows[at]] = rows[at + 1]
 
     def rows(self, since: int = 0) -> list[tuple[int, int]]:
-        """Return the (key, position) pairs at or after log position `since`. Assumes insertion in log order."""
+        """Return the (key, log position) pairs whose position is at least `since`, newest first.
+
+        Assumes that the keys were inserted in log order.
+        """
         found: list[tuple[int, int]] = []
         for row in reversed(self.items()):
             if row[1] < since:
@@ -95,18 +105,20 @@ def free_key(keys: KeyTable | KeyDict, key: int) -> int:
 
 
 def dedup_key(topic_seed: int, unique_key: bytes, body_crc: int) -> int:
-    """Return the 63-bit deduplication key of a message, which is the same in every process.
+    """Return the 63-bit deduplication key of a message. The result is the same in every process.
 
-    The upper 32 bits are also the message's hash in the key index, so the hot paths compute both at once.
+    The upper 32 bits are the hash of the topic and `unique_key`. The key index uses the same hash, so hot paths compute
+    it only once.
     """
     return crc32(unique_key, topic_seed) << _BODY_BITS | body_crc
 
 
 @frozen
 class SavedGeneration:
-    """Describes one file of the deduplication window in a checkpoint.
+    """A checkpoint's description of one file of deduplication keys.
 
-    `rows` is the number of keys in the file, and `start_index` is the index of the first log entry that it covers.
+    `rows` is the number of keys in the file, and `start_index` is the index of the first log entry that the file
+    covers.
     """
 
     start_index: int
@@ -119,7 +131,10 @@ class SavedGeneration:
 
 @frozen
 class UnsavedKeys:
-    """Deduplication keys that are not on disk yet. They belong at row `from_row` of the file named `start_index`."""
+    """Deduplication keys that are not on disk yet.
+
+    They are to be written to the file named `start_index`, after the first `from_row` keys in that file.
+    """
 
     start_index: int
     from_row: int
@@ -127,9 +142,10 @@ class UnsavedKeys:
 
 
 class DedupWindow:
-    """Remembers the keys of recent messages in two hash tables ("generations"), to detect retried sends.
+    """Remembers the keys of recent messages, to detect retried sends.
 
-    The older table is dropped when the newer one is full or spans `window_ms`. `max_keys` limits both tables together.
+    New keys go into the newer of two hash tables ("generations"). When that table is full or covers `window_ms`, the
+    older table is dropped and an empty one is started. `max_keys` limits both tables together.
     """
 
     __slots__ = (
@@ -160,10 +176,12 @@ class DedupWindow:
         self._newest_ms = -1
         self._newest_since_s = 0.0
         self.now_s: Callable[[], float] = lambda: 0.0
-        """Monotonic clock in seconds, used to detect late responses."""
+        """Returns the monotonic time in seconds. Used to detect responses so slow that the producer may retry."""
         self._noted: deque[tuple[float, int]] = deque()
-        """Samples of (monotonic seconds, committed log position) over the last window. `clear` keeps them, because they
-        remain valid when the node reopens its log."""
+        """Recent samples of (monotonic seconds, committed log position), used to estimate the age of a message.
+
+        `clear` keeps the samples, because they remain valid when the node reopens its log.
+        """
         self.clear()
 
     def clear(self) -> None:
@@ -172,13 +190,19 @@ class DedupWindow:
         self.current_start_ms = self.previous_start_ms = 0
         self.current_start_index = self.previous_start_index = 0
         self._rows = [0, 0]
-        """Number of keys in the files of the previous and the current generation."""
+        """Number of deduplication keys saved to disk, as [older hash table's file, newer hash table's file]."""
         self._unsaved = [array("Q"), array("Q")]
         self.late_before = 0
-        """Sends before this log position count as late, because they were delayed or got the response "unknown"."""
+        """The producers of sends before this log position may have missed their response.
+
+        Those sends were either delayed, or failed with "outcome unknown".
+        """
         self._is_late = False
         self._late: deque[tuple[int, bool]] = deque(maxlen=LATE_CHANGES_MAX)
-        """The log positions at which send responses began (True) or ceased (False) to take longer than IN_TIME_S."""
+        """Records which parts of the log hold sends whose response took longer than IN_TIME_S.
+
+        Each item is (log position, whether responses were that slow from this position on).
+        """
 
     def note_time(self, now_s: float, committed_position: int) -> None:
         """Record the log's committed position at the monotonic time `now_s`, so that message ages can be estimated.
@@ -191,10 +215,10 @@ class DedupWindow:
             noted.popleft()
 
     def is_young(self, position: int, age_ms: int) -> bool:
-        """Return whether the committed message at `position` is still within the deduplication window.
+        """Return whether the committed message at log `position` is recent enough for its retries to be deduplicated.
 
-        This normally uses the monotonic clock, because wall clocks can jump. The wall-clock age `age_ms` is used only
-        for messages that were committed before this node started.
+        The age is normally measured on the monotonic clock, because wall clocks can jump. `age_ms`, the age by the wall
+        clock, is used only for messages that were committed before this node started.
         """
         if not self._noted:
             return age_ms <= self.window_ms
@@ -204,17 +228,19 @@ class DedupWindow:
         return age_ms <= self.window_ms and (self._noted[-1][0] - noted_s) * 1000 < self.window_ms
 
     def note_waited(self, since_s: float, positions: Sequence[int]) -> None:
-        """Mark sends as late if they waited over 2.5 s to be appended, because their producers may have timed out.
+        """Record that the producers of some sends may have timed out, if the sends waited over 2.5 s to be appended.
 
-        The wait began at the monotonic time `since_s`. The mark covers all sends up to the last log position in
-        `positions`.
+        `since_s` is the monotonic time at which they began to wait, and `positions` holds their log positions.
+        `was_late` then returns True for sends up to the last of these positions.
         """
         if positions and self.now_s() - since_s > IN_TIME_S:
             self.late_before = positions[-1] + 1
 
     def was_late(self, position: int) -> bool:
-        """Return whether the producer of the message at `position` got its response late, or got the outcome
-        "unknown"."""
+        """Return whether the producer of the message at log `position` may have missed its success response.
+
+        That is the case if the response took longer than IN_TIME_S, or if it was the error "outcome unknown".
+        """
         for start, is_late in reversed(self._late):
             if start <= position:
                 return is_late
@@ -226,7 +252,10 @@ class DedupWindow:
         return position if position is not None else self.previous.get(key)
 
     def others(self, key: int, found: int) -> Iterator[int]:
-        """Yield the remaining log positions that may match `key`, after `found` turned out to be a hash collision."""
+        """Yield the other log positions at which the message with this `key` may be stored.
+
+        Call this when `found`, the result of `find`, turned out to be a different message with the same hash.
+        """
         for probe in range(PROBES):
             for position in (self.current.get(key), self.previous.get(key)):
                 if position is not None and (probe or position != found):
@@ -246,7 +275,7 @@ class DedupWindow:
         return rows
 
     def forget(self, key: int, start: int) -> None:
-        """Remove `key` if its message was lost when the log was truncated at position `start`."""
+        """Remove `key` if its message is at or after log position `start`, where the log has been truncated."""
         for generation in (self.current, self.previous):
             position = generation.get(key)
             if position is not None and position >= start:
@@ -256,9 +285,11 @@ class DedupWindow:
     def entry_applied(
         self, index: int, last_store_ms: int, rows: Sequence[int], start: int, begun_s: float = 0.0
     ) -> None:
-        """Record the keys of a committed log entry, and rotate the hash tables if the current one is old or full.
+        """Record the deduplication keys of a committed log entry. Start a new hash table if the current one is old or
+        full.
 
-        `start` is the entry's log position. `begun_s` is when this node received the entry's first send.
+        `rows` alternates keys and log positions. `start` is the entry's log position. `begun_s` is the monotonic time
+        at which this node received the entry's first send.
         """
         if not self.enabled:
             return
@@ -291,10 +322,10 @@ class DedupWindow:
             self._unsaved = [self._unsaved[1], array("Q")]
 
     def forget_old(self, now_ms: int, now_s: float, last_store_ms: int) -> None:
-        """Clear the window once its newest message has expired, to free memory on an idle broker.
+        """Drop all deduplication keys once the newest message is older than `window_ms`, to free memory when idle.
 
-        Call this only when no entry is waiting to be applied. The wall clock (`now_ms`) can jump ahead, so the
-        monotonic clock (`now_s`) must also show that the log was idle for a whole window.
+        Call this only when no log entry is waiting to be applied. The wall clock (`now_ms`) can jump ahead, so the
+        monotonic clock (`now_s`) must also show that no message was stored for `window_ms`.
         """
         if last_store_ms != self._newest_ms:
             self._newest_ms, self._newest_since_s = last_store_ms, now_s
@@ -318,8 +349,10 @@ class DedupWindow:
         return saved, unsaved
 
     def requeue(self, unsaved: list[UnsavedKeys]) -> None:
-        """Undo `collect` after a failed checkpoint, so that the next checkpoint writes the keys that have not
-        expired."""
+        """Put back the `unsaved` keys from `collect` after a failed checkpoint, so that the next one writes them.
+
+        Keys that have expired meanwhile are dropped.
+        """
         starts = self.previous_start_index, self.current_start_index
         for part in unsaved:
             if part.start_index in starts:
@@ -341,7 +374,10 @@ class DedupWindow:
 
 
 class DedupFiles:
-    """Persists the deduplication window, with one file per hash table: `<data_dir>/dedup/<first log index>`."""
+    """Stores the keys of recent sends on disk, so that deduplication survives a restart.
+
+    Each hash table has one file, `<data_dir>/dedup/<index of the table's first log entry>`.
+    """
 
     def __init__(self, files: Files, data_dir: str) -> None:
         if sys.byteorder != "little" or array("Q").itemsize != 8:
@@ -368,7 +404,10 @@ class DedupFiles:
             await run_in_thread(sync_dirs, self._files, [self.folder, self._data_dir])
 
     def load(self, saved: list[SavedGeneration]) -> list[tuple[SavedGeneration, KeyTable]] | None:
-        """Load the key tables that a checkpoint lists. Return None if a file is short or unreadable. Raises OSError."""
+        """Load the deduplication hash tables from the files that a checkpoint lists in `saved`.
+
+        Returns None if a file is too short or unreadable. Raises OSError.
+        """
         generations: list[tuple[SavedGeneration, KeyTable]] = []
         for one in saved:
             keys = KeyTable()
@@ -401,6 +440,6 @@ class DedupFiles:
         return [f"{self.folder}/{name}" for name in self._files.listdir(self.folder) if name not in wanted]
 
     def remove_all(self) -> None:
-        """Delete all files of the window. Raises OSError."""
+        """Delete all files of deduplication keys. Raises OSError."""
         if self._files.exists(self.folder):
             self._files.remove_tree(self.folder)

@@ -1,6 +1,6 @@
-"""Groups a node's three indexes over the log: by queue offset, by message key, and for deduplication.
+"""Bundles a node's three indexes over the log: the ConsumeQueues, the key index and the deduplication keys.
 
-All of them can be rebuilt from the log. A checkpoint records how much of each is in files.
+All three can be rebuilt from the log. A checkpoint records how much of each index has been written to files.
 """
 
 from __future__ import annotations

@@ -1,13 +1,15 @@
 """The key index, which finds messages by key. Its file format differs from RocketMQ's.
 
-Each UNIQ_KEY and each word of KEYS adds a row with the crc32 of `topic#key`. Rows accumulate in three arrays as entries
-are applied; every 65,536 rows are sealed and written as one segment file. A lookup scans the hash columns, newest
-segment first. That takes 0.3 ms per segment, whereas sorting would dominate the indexing cost of every message
-(docs/decisions/0006-unsorted-key-index.md). Hashes may collide, so clients compare the keys again, as
-they do with RocketMQ's index.
+The index has one row per key of a message, that is, for its UNIQ_KEY and for each word of its KEYS. A row holds the
+crc32 of `topic#key`, the message's log position, and its store time in seconds. Rows accumulate in memory, and every
+65,536 rows are written as one immutable segment file.
 
-A segment file is little endian: a header of 64 bytes (magic, version, count, crc32 of the columns, first and last
-second, first and last position), then the columns: hashes u32, positions u64, seconds u32. Rows are in log order.
+Rows stay in log order, because sorting them would be the largest part of the indexing cost
+(docs/decisions/0006-unsorted-key-index.md). So a lookup scans all hashes, newest segment first, which takes 0.3 ms per
+segment. Hashes may collide, so clients compare the keys again, as they do with RocketMQ's index.
+
+A segment file is little endian. Its 64-byte header holds magic, version, row count, crc32 of the columns, first and
+last store time, and first and last log position. Three columns follow: hashes (u32), positions (u64) and seconds (u32).
 """
 
 from __future__ import annotations
@@ -33,10 +35,15 @@ from quorate.runtime.files import sync_dirs
 
 MAX_LOOKUP: Final = 64
 LAST_SECOND: Final = (1 << 32) - 1
-"""The largest storable time, in the year 2106. Later store times, which a wrong clock can leave in the log, are
-clamped."""
+"""The largest store time that the key index can hold, in Unix seconds (the year 2106).
+
+A wrong clock can put later times in the log. They are indexed as this value.
+"""
 SEALED_IN_MEMORY_LIMIT: Final = 64
-"""Maximum number of full segments that wait to be written. To bound memory, any more are written synchronously."""
+"""Maximum number of full index segments that wait in memory to be written in the background.
+
+Further segments are written immediately, which bounds memory use.
+"""
 STEP_SEGMENTS: Final = 16
 """Number of segments that are searched before other tasks may run."""
 _MAGIC: Final = 0x51494458
@@ -45,7 +52,10 @@ _HEADER = struct.Struct("<IIIIQQQQ16x")
 
 
 def topic_seed(topic: bytes) -> int:
-    """Return the crc32 of `topic#`. The index key is crc32(key, seed), so hot paths cache the seed per topic."""
+    """Return the crc32 of the prefix `topic#`, to be used as the seed for hashing the topic's message keys.
+
+    `crc32(key, seed)` equals the crc32 of `topic#key`, so callers can compute the seed once per topic.
+    """
     return zlib.crc32(topic + b"#")
 
 
@@ -73,7 +83,10 @@ class KeysLost(OSError):
 
 
 class Rows:
-    """The in-memory rows of a key index segment that is still being filled, or is full but not yet written."""
+    """One segment of the key index while it is in memory, before it is written to a file.
+
+    Three parallel arrays hold the key hash, log position and store time (in seconds) of each index entry.
+    """
 
     __slots__ = ("hashes", "positions", "seconds")
 
@@ -83,7 +96,10 @@ class Rows:
         self.seconds = array("I")
 
     def find(self, hash_: int, begin_s: int, end_s: int, limit: int) -> list[int]:
-        """Return the log positions of matching rows, newest first."""
+        """Return the log positions of up to `limit` messages with this key hash, newest first.
+
+        Only messages stored between `begin_s` and `end_s` (Unix seconds, inclusive) are returned.
+        """
         found: list[int] = []
         for row in rows_of(self.hashes.tobytes(), hash_):
             if len(found) == limit:
@@ -103,7 +119,7 @@ def encode_segment(rows: Rows) -> bytes:
 
 
 def rows_of(hashes: bytes, hash_: int) -> Iterator[int]:
-    """Yield the numbers of the rows that have this hash, newest first."""
+    """Yield each index at which `hash_` occurs in the packed 32-bit array `hashes`, highest index first."""
     wanted = struct.pack("<I", hash_)
     end = len(hashes)
     while (at := hashes.rfind(wanted, 0, end)) >= 0:
@@ -113,7 +129,10 @@ def rows_of(hashes: bytes, hash_: int) -> Iterator[int]:
 
 
 def _search_file(file: File, count: int, hash_: int, begin_s: int, end_s: int, limit: int) -> list[int]:
-    """Return the log positions of matching rows in a file, newest first. Raises OSError, also for a truncated file."""
+    """Search a segment file of `count` entries for a key hash within a range of store times.
+
+    Returns up to `limit` log positions, newest first. Raises OSError, also if the file is truncated.
+    """
 
     def read(nbytes: int, offset: int) -> bytes:
         data = file.pread(nbytes, offset)
@@ -133,7 +152,7 @@ def _search_file(file: File, count: int, hash_: int, begin_s: int, end_s: int, l
 
 
 class KeyIndex:
-    """The key index of one node. `segment_keys` is the number of rows per segment, at most 65,536."""
+    """Finds a node's messages by key. `segment_keys` is the number of keys per segment file, at most 65,536."""
 
     def __init__(self, files: Files, data_dir: str, *, segment_keys: int = 65_536) -> None:
         if sys.byteorder != "little" or array("I").itemsize != 4:
@@ -155,7 +174,11 @@ class KeyIndex:
     # ------------------------------------------------------------------------------------------------------ writing
 
     def extend(self, hashes: Sequence[int], positions: Sequence[int], store_ms: int) -> None:
-        """Add the rows of one committed entry. `store_ms` is the store time of its last record."""
+        """Index the keys of the messages in one committed log entry.
+
+        `hashes` and `positions` are parallel: each key's hash, and its message's log position. `store_ms` is the store
+        time of the entry's last message.
+        """
         active = self._active
         active.hashes.extend(hashes)
         active.positions.extend(positions)
@@ -313,9 +336,9 @@ class KeyIndex:
         raise KeysLost(segment.path)
 
     def replace(self, segment: KeySegment, rows: Rows) -> None:
-        """Replace an unreadable segment with rows rebuilt from the log. Raises OSError.
+        """Replace an unreadable segment with `rows`, the index entries rebuilt from the log. Raises OSError.
 
-        The rows may overlap the adjacent segments.
+        `rows` may include entries that belong to the neighboring segments.
         """
         self.lost.remove(segment)
         if segment not in self._segments:
@@ -333,7 +356,10 @@ class KeyIndex:
     # ------------------------------------------------------------------------------------------- checkpoint, restart
 
     def snapshot(self) -> dict[str, Any]:
-        """Return the unwritten rows and the list of segments. Call `persist` first to keep the snapshot small."""
+        """Return the state of the key index for a checkpoint: the list of segment files, and the entries not in a file.
+
+        Call `persist` first, so that few entries are left in memory.
+        """
         rows = [*self._sealed, self._active]
         return {
             "hashes": b"".join(part.hashes.tobytes() for part in rows),
@@ -398,13 +424,16 @@ class KeyIndex:
         return self._describe(path, head)
 
     def trim(self, first_position: int) -> None:
-        """Drop segments whose messages all lie before the log's first position. Their files stay until a checkpoint is
-        saved without them."""
+        """Drop the index segments whose messages all lie before `first_position`, the new start of the log.
+
+        Their files are deleted only after the next checkpoint is saved, because the current checkpoint still lists
+        them.
+        """
         while self._segments and self._segments[0].last_position < first_position:
             self._dropped.append(self._segments.pop(0).path)
 
     def collect_dropped(self) -> list[str]:
-        """Return the files of trimmed segments, to be deleted once the checkpoint is saved."""
+        """Return the files of the segments that `trim` has dropped. Delete them once the checkpoint is saved."""
         dropped, self._dropped = self._dropped, []
         return dropped
 

@@ -14,8 +14,8 @@ from broker.storage.records import RecordError, decode_record
 async def repair_keys(index: KeyIndex, staging: Staging, log: Log) -> None:
     """Rebuild the key index's unreadable segments from the log. Raises OSError.
 
-    A segment is skipped if its part of the log cannot be read now. Does not yield to other tasks if there is nothing to
-    repair.
+    A segment is skipped if its messages cannot be read from the log right now. If there is nothing to repair, this
+    function returns without letting other tasks run.
     """
     for segment in list(index.lost):
         rows = await _rows_of(segment, staging, log)
@@ -29,7 +29,7 @@ async def repair_keys(index: KeyIndex, staging: Staging, log: Log) -> None:
 
 
 async def _rows_of(segment: KeySegment, staging: Staging, log: Log) -> Rows | None:
-    """Return the index rows of all messages in the segment's range of the log, or None if it is unreadable now."""
+    """Recompute the entries of a key index segment from the log. Return None if the log cannot be read right now."""
     size = await log.read_cold(segment.last_position, 4)
     if size is None:
         return None

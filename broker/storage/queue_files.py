@@ -1,4 +1,7 @@
-"""The files that hold flushed ConsumeQueue units: `<data_dir>/consumequeue/<topic>/<queue id>/<first byte>`."""
+"""The files that store ConsumeQueue entries ("units").
+
+A file's path is `<data_dir>/consumequeue/<topic>/<queue id>/<byte offset of the file's first entry>`.
+"""
 
 from __future__ import annotations
 
@@ -16,8 +19,10 @@ from quorate.runtime.fd_cache import UNREADABLE, OpenFiles
 from quorate.runtime.files import sync_dirs
 
 DOUBT: Final = "~doubt"
-"""Name of a marker directory that is created when a damaged queue file is found. It makes the next startup verify all
-files. No topic can have this name."""
+"""Name of a directory that is created among the topic directories when a damaged queue file is found.
+
+If this directory exists at startup, all queue files are verified. The name is not a valid topic name.
+"""
 
 FILE_NAME_BYTES: Final = 143
 """Longest directory name that every file system allows. Most allow 255 bytes, but eCryptfs does not."""
@@ -26,8 +31,8 @@ FILE_NAME_BYTES: Final = 143
 def folder_name(topic: str) -> str:
     """Return the directory name for a topic's queues.
 
-    A name that is too long, as those of retry topics can be, is shortened and suffixed with a digest. The separator is
-    illegal in topic names, which prevents clashes.
+    This is normally the topic's name. A name that is too long for a directory is shortened, and a separator and a hash
+    are appended. The separator is illegal in topic names, so the result cannot clash with another topic.
     """
     if len(topic) <= FILE_NAME_BYTES:
         return topic
@@ -36,9 +41,10 @@ def folder_name(topic: str) -> str:
 
 
 def first_untrimmed(first_position: int, low: int, high: int, position_at: Callable[[int], int]) -> int:
-    """Return the first queue offset in [low, high) whose message is at or after `first_position`, or `high`.
+    """Return the first queue offset in [low, high) whose message is at or after log position `first_position`.
 
-    Uses exponential search from `low`, because each trim removes only a small part of a queue.
+    Returns `high` if there is none. `position_at(offset)` gives a message's log position. The search is exponential
+    from `low`, because retention removes only a small part of a queue at a time.
     """
     step = 1
     while low < high and position_at(min(low + step, high) - 1) < first_position:
@@ -55,7 +61,7 @@ def first_untrimmed(first_position: int, low: int, high: int, position_at: Calla
 
 
 class QueueFilesShort(Exception):
-    """The queue files hold fewer units than the checkpoint records, and must be rebuilt from the log."""
+    """Raised when the queue files hold fewer entries than the checkpoint says. They must be rebuilt from the log."""
 
 
 class QueueFiles:
@@ -100,7 +106,10 @@ class QueueFiles:
                 self._open.drop(path)
 
     def unit(self, queue: QueueState, offset: int) -> tuple[int, int, int]:
-        """Return (physical offset, size, tags code) of the message at `offset`, which must be within the queue."""
+        """Return the ConsumeQueue entry at queue offset `offset` as (log position, message size, tags code).
+
+        The offset must exist in the queue.
+        """
         if offset >= queue.tail_offset:
             found: tuple[int, int, int] = UNIT.unpack_from(queue.tail, (offset - queue.tail_offset) * UNIT_BYTES)
         else:
@@ -108,7 +117,7 @@ class QueueFiles:
         return found
 
     def read(self, queue: QueueState, start: int, end: int) -> bytes:
-        """Read the ConsumeQueue units for the offsets [start, end) from file. Raises UnitsLost and OSError."""
+        """Read the ConsumeQueue entries for the queue offsets [start, end) from disk. Raises UnitsLost or OSError."""
         if queue.is_unread:
             self._verify_last(queue)
         at = start * UNIT_BYTES
@@ -136,9 +145,9 @@ class QueueFiles:
             return b""
 
     def _verify_last(self, queue: QueueState) -> None:
-        """Check that a queue's last ConsumeQueue unit on disk matches the checkpoint. Raises UnitsLost and OSError.
+        """Check that the last entry in a queue's files matches the checkpoint. Raises UnitsLost or OSError.
 
-        This runs on first use for the queues that startup did not verify.
+        Startup verifies only some queues. Each of the remaining queues gets this check when it is first used.
         """
         at = (queue.tail_offset - 1) * UNIT_BYTES
         first = at - at % self._file_bytes
@@ -161,7 +170,7 @@ class QueueFiles:
         return self.lost.lose(queue, first_byte, path)
 
     def write_tail(self, queue: QueueState) -> None:
-        """Write a queue's buffered ConsumeQueue units to its files, without fsync. Raises UnitsLost and OSError."""
+        """Write a queue's buffered index entries to its files, without fsync. Raises UnitsLost or OSError."""
         if queue.is_unread:
             self._verify_last(queue)
         tail = queue.tail
@@ -229,7 +238,10 @@ class QueueFiles:
             )
 
     def _truncate(self, queue: QueueState) -> bool:
-        """Truncate a queue's files at `queue.tail_offset`. Return whether any file lies below the minimum offset."""
+        """Truncate a queue's files, removing the entries from queue offset `queue.tail_offset` on.
+
+        Returns whether the queue has an obsolete file, which holds only offsets below the queue's minimum offset.
+        """
         has_trimmed = False
         end = queue.tail_offset * UNIT_BYTES
         folder = self._folder_of(queue)
@@ -248,7 +260,10 @@ class QueueFiles:
         return has_trimmed
 
     def warm_up(self, queues: Sequence[QueueState], first_position: int) -> None:
-        """Prefetch the file pages that trimming the queues to `first_position` will read. Runs in a thread."""
+        """Load into the page cache the parts of the queue files that the next trim will search. Runs in a thread.
+
+        `first_position` is the log position up to which messages will be trimmed.
+        """
         for queue in queues:
             with suppress(OSError):  # the event loop handles the error when it reads the same units
                 self._warm_up_one(queue, first_position)
@@ -270,7 +285,7 @@ class QueueFiles:
                 file.close()
 
     def _throw_away(self, path: str) -> None:
-        """Move a directory to the trash, which the maintenance task empties in a background thread."""
+        """Move a directory into the trash directory, whose contents are deleted later in a background thread."""
         if not self._files.exists(path):
             return
         try:
@@ -304,17 +319,21 @@ class QueueFiles:
                 self._files.unlink(path)
 
     def list_folders(self) -> list[str]:
-        """Return the names of the topic directories, plus the marker directory that a damaged file leaves, if any."""
+        """Return the names of the topic directories. The list includes the `DOUBT` marker directory if that exists."""
         return self._files.listdir(self.folder)
 
     def shorten_folder(self, topic: str) -> None:
-        """Rename a topic's directory from the full topic name, which earlier versions used, to its shortened name."""
+        """Rename the directory of a topic with a very long name to the shortened name from `folder_name`.
+
+        Earlier releases used the full topic name.
+        """
         self._files.rename(f"{self.folder}/{topic}", f"{self.folder}/{folder_name(topic)}")
 
     def truncate_topic(self, folder: str, queues: dict[int, QueueState]) -> list[QueueState]:
-        """Truncate the files of `queues` to their flushed length, and delete the topic's other queue directories.
+        """Make a topic's directory `folder` match the checkpoint, whose queues of that topic are given in `queues`.
 
-        Returns the queues that have files below their minimum offset.
+        The files of these queues are truncated, and the directories of all other queues are deleted. Returns the queues
+        that have obsolete files, which hold only offsets below the queue's minimum offset.
         """
         shrunk = []
         for name in self._files.listdir(f"{self.folder}/{folder}"):
@@ -326,7 +345,7 @@ class QueueFiles:
         return shrunk
 
     def drop_below(self, queue: QueueState, minimum: int) -> None:
-        """Move the files that lie entirely below a queue offset to the trash. Raises OSError."""
+        """Move a queue's files that hold only offsets below `minimum` to the trash directory. Raises OSError."""
         folder = self._folder_of(queue)
         unused = [
             f"{folder}/{name}"

@@ -1,8 +1,8 @@
 """Rebuilds unreadable ConsumeQueue files from the log while the node keeps serving.
 
-If a file is unreadable, missing or truncated, the reader gets an error and the file is renamed. The repair keeps the
-file's readable units. It recovers the missing ones by scanning the log, where every record names its queue and
-offset. If the process exits before the repair, the next startup rebuilds all queues.
+If a file is unreadable, missing or truncated, the read fails and the file is renamed. The repair keeps the index
+entries that are still readable. It recovers the rest by scanning the log, where every message record names its queue
+and offset. If the process exits before the repair, the next startup rebuilds all queues.
 """
 
 from __future__ import annotations
@@ -32,7 +32,10 @@ from quorate.runtime.env import Files
 from quorate.runtime.fd_cache import UNREADABLE
 
 BLOCKS: Final = (1 << 20, 4096)
-"""Read sizes for scanning the log. The smaller one is used if a segment ends within a large block."""
+"""Read sizes in bytes for scanning the log.
+
+The smaller size is tried when a large read fails, for example at the end of a log segment.
+"""
 _PAGE: Final = 4096
 _ASIDE: Final = ".lost"
 _MAGIC = MAGIC_V1.to_bytes(4, "big")[:3]
@@ -61,9 +64,12 @@ class UnitsLost(OSError):
 
 
 FindUnit = Callable[[QueueState, int], tuple[int, int, int]]
-"""Callback that returns the ConsumeQueue unit at a queue offset, or raises UnitsLost."""
+"""A function `f(queue, offset)` that returns a ConsumeQueue entry as (log position, message size, tags code).
+
+It raises UnitsLost if the entry is unreadable.
+"""
 Visitor = Callable[[bytes, int, int, int], None]
-"""Callback that receives a buffer, the start of a record in it, and the record's queue id and queue offset."""
+"""A function `f(data, at, queue_id, queue_offset)` that is called for the message record starting at `data[at]`."""
 
 
 async def read_records(log: Log, start: int, end: int, visit: Visitor) -> bool:
@@ -118,7 +124,7 @@ class LostFiles:
         return bool(self._lost)
 
     def has(self, queue: QueueState) -> bool:
-        """Return whether a file of the queue awaits repair. The queue must not be flushed until then."""
+        """Return whether a file of the queue awaits repair. If so, nothing may be written to the queue's files."""
         return any(lost is queue for lost, _first in self._lost.values())
 
     def forget(self) -> None:
@@ -198,7 +204,10 @@ class LostFiles:
         return True
 
     async def _salvage(self, path: str, nbytes: int) -> tuple[bytearray, set[int]]:
-        """Return the readable content of a queue file, and the indexes of its unreadable ConsumeQueue units."""
+        """Read what is still readable of a damaged queue file.
+
+        Returns the file's content, and the indexes of the ConsumeQueue entries in it that could not be read.
+        """
         content = bytearray(nbytes)
         missing: set[int] = set()
         file = self._files.open(path) if self._files.exists(path) else None
@@ -234,9 +243,9 @@ class LostFiles:
     async def _units_of(
         facts: PropertyFacts, log: Log, queue: QueueState, offsets: range, start: int, stop: int
     ) -> dict[int, bytes] | None:
-        """Rebuild the ConsumeQueue units for `offsets` by scanning the log from `start` to `stop`.
+        """Rebuild the ConsumeQueue entries for the queue offsets `offsets`, by scanning the log from `start` to `stop`.
 
-        Returns them by queue offset, or None if that part of the log is unreadable.
+        Returns {queue offset: encoded entry}, or None if that part of the log is unreadable.
         """
         units: dict[int, bytes] = {}
 

@@ -1,4 +1,4 @@
-"""In-memory state of one ConsumeQueue: its offset range and its unflushed units."""
+"""In-memory state of one ConsumeQueue: its offset range, and the index entries not yet written to its files."""
 
 from __future__ import annotations
 
@@ -8,7 +8,11 @@ from quorate.remoting.codes import SCHEDULE_TOPIC
 
 
 class QueueState:
-    """The state of one queue. `next_offset` counts uncommitted messages too, and `max_offset` only committed ones."""
+    """The in-memory state of one ConsumeQueue.
+
+    `max_offset` is the offset after the last committed message. `next_offset` is the offset that the next message will
+    get, so it also counts uncommitted messages.
+    """
 
     __slots__ = (
         "dirty",
@@ -30,23 +34,29 @@ class QueueState:
     )
 
     def __init__(self, topic: str, queue_id: int, sibling: QueueState | None = None) -> None:
-        """`sibling` is another queue of the same topic. Its topic name objects are reused to save memory."""
+        """Create an empty queue.
+
+        `sibling` is another queue of the same topic. Its topic name objects are reused to save memory.
+        """
         self.topic: str = topic if sibling is None else sibling.topic
         self.topic_bytes: bytes = topic.encode() if sibling is None else sibling.topic_bytes
         self.queue_id = queue_id
         self.index_seed: int = topic_seed(self.topic_bytes) if sibling is None else sibling.index_seed
         self.is_schedule = topic in (SCHEDULE_TOPIC, TIMER_TOPIC)
-        """True for the queues of delayed messages, whose ConsumeQueue units hold due times instead of tag hashes."""
+        """True if the queue holds delayed messages. Its index entries then store due times in place of tag hashes."""
         self.min_offset = 0
         self.max_offset = 0
         self.next_offset = 0
         self.settled_to = 0
-        """`min_offset` is correct for a log trimmed up to this position."""
+        """The log position at which the log began when `min_offset` was last updated.
+
+        If retention has trimmed the log further since then, `min_offset` is out of date.
+        """
         self.last_position = -1
         """Physical offset of the last message in the queue's files, or -1 if there is none."""
         self.tail = b""
         self.tail_offset = 0
-        """Queue offset of the first unflushed ConsumeQueue unit. All earlier units are in files."""
+        """Queue offset of the first index entry that is only in memory. All earlier entries are in files."""
         self.is_unread = False
         """True if the queue's files have not been verified since startup."""
         self.visible = False

@@ -1,7 +1,7 @@
-"""The layout of message records in the log, for the send and dispatch paths.
+"""The binary layout of message records in the log, and fast functions to read them.
 
-The general codec is `quorate.remoting.message_codec`. This module has the constants of the hot paths, reads properties
-without building a dict, and decodes records without parsing their properties.
+The general codec is `quorate.remoting.message_codec`. This module serves the broker's hot paths: it can find one
+property without building a dict, and decode a record without parsing its properties.
 """
 
 from __future__ import annotations
@@ -25,14 +25,14 @@ SYS_BORN_IPV6: Final = 16
 SYS_STORE_IPV6: Final = 32
 
 HEAD: Final = struct.Struct(">IIIiiqqiq8sq8siqi")
-"""The 88-byte record header that precedes the body, if both hosts are IPv4."""
+"""The 88-byte header that precedes a record's body, if the producer and the broker both have IPv4 addresses."""
 HEAD_BYTES: Final = 88
 V1_OVERHEAD_BYTES: Final = 91
-"""Size of a V1 record with IPv4 hosts, without its body, topic and properties."""
+"""Size of a message record without its body, topic and properties, in RocketMQ's V1 format with IPv4 addresses."""
 MAX_V1_TOPIC_BYTES: Final = 127
 UNIT: Final = struct.Struct(">qiq")
 UNIT_RANGE: Final = struct.Struct(">qi8x")
-"""Unpacks the log position and size of a message from its ConsumeQueue unit."""
+"""Unpacks (log position, message size) from a 20-byte ConsumeQueue entry."""
 UNIT_BYTES: Final = 20
 UNIT_NUMBERS: Final = UNIT_BYTES // 4
 
@@ -52,7 +52,7 @@ class RecordError(ValueError):
 
 
 class Record(NamedTuple):
-    """A decoded record, for the rare paths (send-back, delayed delivery, duplicate checks)."""
+    """A decoded message record. Only slow paths use it, such as redelivery, delayed delivery and duplicate checks."""
 
     size: int
     body_crc: int
@@ -138,8 +138,10 @@ STORE_TIMESTAMP_END: Final = 76
 
 
 _LENGTHS = struct.Struct(">7xB31xB44xI")
-"""Unpacks three fields of a record header: the magic number's last byte, the flags' last byte and the body length. The
-length is valid only if both hosts are IPv4."""
+"""Unpacks (last byte of the magic number, last byte of sysFlag, body length) from a record header.
+
+The body length is correct only if the record's producer and broker addresses are both IPv4.
+"""
 
 
 def properties_start(data: bytes, start: int) -> int:
@@ -156,7 +158,7 @@ def properties_start(data: bytes, start: int) -> int:
 
 
 def numbers_of(units: bytes) -> array[int]:
-    """Decode ConsumeQueue units into one flat array of 32-bit integers, `UNIT_NUMBERS` per unit."""
+    """Decode 20-byte ConsumeQueue entries into one flat array of 32-bit integers, `UNIT_NUMBERS` per entry."""
     numbers = array("I", units)
     if sys.byteorder == "little":
         numbers.byteswap()
@@ -164,7 +166,7 @@ def numbers_of(units: bytes) -> array[int]:
 
 
 def bytes_of_messages(units: bytes) -> int:
-    """Return the total size of the messages that these ConsumeQueue units point to."""
+    """Return the total size of the messages that the encoded ConsumeQueue entries in `units` point to."""
     return sum(numbers_of(units)[2::UNIT_NUMBERS])
 
 
@@ -173,9 +175,10 @@ Ranges = list[tuple[int, int]]
 
 
 def ranges_of(units: bytes) -> Ranges:
-    """Return the log ranges of the messages that these ConsumeQueue units point to, merging adjacent ranges.
+    """Return the (log position, size) ranges of the messages that the ConsumeQueue entries in `units` point to.
 
-    To save time, merging is skipped unless the first two messages are adjacent, as they are in a batch.
+    Adjacent ranges are merged, but only if the first two messages are adjacent, as they are in a batch. Otherwise
+    merging is not attempted, to save time.
     """
     ranges: Ranges = list(UNIT_RANGE.iter_unpack(units))
     first, size = ranges[0]
@@ -278,14 +281,22 @@ class TagCodes:
 
 
 Facts = tuple[int, list[bytes], bool]
-"""The parsed properties of a send: (tags code, words of KEYS, whether it can take the fast path)."""
+"""The values derived from a message's properties.
+
+The fields are: the hash of its tag, the list of its KEYS, and whether its send may take the fast path.
+"""
 
 
 Shape = tuple[bytes, int, bytes, int, Facts]
-"""A template for property strings that differ only in their UNIQ_KEY value.
+"""A template that matches property strings that are identical except for the value of UNIQ_KEY.
 
-The fields are: the text before the value, its length, the text after the value, its negated length, and the parsed
-properties. A string matches only if its value is alphanumeric.
+The fields are:
+
+- the bytes before the UNIQ_KEY value, and their length;
+- the bytes after the value, and their length as a negative number, for slicing;
+- the `Facts` that all matching strings share.
+
+A string matches only if its UNIQ_KEY value is alphanumeric.
 """
 
 
@@ -300,8 +311,10 @@ class PropertyFacts:
         self.known: dict[bytes, Facts] = {}
         self.tag_codes = TagCodes()
         self.shape: Shape = (b"none", 1, b"", -1, (0, [], False))
-        """The template of the last property string that `keyed` parsed. Hot paths skip `keyed` for strings that match
-        it."""
+        """The property string that `keyed` parsed last, as a template with a variable UNIQ_KEY.
+
+        If the next message's properties match the template, hot paths reuse the parsed result.
+        """
 
     def tags_code_of(self, topic: bytes, queue_id: int, properties: bytes, store_ms: int) -> int:
         """Return the "tags code" field of a message's index entry: its tag's hash, or the due time if it is delayed."""
@@ -313,7 +326,8 @@ class PropertyFacts:
         return self.tag_codes.of(tag) if tag is not None else 0
 
     def keyed(self, properties: bytes) -> tuple[bytes, Facts] | None:
-        """Parse encoded properties into (UNIQ_KEY, values derived from the other properties, such as the tag hash).
+        """Parse encoded message properties, and return (the UNIQ_KEY value, the `Facts` derived from the other
+        properties).
 
         Returns None if UNIQ_KEY or the final separator (0x02) is missing.
         """
@@ -330,7 +344,10 @@ class PropertyFacts:
         return unique, facts
 
     def of(self, rest: bytes) -> Facts:
-        """Parse a property string, with caching. The caller must remove UNIQ_KEY first, or the cache never hits."""
+        """Return the tag hash, keys and fast-path eligibility for the encoded properties `rest`, using the cache.
+
+        The caller must remove UNIQ_KEY first. It differs for every message, so the cache would never hit.
+        """
         facts = self.known.get(rest)
         return self._learn(rest) if facts is None else facts
 

@@ -14,7 +14,7 @@ UPPER: Final = "UPPER"
 
 
 class NotCached(Exception):
-    """The header of a message is not in memory. The caller must read `nbytes` at `physical_offset` from disk."""
+    """Raised when a message's header is not in memory. The caller must read `nbytes` at `physical_offset` from disk."""
 
     def __init__(self, physical_offset: int, nbytes: int) -> None:
         super().__init__(f"{nbytes} bytes at {physical_offset} are not in memory")
@@ -57,12 +57,14 @@ def search_by_time(
     boundary: str = LOWER,
     known: dict[int, int] | None = None,
 ) -> int:
-    """Return the queue offset for a store time, found by binary search.
+    """Return the queue offset for the store time `timestamp_ms`, found by binary search.
 
-    LOWER finds the first message at or after the time, or the maximum offset if all are older. UPPER finds the last
-    message at or before the time, or 0 if all are newer. `known` maps physical offsets to store times that the
-    caller has read from disk. Raises NotCached if another one is needed, because a guess could make a consumer skip
-    messages.
+    With `boundary` LOWER, find the first message at or after that time, or the maximum offset if all are older. With
+    UPPER, find the last message at or before that time, or 0 if all are newer.
+
+    Raises NotCached if the search needs a message that is not in memory. The caller must then read its store time from
+    disk, add it to `known` ({log position: store time}), and call again. The search never guesses, because a wrong
+    offset could make a consumer skip messages.
     """
     queue = queues.get(topic, queue_id)
     if queue is None or queue.max_offset == queue.min_offset:

@@ -1,12 +1,14 @@
 """The group clock: the time that a Raft group's nodes share to decide when timer messages are due.
 
 The clock starts at the first leader's wall time, and then advances with the current leader's monotonic clock. The
-leader broadcasts the time every second, so the next leader continues from there regardless of wall clocks. A new leader
-that has just restarted gets the time from its followers. If no node knows the time, the leader uses its wall time minus
-the clock lag recorded in the log.
+leader broadcasts the time every second. So the next leader continues from the same time, even if its wall clock
+differs.
 
-A received time is late by the network latency, and this error would add up over elections. So a node keeps its own
-estimate, or its wall clock, if that is only slightly ahead of the received time.
+A new leader that has just restarted gets the time from its followers. If no node knows the time, the leader starts from
+its wall clock. It subtracts how far the group clock was behind the wall clock, which the log records.
+
+A broadcast time is slightly old when it arrives, and this error would add up over many elections. So a node prefers its
+own estimate, or its wall clock, if that is only slightly ahead of the received time.
 """
 
 from __future__ import annotations
@@ -23,20 +25,29 @@ if TYPE_CHECKING:
 
 BROADCAST_S: Final = 1.0
 BROADCAST_ON_SEND_S: Final = 0.02
-"""Shorter broadcast interval while timer messages arrive, so the next leader knows when they were accepted."""
+"""Interval at which the leader broadcasts the shared time while producers are sending timer messages.
+
+It is shorter than the usual interval, so that the next leader's clock agrees with the one that set their due times.
+"""
 _VERSION: Final = 1
 _MESSAGE: Final = struct.Struct("<BBQQ")
-"""Layout of a time message: kind, version, term, milliseconds."""
+"""Layout of the message that synchronizes the Raft group's clock: kind, version, Raft term, time in milliseconds."""
 GUESS_S: Final = 1.0
-"""A leader that had to start from its own wall time accepts a follower's correction for this many seconds."""
+"""For how many seconds a new leader lets a follower correct the Raft group's shared clock.
+
+This applies only if the leader did not know the shared time, and had to start from its own wall clock.
+"""
 BEHIND_MS: Final = 20
-"""A received time that is this far behind the local estimate suggests network delay or a suspended leader."""
+"""A follower distrusts a time from the leader that is at least this far behind the follower's own estimate.
+
+The message may have been delayed in the network, or the leader's process may have been suspended.
+"""
 BEHIND_MAX: Final = 3
-"""After the leader's time has been behind this many times in a row, a follower adopts it."""
+"""A follower sets its clock back only after this many consecutive broadcasts from the leader were behind it."""
 
 
 def is_time(payload: bytes | memoryview) -> bool:
-    """Return whether a peer's message is a time message in a supported version."""
+    """Return whether `payload` from another node is a clock synchronization message in a supported version."""
     return len(payload) == _MESSAGE.size and payload[1] == _VERSION
 
 
@@ -46,15 +57,20 @@ class GroupClock:
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self._ahead_ms: float | None = None
-        """Offset of the group clock from this node's monotonic clock, or None while it is unknown."""
+        """The Raft group's shared time minus this node's monotonic time, or None while the shared time is unknown."""
         self._term = 0
-        """Term of the leader that the current time came from, or 0 if there was none yet."""
+        """The Raft term of the leader from which this node has the shared time, or 0 if there was none yet."""
         self._guess_until_s = 0.0
-        """Monotonic time until which a follower may correct a group time that this leader took from its wall clock."""
-        self._behind: list[float] = []
-        """The `_ahead_ms` values implied by consecutive leader broadcasts that were behind this node's estimate.
+        """Monotonic time until which this leader accepts a follower's correction of the shared time.
 
-        Only the last is adopted, because earlier ones may predate a suspension of the leader or include clock drift.
+        It is set only when the leader had to guess the shared time from its own wall clock.
+        """
+        self._behind: list[float] = []
+        """Candidate values for `_ahead_ms`, one for each consecutive leader broadcast that was behind this node's
+        clock.
+
+        If this node sets its clock back, it uses the last value. Earlier ones may be outdated, because the leader may
+        have been suspended or the clocks may have drifted since.
         """
 
     @property
@@ -69,11 +85,14 @@ class GroupClock:
         return int(self._clock.monotonic() * 1000 + self._ahead_ms)
 
     def lead(self, term: int, passed_ms: Callable[[], int], lag_ms: int = 0) -> None:
-        """Take over the clock as the leader of `term`.
+        """Start keeping the Raft group's shared time, because this node has become the leader of `term`.
 
-        If the group time is unknown, start from the wall time minus `lag_ms`, the clock's last logged lag. The clock
-        never starts before `passed_ms()`, a time that it is known to have passed. If the previous leader's clock was
-        behind, adopt that leader's time, so that its timer messages are never delivered early.
+        If this node does not know the shared time, it starts from its wall clock minus `lag_ms`. That is how far the
+        shared time was behind the wall clock according to the log. `passed_ms()` returns a lower bound for the starting
+        time.
+
+        If the previous leader's last broadcast was behind this node's clock, this node goes back to that leader's time.
+        Otherwise the timer messages that the previous leader accepted would be delivered early.
         """
         if term <= self._term:
             return
@@ -104,16 +123,17 @@ class GroupClock:
         self._term, self._ahead_ms = term, self._without_latency(received_ms, self._ahead_ms)
 
     def _without_latency(self, received_ms: float, known_ms: float | None) -> float:
-        """Return the clock offset to use, compensating for the network latency of a leader's time message.
+        """Return the offset between the shared time and this node's monotonic clock, correcting for network latency.
 
-        Offsets are relative to the monotonic clock. `received_ms` is the leader's, and `known_ms` is this node's
-        earlier estimate. That estimate or the wall clock is preferred if it is slightly ahead of `received_ms`.
+        `received_ms` is the offset implied by the message just received, which latency makes slightly too small.
+        `known_ms` is this node's earlier offset, and the wall clock implies a third one. The result is the largest of
+        the three that exceeds `received_ms` by less than BEHIND_MS.
         """
         wall_ms = self._clock.wall_ms() - self._clock.monotonic() * 1000
         return max(ms for ms in (received_ms, known_ms, wall_ms) if ms is not None and ms - received_ms < BEHIND_MS)
 
     def from_follower(self, payload: bytes | memoryview) -> None:
-        """Correct a new leader's initial time with the group time that a follower remembers."""
+        """Adopt the shared time that a follower sent, if this new leader had to guess the time from its wall clock."""
         now_s = self._clock.monotonic()
         if self._ahead_ms is None or now_s < self._guess_until_s:
             _kind, _version, _term, sent_ms = _MESSAGE.unpack(payload)

@@ -1,10 +1,12 @@
 """Delivers messages with a delay level when they are due.
 
-A delayed message is stored in SCHEDULE_TOPIC_XXXX, in queue `level - 1`. The tags code of its consume queue unit holds
-the due time by the leader's wall clock, and `DelayTimes` converts that to this node's monotonic clock.
+A delayed message is stored in SCHEDULE_TOPIC_XXXX, in queue `level - 1`. Its ConsumeQueue entry holds the due time in
+place of a tag hash. That time comes from the leader's wall clock, and `DelayTimes` converts it to this node's monotonic
+clock.
 
-One log entry holds both the messages, re-appended to their real topics, and the level's next offset. So a crash neither
-duplicates nor loses a delivery. A level pauses while such an entry is uncommitted.
+To deliver messages, the leader appends copies of them to their real topics. The same log entry records the level's
+progress, so a crash neither duplicates nor loses a delivery. Each level has at most one such entry uncommitted at a
+time.
 """
 
 from __future__ import annotations
@@ -31,24 +33,31 @@ if TYPE_CHECKING:
 _BATCH_UNITS: Final = 256
 _BATCH_BYTES: Final = 256 * 1024
 SHARE_OF_DELAY: Final = 0.001
-"""Arrival times are recorded with a resolution of this fraction of the delay."""
+"""Precision with which the arrival time of a delayed message is recorded, as a fraction of its delay."""
 LIVE_SLACK_S: Final = 1.0
 LIVE_RATE: Final = 1.2
-"""The node counts as catching up if store times advance this much faster than real time, plus LIVE_SLACK_S."""
+"""Threshold for detecting that this node is catching up on old log entries instead of receiving new ones.
+
+The node is catching up if the messages' store times advance by more than `elapsed * LIVE_RATE + LIVE_SLACK_S` seconds
+within `elapsed` seconds of real time.
+"""
 
 
 @frozen
 class Arrivals:
-    """The messages of one delay level that arrived between two scans of the queues."""
+    """The messages of one delay level that this node first saw in the same periodic scan of the delay queues."""
 
     end_offset: int
     """Queue offset after the last of these messages."""
     seen_s: float
     """Monotonic time of the scan that found the messages, in seconds."""
     wall_ms: int
-    """Wall time of that scan."""
+    """Wall-clock time of the scan that found the messages, in milliseconds."""
     within_s: float | None
-    """Upper bound on how long before the scan the messages arrived. None if this node did not see them arrive."""
+    """The messages arrived at most this many seconds before the scan that found them.
+
+    None if that is unknown, because they were in the log at startup or arrived while the node was catching up.
+    """
 
     def waited_s(self, store_ms: int) -> float:
         """Return a lower bound on how long a message stored at `store_ms` had waited when the scan found it."""
@@ -70,8 +79,8 @@ class DelayTimes:
     """Computes when delayed messages are due on this node's monotonic clock.
 
     A message's store time comes from a leader's wall clock, which may be wrong. So every node records when messages
-    arrive, and counts their delay from then. Wall times are used only for messages that were in the log at startup or
-    came in a bulk catch-up.
+    arrive, and counts their delay from then. Store times are trusted only for messages that were in the log at startup,
+    or that arrived while the node was catching up with the leader.
     """
 
     def __init__(self, delays_ms: tuple[int, ...]) -> None:
@@ -81,7 +90,10 @@ class DelayTimes:
         self._newest_since_s = 0.0
 
     def forget(self) -> None:
-        """Discard all arrivals after the tables were reloaded. The next scan falls back on wall times."""
+        """Discard all recorded arrival times, because the node has reloaded its state from a checkpoint.
+
+        The messages that are already in the log then have their delay counted from their store time.
+        """
         for level in self._levels:
             level.rows.clear()
         self._scanned_s = None
@@ -96,10 +108,11 @@ class DelayTimes:
         *,
         is_own: bool,
     ) -> None:
-        """Record the messages that have arrived since the last scan.
+        """Record the arrival time of the delayed messages that are new since the last call.
 
-        `end_offsets` and `next_offsets` hold each level's queue end and next offset to deliver. `store_ms` is the
-        newest store time in the log. `is_own` means that this node stored the messages as leader.
+        `end_offsets` holds the end offset of each delay level's queue. `next_offsets` holds the offset of each level's
+        next message to deliver. `store_ms` is the newest store time in the log. `is_own` is true if this node stored
+        the messages itself, as the leader.
         """
         within_s = None
         if self._scanned_s is not None and (is_own or not self._is_catching_up(now_s, store_ms)):
@@ -136,7 +149,10 @@ class DelayTimes:
         rows.append(new)
 
     def due_s(self, level: int, offset: int, store_ms: int) -> float | None:
-        """Return the monotonic due time of the message at `offset`, or None if no scan has found it yet."""
+        """Return when the message at `offset` of a delay level's queue is due, in monotonic seconds.
+
+        Returns None if `record` has not seen the message yet.
+        """
         found = self._levels[level - 1]
         for row in found.rows:
             if offset < row.end_offset:
@@ -156,7 +172,7 @@ class DelayService:
         self._times = DelayTimes(DELAYS_MS)
         self._runs = state.runs
         self._led_term: int | None = None
-        """The term in which this node was the leader at the last scan, or None."""
+        """The Raft term in which this node was the leader when it last scanned the delay queues, or None."""
         self._wake = trio.Event()
         self._unread: int | None = None
         """Log position of a due message that must be read from disk."""
@@ -186,12 +202,15 @@ class DelayService:
                 await self._wake.wait()
 
     def _role_changed(self, _role: Role, _term: int, _leader: str | None, is_ready: bool) -> None:
-        """Scan the queues on becoming leader, so that later messages are known to be newly stored by this node."""
+        """Scan the delay queues when this node becomes the leader.
+
+        Any message that a later scan finds must then have been stored by this node, so its arrival time is known.
+        """
         if is_ready and self._led_term is None:
             self._scan()
 
     def _scan(self) -> float:
-        """Record the messages that have arrived since the last scan, and return the monotonic time of this one."""
+        """Record the delayed messages that have arrived since the last scan. Return the current monotonic time."""
         state = self._state
         # Read the wall clock first: in the other order, a pause between the two would make messages due early.
         wall_ms = state.env.clock.wall_ms()
@@ -216,7 +235,10 @@ class DelayService:
         return now
 
     def _deliver(self, level: int, now: float) -> float | None:
-        """Propose the due messages of one level. Return when its next message is due, or None if that is unknown."""
+        """Propose a log entry that delivers the due messages of one delay level.
+
+        Returns the monotonic time at which the level's next message is due, or None if that is unknown.
+        """
         state = self._state
         progress = state.delay
         if progress.is_pending(level):
@@ -274,6 +296,6 @@ class DelayService:
         return data if read_at == physical_offset else self._state.reader.read_message(physical_offset)
 
     def _is_gone(self, physical_offset: int) -> bool:
-        """Return whether the message was deleted by a forced log trim. Normal retention keeps undelivered messages."""
+        """Return whether the message was deleted to free disk space. Normal retention keeps undelivered messages."""
         group = self._state.group
         return group.is_serving and physical_offset < group.first_position

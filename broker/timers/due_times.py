@@ -30,17 +30,23 @@ if TYPE_CHECKING:
 
 _TIMER: Final = TIMER_TOPIC.encode()
 _PROPERTIES: Final = ((b"TIMER_DELAY_SEC", 1_000), (b"TIMER_DELAY_MS", 1), (b"TIMER_DELIVER_MS", 0))
-"""The timer properties in order of precedence, each with its factor to milliseconds (0: an absolute time)."""
+"""The message properties that can set a due time, in order of precedence, as (name, factor).
+
+The factor converts the property's value to a delay in milliseconds. It is 0 if the value is an absolute time.
+"""
 _SCAN_UNITS: Final = 256
 _DIGITS_MAX: Final = 18
 """A timer property with more digits than this is invalid."""
 _OFFSET_RISE_MS: Final = 5
 _OFFSET_FALL_MS: Final = 20
-"""The clock offset is updated only if it falls by this much, because a fall may reorder timer messages."""
+"""Smallest decrease of the clock offset that `DueTimes.offset_ms` follows. Smaller ones are ignored as jitter.
+
+The offset is added to requested delivery times. Lowering it can make a later message due before an earlier one.
+"""
 
 
 class DueTimes:
-    """Assigns due times to delayed messages, and keeps the group clock synchronized between the nodes.
+    """Assigns due times to delayed messages, and synchronizes the clock that the Raft group's nodes share for them.
 
     `levels` holds the delays of `messageDelayLevel` in milliseconds.
     """
@@ -68,19 +74,23 @@ class DueTimes:
         self.waiting = 0
         """Approximate number of undelivered timer messages."""
         self.is_full = False
-        """Whether undelivered timer messages fill `retention_bytes`. `TimerService` sets it, only on the leader."""
+        """True if undelivered timer messages take up all of `retention_bytes`. Set only on the leader."""
         self.needed_to = 0
-        """Log position up to which retention wants to trim. Undelivered messages before it must be re-appended."""
+        """The log position up to which retention wants to delete.
+
+        Undelivered timer messages before this position must first be copied to the end of the log.
+        """
 
     def now_ms(self) -> int:
-        """Return the group clock's time. Call it only on the leader."""
+        """Return the current time of the Raft group's shared clock. Call this only on the leader."""
         self.clock.lead(self._group.term, self._last_ms, 0 if self.clock.is_known else self._logged_lag_ms())
         return self.clock.now_ms()
 
     def offset_ms(self) -> int:
-        """Return how far the Raft group's shared clock is ahead of the wall clock. Call it only on the leader.
+        """Return how far the Raft group's shared clock is ahead of the wall clock. Call this only on the leader.
 
-        The value is kept stable across jitter and leader changes, so equal wall times map to equal due times.
+        Small fluctuations are ignored, also across leader changes. So messages that request the same wall-clock
+        delivery time get the same due time on the shared clock.
         """
         if self._offset_term != self._group.term:
             self._offset_term, self._offset_ms = self._group.term, self._timers.clock[1]
@@ -90,7 +100,10 @@ class DueTimes:
         return self._offset_ms
 
     def _logged_lag_ms(self) -> int:
-        """Return how far the group clock was behind the wall clock when last logged, or 0 if no timer message waits."""
+        """Return how far the Raft group's shared clock was behind the wall clock, as last recorded in the log.
+
+        Returns 0 if there are no undelivered timer messages.
+        """
         lag_ms = max(0, -self._timers.clock[1])
         try:
             return lag_ms if lag_ms and self.oldest_position() is not None else 0
@@ -98,7 +111,10 @@ class DueTimes:
             return lag_ms  # the consume queue is being rebuilt
 
     def broadcast_time(self, every_s: float) -> None:
-        """Send the group time to all other members, at most once per `every_s`, so the next leader can continue it."""
+        """Send the Raft group's shared time to all other members, so that the next leader can continue from it.
+
+        Does nothing if the last broadcast was less than `every_s` seconds ago.
+        """
         now_s = self._clock.monotonic()
         if now_s < self._broadcast_at + every_s or self.check_upgraded() is not None:
             return
@@ -109,12 +125,15 @@ class DueTimes:
                 self._group.send_app(member, payload)
 
     def send_time_to(self, leader_id: str) -> None:
-        """Send the group time to a new leader, which may have restarted since the last broadcast."""
+        """Send the Raft group's shared time to a new leader, which may have lost it in a restart."""
         if self.clock.is_known and self.check_upgraded() is None:
             self._group.send_app(leader_id, self.clock.encode())
 
     def receive_time(self, peer_id: str, payload: bytes) -> None:
-        """Handle a time message from the leader or, on a new leader, from a follower."""
+        """Update the shared clock from a time that another node sent.
+
+        A follower accepts the time from the leader. A new leader may accept it from a follower.
+        """
         if not is_time(payload):
             return
         leader_id = self._group.leader_id
@@ -124,7 +143,7 @@ class DueTimes:
             self.clock.from_follower(payload)
 
     def _last_ms(self) -> int:
-        """Return a lower bound for the group clock, from the newest times recorded in the log."""
+        """Return the newest time of the Raft group's shared clock that the log records. The clock has passed it."""
         last_ms = max(self._timers.delivered[0], self._timers.clock[0])
         try:
             units = self._queues.units(TIMER_TOPIC, 0, self._queues.max_offset(TIMER_TOPIC, 0) - 1, 1)
@@ -137,7 +156,10 @@ class DueTimes:
     # -------------------------------------------------------------------------------------------- undelivered messages
 
     def count_delivered(self, units: bytes) -> int:
-        """Return how many leading index entries in `units` belong to timer messages that are already delivered."""
+        """Return how many timer messages at the start of `units` are already delivered.
+
+        `units` holds encoded ConsumeQueue entries, one per message.
+        """
         delivered = self._timers.delivered
         count = 0
         for position, _size, due_ms in UNIT.iter_unpack(units):
@@ -161,7 +183,7 @@ class DueTimes:
     # --------------------------------------------------------------------------------------------------------- sending
 
     def validate(self, pairs: dict[bytes, bytes]) -> Failure | None:
-        """Return why a message with the properties `pairs` cannot be delayed, or None if it is acceptable."""
+        """Return an error message if the message properties `pairs` request an unacceptable delay, else None."""
         level = int_or_zero(pairs.get(b"DELAY"))
         if level > 0:
             return None if self._is_default_level(min(level, len(self.levels))) else self._check_capacity()
@@ -189,7 +211,7 @@ class DueTimes:
         )
 
     def check_upgraded(self) -> Failure | None:
-        """Return a failure while a rolling upgrade leaves members that do not support timer messages."""
+        """Return a failure if any member of the Raft group runs a release too old for timer messages, else None."""
         older = self._group.older_members(TIMERS_SINCE)
         if not older:
             return None
@@ -229,7 +251,10 @@ class DueTimes:
         return self._timer_target(topic, queue_id, pairs, max(0, delay_ms)) if delay_ms else None
 
     def at_level(self, topic: bytes, queue_id: int, level: int, pairs: dict[bytes, bytes]) -> Target:
-        """Return where to store a message with a delay level. Levels above the highest count as the highest."""
+        """Return the system queue and properties under which to store a message with delay level `level`.
+
+        A level above the highest configured level is treated as the highest.
+        """
         level = min(level, len(self.levels))
         delay_ms = self.levels[level - 1]
         if self._is_default_level(level) or self.check_upgraded() is not None:

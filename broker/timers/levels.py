@@ -8,12 +8,15 @@ from broker.state.table import Operation, PendingTable
 from quorate.runtime.delay_levels import DELAY_LEVELS_TEXT, parse_levels
 
 DELAYS_MS: Final = parse_levels(DELAY_LEVELS_TEXT)
-"""The default delays, for which SCHEDULE_TOPIC has queues. Other delays use the timer queue (`due_times.py`)."""
+"""The delays of RocketMQ's default delay levels. SCHEDULE_TOPIC has one queue for each.
+
+Messages with any other delay are stored as timer messages (see `due_times.py`).
+"""
 MAX_LEVEL: Final = len(DELAYS_MS)
 
 
 def due_ms(level: int, store_ms: int) -> int:
-    """Return the wall time at which a delayed message is due. Its consume queue unit stores this as the tags code."""
+    """Return the wall-clock time at which a message with delay level `level`, stored at `store_ms`, is due."""
     return store_ms + DELAYS_MS[min(max(level, 1), MAX_LEVEL) - 1]
 
 
@@ -24,7 +27,10 @@ class DelayProgress(PendingTable[int, int]):
 
     @property
     def levels(self) -> dict[int, int]:
-        """The committed next queue offset of every level that has delivered a message, sorted by level."""
+        """Return each delay level's committed progress: the queue offset of its next message to deliver.
+
+        The result is sorted by level, and omits levels that have never delivered a message.
+        """
         return dict(sorted(self.committed.items()))
 
     def next_offset(self, level: int) -> int:

@@ -1,15 +1,18 @@
 """Delivers timer messages at their due time.
 
-Timer messages are stored in queue 0 of TIMER_TOPIC in order of arrival, and each consume queue unit holds the due time.
-Every node loads these units into a `TimerWheel`, so the next leader is ready at once. The leader delivers in batches.
-One log entry both copies the messages to their real topics and records the progress (`table.py`), so a crash neither
-duplicates nor loses a delivery.
+Timer messages are stored in order of arrival in queue 0 of TIMER_TOPIC (the "timer queue"). Each ConsumeQueue entry
+there holds the message's due time. Every node loads these entries into a `TimerWheel`, so a new leader can deliver at
+once.
 
-Progress is a watermark: messages due before it are never examined again. So the leader advances it only after loading
-all such messages into the wheel, and new messages get a due time after the watermark.
+The leader delivers in batches. One log entry both copies the messages to their real topics and records the progress
+(`table.py`), so a crash neither duplicates nor loses a delivery.
 
-Before retention reaches undelivered messages, a rotation copies all of them to the end of the log, keeping their order.
-`BrokerState.reappends` limits how often this happens.
+The progress is the due time and log position of the last delivered message. Messages due earlier are never examined
+again. So the leader records progress only after loading all earlier messages into the wheel, and gives new messages a
+later due time.
+
+Before retention would delete undelivered messages, the leader copies all of them to the end of the log, keeping their
+order. The code calls this a "rotation". `BrokerState.reappends` limits how often it happens.
 """
 
 from __future__ import annotations
@@ -36,31 +39,43 @@ if TYPE_CHECKING:
     from dledger.core.types import Role
 
 _CHUNK_UNITS: Final = 4_096
-"""Number of consume queue units to process before yielding to other tasks."""
+"""Number of ConsumeQueue entries to process before other tasks may run."""
 CLOCK_MARGIN_MS: Final = 20
-"""Extra delay on every delivery, so that a small clock difference between leaders never causes an early one."""
+"""Every timer message is delivered this much after its due time.
+
+The margin prevents an early delivery when a new leader's clock is slightly ahead of the previous leader's.
+"""
 _BATCH_UNITS: Final = 512
 _BATCH_BYTES: Final = 256 * 1024
 _BATCH_INTERVAL_S: Final = 0.02
 """Messages that become due within this interval share one log entry."""
 _SKIPPED_AT_ONCE: Final = 16
-"""Maximum number of queue index reads in one search for the first undelivered message."""
+"""Maximum number of ConsumeQueue reads per call of `_find_begin`, which skips already delivered timer messages."""
 _SKIP_UNITS: Final = 256
 _COLD_READERS: Final = 16
 _SOON_MS: Final = 2_000
-"""A message due within this time is not copied to the end of the log, because it will soon be delivered."""
+"""A timer message that is due within this time is delivered from where it is, not copied to the log's end.
+
+Such copying otherwise protects undelivered messages from retention.
+"""
 _RELOAD_AHEAD_MS: Final = 1_800_000
-"""Messages that were evicted from the wheel are reloaded this long before they are due."""
+"""Timer messages that were dropped from memory to save space are reloaded this long before they are due."""
 _BEGIN_UNITS: Final = 10_000
-"""The start of the timer queue is logged each time it has advanced by this many messages."""
+"""The offset of the first undelivered timer message is written to the log whenever it has advanced by this much."""
 _SPAN_FREE: Final = 1_000_000
 _SPAN_SHARE: Final = 4
-"""Undelivered messages are copied to the end of the timer queue once its length exceeds this multiple of their number,
-plus `_SPAN_FREE`. This bounds startup time, because each start reads the whole queue."""
+"""The timer queue is compacted once its length exceeds `_SPAN_SHARE * undelivered messages + _SPAN_FREE`.
+
+Compaction copies the undelivered messages to the end of the queue, so that the earlier part can be ignored. This bounds
+startup time, because each start reads the whole queue.
+"""
 _CAPACITY_INTERVAL_S: Final = 1.0
 _CAPACITY_STEP_UNITS: Final = 4_096
 _CAPACITY_PAUSE_S: Final = 0.02
-"""Pause between the 1 ms steps that sum up the undelivered bytes, which limits them to about 5 % of the CPU."""
+"""Pause between the steps of adding up the sizes of undelivered timer messages.
+
+A step takes about 1 ms, so this work uses about 5 % of the CPU.
+"""
 
 
 class TimerService:
@@ -76,21 +91,27 @@ class TimerService:
         self._read_to = 0
         """Queue offset up to which the timer queue has been loaded into the wheel."""
         self._reloaded_to: int | None = None
-        """Queue offset that the reload of evicted messages has reached, or None if no reload is running."""
+        """Queue offset reached by the scan that reloads timer messages dropped from memory, or None if idle."""
         self._begin = 0
-        """All messages before this queue offset have been delivered or re-appended."""
+        """All timer messages before this queue offset have been delivered, or copied to the end of the queue."""
         self._rotate_to = 0
         """Undelivered messages before this queue offset are being copied to the end of the log."""
         self._term = 0
-        """The term in which this node delivers, or 0 while it is not the leader."""
+        """The Raft term in which this node is the leader, or 0 while it is not the leader."""
         self._taken: list[Unit] = []
         """Due messages that were taken from the wheel and are delivered next."""
         self._staged = (0, 0)
-        """A group time, and the end of the timer queue at that time including uncommitted messages."""
+        """A past sample of (shared clock time, end offset of the timer queue including uncommitted messages).
+
+        Once the queue is loaded up to that offset, the wheel holds every message that is due by that time.
+        """
         self._complete_ms = 0
-        """All messages that are due by this time are in the wheel."""
+        """Every timer message that is due by this time has been loaded into the wheel.
+
+        The leader never delivers beyond this time, because it could skip a message that is not loaded yet.
+        """
         self._act_at = 0.0
-        """Monotonic time before which only a full batch is proposed."""
+        """Monotonic time until which the next delivery waits for more due messages, unless its batch is full."""
         self._was_delivery = False
         self._wake = trio.Event()
         state.on_role.append(self._role_changed)
@@ -98,18 +119,21 @@ class TimerService:
 
     @property
     def waiting(self) -> int:
-        """Approximate number of undelivered messages, excluding those evicted from the wheel."""
+        """Approximate number of undelivered timer messages, not counting those dropped from memory to save space."""
         return len(self._wheel) + len(self._taken)
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Run the delivery loop and the capacity check until cancelled."""
+        """Deliver timer messages, and monitor the disk space that undelivered ones take. Runs until cancelled."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(_watch_capacity, self._state)
             task_status.started()
             await self._poll()
 
     async def _poll(self) -> None:
-        """Update the wheel and deliver every `timer_poll_ms`, or sooner if a message is due."""
+        """Load new timer messages and deliver the due ones, in a loop.
+
+        The loop runs every `timer_poll_ms`, or sooner if a message is due.
+        """
         state, clock = self._state, self._state.env.clock
         while True:
             wake_at = clock.monotonic() + self._poll_s
@@ -136,7 +160,7 @@ class TimerService:
             self._due_times.send_time_to(leader_id)
 
     def _forget(self) -> None:
-        """Start over with an empty wheel, because the replicated tables were reloaded."""
+        """Start over with an empty timer wheel, because the node has reloaded its state from a checkpoint."""
         self._runs = self._state.runs
         self._wheel = TimerWheel(self._state.config.timers_in_memory)
         self._taken = []
@@ -178,7 +202,10 @@ class TimerService:
         return self._state.queues.units(TIMER_TOPIC, 0, offset, most)
 
     def _reload(self, now_ms: int) -> None:
-        """Reload one chunk of evicted timer messages into the wheel, if they are due soon or the wheel has capacity."""
+        """Load one chunk of the timer messages that the wheel dropped earlier to stay within its memory limit.
+
+        A reload starts only when those messages are due soon, or when the wheel has room again.
+        """
         wheel = self._wheel
         if self._reloaded_to is None:
             is_far = wheel.complete_to > now_ms + _RELOAD_AHEAD_MS
@@ -196,7 +223,10 @@ class TimerService:
             wheel.end_reload()
 
     def _find_begin(self) -> None:
-        """Advance the start offset of the timer queue past delivered messages, by a bounded number per call."""
+        """Advance `_begin`, the offset of the oldest needed timer message, past messages that are already delivered.
+
+        Each call does a limited amount of work, so it may stop early.
+        """
         self._begin = max(self._begin, self._timers.begin[0], self._state.queues.min_offset(TIMER_TOPIC, 0))
         for _ in range(_SKIPPED_AT_ONCE):
             count = self._due_times.count_delivered(self._units(self._begin, _SKIP_UNITS))
@@ -229,7 +259,10 @@ class TimerService:
         )
 
     async def _act(self) -> float:
-        """Deliver due messages, or copy waiting ones to the log's end. Return the monotonic time of the next poll."""
+        """Do the leader's next step: deliver due messages, or copy undelivered ones to the end of the log.
+
+        Returns the monotonic time at which to call this again.
+        """
         now_s = self._state.env.clock.monotonic()
         now_ms = self._due_times.now_ms() - CLOCK_MARGIN_MS
         self._due_times.broadcast_time(BROADCAST_S)
@@ -258,9 +291,10 @@ class TimerService:
         return max(self._act_at, now_s + (self._wheel.next_due_ms() - now_ms) / 1000)
 
     def _log_clock(self) -> bool:
-        """Log the group clock's offset from the wall clock if it changed. Return whether an entry is now pending.
+        """Write the offset between the Raft group's shared clock and the wall clock to the log, if it has changed.
 
-        The offset lets the group clock survive a leader change or a restart of all nodes.
+        The offset lets the shared clock survive a leader change or a restart of all nodes. Returns whether a log entry
+        is now waiting to be committed.
         """
         state, due_times = self._state, self._due_times
         if not (self.waiting and due_times.offset_ms() != self._timers.clock[1]):
@@ -282,13 +316,16 @@ class TimerService:
         self._staged = now_ms, end
 
     def _drop_delivered(self) -> None:
-        """Drop the messages whose delivery is committed from the list of due messages taken from the wheel."""
+        """Remove the messages whose delivery has been committed from `_taken`, the list of messages to deliver next."""
         delivered = self._timers.delivered
         while self._taken and (self._taken[0][2], self._taken[0][0]) <= delivered:
             self._taken.pop(0)
 
     async def _read(self, units: Sequence[Unit]) -> dict[int, bytes | None]:
-        """Read messages, keyed by log position. Waits only for those that are not in the page cache."""
+        """Read timer messages from the log, and return them as {log position: record, or None if unreadable}.
+
+        `units` holds (log position, size, due time) for each. Messages in the page cache are read without waiting.
+        """
         group = self._state.group
         found = {position: group.read_cached(position, size) for position, size, _due_ms in units}
         cold = [unit for unit in units if found[unit[0]] is None]
@@ -305,11 +342,11 @@ class TimerService:
         return found
 
     def _is_gone(self, position: int) -> bool:
-        """Return whether the message at `position` was removed by a forced trim or replaced by a re-appended copy."""
+        """Return whether the message at log `position` was deleted to free disk space, or replaced by a newer copy."""
         return position < max(self._state.group.first_position, self._timers.begin[1])
 
     async def _deliver(self) -> None:
-        """Propose a log entry that delivers the next due messages taken from the wheel, up to 256 KiB."""
+        """Propose a log entry that copies the next due messages, up to 256 KiB of them, to their real topics."""
         state, timers = self._state, self._timers
         units: list[Unit] = []
         total = 0
@@ -364,8 +401,11 @@ class TimerService:
         )
 
     def _must_rotate(self) -> bool:
-        """Return whether undelivered messages must be copied to the log's end, for retention or to shorten the
-        queue."""
+        """Return whether the undelivered timer messages must be copied to the end of the log.
+
+        Copying is needed when retention wants to delete them, or when the timer queue consists mostly of delivered
+        messages.
+        """
         if self._begin < self._rotate_to:
             return True
         needed_to, self._due_times.needed_to = self._due_times.needed_to, 0
@@ -407,9 +447,9 @@ class TimerService:
 
 
 async def _watch_capacity(state: BrokerState) -> None:
-    """Flag the leader as full while undelivered timer messages fill `retention_bytes`. Runs until cancelled.
+    """Periodically check whether undelivered timer messages take up all of `retention_bytes`. Runs until cancelled.
 
-    New timer messages are rejected while the flag (`DueTimes.is_full`) is set.
+    The leader stores the result in `DueTimes.is_full`, and rejects new timer messages while it is true.
     """
     limit, due_times = state.config.group.retention_bytes, state.due_times
     while limit is not None:

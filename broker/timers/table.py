@@ -1,9 +1,9 @@
-"""The replicated table of timer messages: the delivery watermark, and the messages that were recalled.
+"""The replicated table of timer messages: how far delivery has progressed, and which messages were recalled.
 
-Timer messages are stored in queue 0 of TIMER_TOPIC and delivered in order of due time, then log position. So one (due
-time, position) pair describes everything that has been delivered.
+Timer messages are stored in queue 0 of TIMER_TOPIC. They are delivered in order of due time, then log position. So the
+(due time, log position) of the last delivered message, called the "watermark", identifies all delivered messages.
 
-The table also records where the live part of that queue starts. Messages before the start were delivered or copied to
+The table also records the first offset of that queue that is still needed. Earlier messages were delivered or copied to
 the end of the queue, and are ignored.
 """
 
@@ -25,22 +25,31 @@ _BEGIN: Final = "begin"
 
 
 def recall_key(topic: str, due_ms: int, unique_key: str) -> str:
-    """Return the key of a recalled message. It includes the due time, because a producer may reuse a message id."""
+    """Return the key under which the recall (cancellation) of a timer message is recorded.
+
+    The key includes the due time, because a producer may reuse a message id.
+    """
     return f"{topic} {due_ms} {unique_key}"
 
 
 class TimerTable:
-    """Replicated delivery progress and recalls of timer messages, with their committed and pending values."""
+    """Replicated table that records how far timer messages have been delivered, and which ones were recalled.
+
+    It tracks both the committed state and the changes that are not committed yet.
+    """
 
     def __init__(self) -> None:
         self._progress: PendingTable[str, tuple[int, int]] = PendingTable()
         self._recalled: PendingTable[str, int] = PendingTable()
         self._recalled_order: list[tuple[int, str]] = []
-        """Heap of the recalled messages by due time, used to drop each recall once its time has passed."""
+        """Heap of (due time, key) of the recalled messages, used to forget each recall once its due time has passed."""
 
     @property
     def delivered(self) -> tuple[int, int]:
-        """The committed watermark (due time, log position). All messages up to and including it are delivered."""
+        """The (due time, log position) of the last timer message whose delivery is committed.
+
+        Messages are delivered in this order, so all messages with a smaller pair are delivered too.
+        """
         return self._progress.get(_DELIVERED) or (0, -1)
 
     @property
@@ -55,12 +64,12 @@ class TimerTable:
 
     @property
     def clock(self) -> tuple[int, int]:
-        """The last logged group time, and its offset from the leader's wall clock, both in milliseconds."""
+        """The Raft group's shared clock as last recorded in the log: (time in ms, offset from the wall clock in ms)."""
         return self._progress.get(_CLOCK) or (0, 0)
 
     @property
     def is_pending(self) -> bool:
-        """Whether a change of the delivery watermark, queue start or clock is still uncommitted."""
+        """Whether an uncommitted log entry changes `delivered`, `begin` or `clock`."""
         return any(map(self._progress.is_pending, (_DELIVERED, _BEGIN, _CLOCK)))
 
     @property
@@ -78,10 +87,10 @@ class TimerTable:
     def operations(self) -> dict[str, Operation]:
         """Return the handlers of this table's log operations.
 
-        - ["timer_delivered", due ms, log position] advances the delivery watermark.
-        - ["timer_begin", queue offset, log position] moves the start of the timer queue.
+        - ["timer_delivered", due ms, log position] records the last delivered message.
+        - ["timer_begin", queue offset, log position] records the oldest timer message that is still needed.
         - ["timer_recalled", due ms, key] cancels the message with this `recall_key`.
-        - ["timer_clock", group time in ms, its offset from the wall clock in ms] records the group clock.
+        - ["timer_clock", time in ms, offset from the wall clock in ms] records the Raft group's shared clock.
         """
         return {
             "timer_delivered": Operation(

@@ -1,11 +1,11 @@
-"""An in-memory hierarchical timing wheel. It holds the 20-byte consume queue unit of each timer message.
+"""An in-memory hierarchical timing wheel that orders timer messages by due time.
 
-Units start in five-minute buckets. Shortly before it is due, a bucket is split into one-second buckets, and those into
-one-millisecond buckets. So each unit is moved twice, a few thousand at a time, and nothing is ever sorted: within a
-bucket, units keep the order of the log.
+The wheel holds only each message's 20-byte ConsumeQueue entry ("unit"). Entries start in five-minute buckets. Shortly
+before a bucket is due, it is split into one-second buckets, and those are later split into one-millisecond buckets. So
+each entry is moved twice, and nothing is ever sorted. Within a bucket, entries stay in log order.
 
-The wheel is derived entirely from the timer queue. If it exceeds its memory limit, the latest buckets are evicted and
-reloaded from the queue before they are due.
+The wheel can be rebuilt from the queue that stores the timer messages. If it exceeds its memory limit, it evicts the
+buckets that are due last. They are reloaded from the queue before they are due.
 """
 
 from __future__ import annotations
@@ -16,21 +16,24 @@ from typing import Final
 from broker.storage.records import UNIT, UNIT_BYTES
 
 Unit = tuple[int, int, int]
-"""A timer message's consume queue unit: (log position, size, due time)."""
+"""A timer message's ConsumeQueue entry: (log position, size, due time)."""
 
 WIDTHS_MS: Final = (300_000, 1_000, 1)
 """Width of a bucket at each level of the wheel."""
 AHEAD_MS: Final = (60_000, 1_000)
 """For each level, how long before its start time a bucket is split into finer buckets."""
 SPLIT_MAX: Final = 100_000
-"""Maximum messages in the millisecond buckets. Coarser buckets are not split while it is reached."""
+"""Maximum number of messages in the one-millisecond buckets. At this limit, wider buckets wait to be split."""
 NEVER_MS: Final = 1 << 62
 
 _unpack = UNIT.unpack_from
 
 
 class _Level:
-    """One level of the wheel: buckets of equal width, with a heap of their numbers to find the earliest."""
+    """One level of the timing wheel: buckets that each hold the messages due in a time span of `width_ms`.
+
+    A heap of the bucket numbers finds the earliest bucket.
+    """
 
     __slots__ = ("buckets", "count", "first", "numbers", "width_ms")
 
@@ -40,7 +43,7 @@ class _Level:
         self.numbers: list[int] = []
         self.count = 0
         self.first = 0
-        """Number of bytes already taken from the earliest bucket."""
+        """Byte offset in the earliest bucket of the first message that `take` has not returned yet."""
 
     def add(self, due_ms: int, unit: bytes | bytearray) -> None:
         number = due_ms // self.width_ms
@@ -55,7 +58,10 @@ class _Level:
         self.count += 1
 
     def _close_gap(self) -> None:
-        """Delete the consumed prefix of the earliest bucket. Call this before adding an earlier bucket."""
+        """Delete the messages that `take` has already returned from the earliest bucket.
+
+        Call this before adding an even earlier bucket, because `first` always refers to the earliest one.
+        """
         if self.first:
             del self.buckets[self.numbers[0]][: self.first]
             self.first = 0
@@ -103,17 +109,24 @@ class _Level:
 
 
 class TimerWheel:
-    """Orders timer messages by due time. Keeps at most `units_max` of them, not counting those that are due soon."""
+    """A timing wheel that orders timer messages by due time.
+
+    To limit memory, it evicts the messages that are due last once it holds more than `units_max`. Messages that are due
+    soon do not count towards that limit.
+    """
 
     def __init__(self, units_max: int) -> None:
         self._units_max = units_max
         self._levels = tuple(_Level(width_ms) for width_ms in WIDTHS_MS)
         self._split_to = [0, 0]
-        """For each of the two coarse levels, the due time before which messages go to the next finer level."""
+        """How far the five-minute level and the one-second level have been split into finer buckets, as due times.
+
+        A new message that is due before a level's value goes to a finer level.
+        """
         self.complete_to = NEVER_MS
-        """Messages that are due at or after this time have been evicted."""
+        """The wheel holds all messages due before this time. Those due later were evicted to save memory."""
         self._loaded_to = NEVER_MS
-        """The value that `complete_to` will have when the current reload ends."""
+        """The due time up to which the wheel will hold all messages, once evicted messages have been reloaded."""
 
     def __len__(self) -> int:
         return sum(level.count for level in self._levels)
@@ -142,11 +155,14 @@ class TimerWheel:
                 self.complete_to = min(self.complete_to, begins_ms)
 
     def begin_reload(self) -> None:
-        """Start a pass over the whole timer queue that reloads evicted messages."""
+        """Prepare to reload the messages that were evicted to save memory.
+
+        The caller then passes all stored timer messages to `add` with `is_reload=True`.
+        """
         self._loaded_to = NEVER_MS
 
     def end_reload(self) -> None:
-        """Finish a reload, once the timer queue has been read to its end."""
+        """Finish reloading evicted messages. Call this once the whole timer queue has been passed to `add`."""
         self.complete_to = self._loaded_to
 
     def prepare(self, now_ms: int, most: int) -> bool:

@@ -1,8 +1,8 @@
-"""Schedules check-backs for transactions whose producers have not committed or rolled back.
+"""Schedules check-backs, in which the broker asks a producer for the outcome of an unresolved transaction.
 
-As in RocketMQ, the leader goes through all open transactions every 30 s by default. A check-back is counted and logged
-only if some node has sent it to a producer. After 15 check-backs by default, the half message goes to
-TRANS_CHECK_MAX_TIME_TOPIC.
+As in RocketMQ, the leader goes through all open transactions every 30 s by default. A check-back counts only if some
+node has actually sent it to a producer, and the count is stored in the log. After 15 check-backs by default, the broker
+gives up and moves the half message to TRANS_CHECK_MAX_TIME_TOPIC.
 """
 
 from __future__ import annotations
@@ -28,33 +28,38 @@ if TYPE_CHECKING:
 
 SCAN_S: Final = 1.0
 STEP: Final = 64
-"""The number of transactions whose half messages are read, and whose check-backs are logged, in one step."""
+"""Number of open transactions that the leader checks back on in one batch, before it pauses."""
 STEP_BYTES: Final = 256 * 1024
 SHARE_OF_ROUND: Final = 0.5
-"""A long round of check-backs is spread over this fraction of the interval, so that producers can keep up."""
+"""When many transactions are open, their check-backs are spread over this fraction of the check interval.
+
+This keeps producers from being flooded.
+"""
 PAUSE_MAX_S: Final = 0.1
 NEAR_SEGMENTS: Final = 2
-"""A half message that is more than this many segments old is copied to the end of the log, so that open transactions do
-not block retention."""
+"""A half message more than this many log segments behind the end of the log is copied to the end.
+
+Otherwise a transaction that stays open would keep retention from deleting old segments.
+"""
 ROWS_MAX: Final = 4_096
-"""The limit of rows in `TransactionAges`."""
+"""Maximum number of arrival times that `TransactionAges` keeps. Beyond it, the older ones are merged in pairs."""
 
 
 class _Row(NamedTuple):
-    """The half messages that one scan found."""
+    """A range of half messages that this node first saw at the same time, `seen_s` on its monotonic clock."""
 
     end: int
     """The queue offset after the last of the messages."""
     seen_s: float
     wall_ms: int | None
-    """The wall clock at the scan if the messages were already in the log at startup, else None."""
+    """The wall-clock time at which the messages were first seen, if they were in the log at startup. Otherwise None."""
 
 
 class TransactionAges:
-    """Tracks the age of half messages on this node's monotonic clock, whether or not the node leads.
+    """Tracks the age of half messages on this node's monotonic clock. It runs on followers as well as on the leader.
 
-    A message counts as arrived when a scan finds it, so its age is never overestimated. There is one row per scan.
-    Store times and wall clocks are used only for messages that were in the log when the node started.
+    A message's age counts from the first call of `scan` that sees it, so the age is never overestimated. For messages
+    that were already in the log at startup, the age is computed from their store time and the wall clock instead.
     """
 
     def __init__(self) -> None:
@@ -62,7 +67,10 @@ class TransactionAges:
         self._has_scanned = False
 
     def forget(self) -> None:
-        """Reset after the tables were reloaded. The next scan then treats all messages as present at startup."""
+        """Discard all arrival times, because the node has reloaded its state from a checkpoint.
+
+        The next `scan` treats all half messages as if they had been in the log at startup.
+        """
         self._rows.clear()
         self._has_scanned = False
 
@@ -82,7 +90,10 @@ class TransactionAges:
         del rows[: bisect_right(rows, oldest, key=_end_of)]
 
     def end_before(self, now_s: float, age_s: float) -> int:
-        """Return the queue offset from which all half messages are certainly younger than `age_s`."""
+        """Return the end of the range of half messages that may be at least `age_s` seconds old.
+
+        The result is a queue offset. All half messages from that offset on are certainly younger.
+        """
         end = 0
         for row in self._rows:
             if row.wall_ms is None and now_s - row.seen_s < age_s:
@@ -153,9 +164,9 @@ class CheckBackScheduler:
             self._next_s = now + self._interval_s
 
     async def _log_reported(self) -> None:
-        """Write the counts of the check-backs that followers have sent to the log.
+        """Write updated check-back counts to the log, for check-backs that followers sent on the leader's behalf.
 
-        Several followers may report the same check-back.
+        If several followers report the same check-back, it is counted once.
         """
         table = self._table
         reported = self._sender.take_reported()
@@ -165,7 +176,7 @@ class CheckBackScheduler:
                 self._rounds = table.rounds
 
     async def _check_all(self, now: float) -> None:
-        """Run one round of check-backs over all transactions that may be old enough."""
+        """Send a check-back for each open transaction that is old enough, in batches with pauses between them."""
         transactions = list(self._table.open_before(self._ages.end_before(now, self._timeout_s)))
         pause_s = min(PAUSE_MAX_S, self._interval_s * SHARE_OF_ROUND * STEP / max(1, len(transactions)))
         for at in range(0, len(transactions), STEP):
@@ -178,7 +189,11 @@ class CheckBackScheduler:
                 rest = await self._check(rest)
 
     async def _check(self, transactions: Sequence[int]) -> Sequence[int]:
-        """Send the due check-backs for one size-limited batch of `transactions`. Return the unprocessed ones."""
+        """Send a check-back for each of `transactions` that is old enough.
+
+        Stops once the half messages that it has read reach a size limit, and returns the ids of the remaining
+        transactions.
+        """
         due: list[tuple[CheckBack, Record]] = []
         far: list[tuple[int, Record]] = []
         rest: Sequence[int] = ()
@@ -206,7 +221,10 @@ class CheckBackScheduler:
         return rest
 
     async def _half(self, transaction: int) -> Record | None:
-        """Return the half message of an open transaction, or None if it has a decision or cannot be read now."""
+        """Return the half message of an open transaction.
+
+        Returns None if a commit or rollback has already been requested, or if the message cannot be read right now.
+        """
         if self._resolver.is_ending(transaction) or not self._table.is_open(transaction):
             return None
         half = await self._resolver.read(transaction)
@@ -252,7 +270,10 @@ class CheckBackScheduler:
         return await _outcome(lambda done: propose_copies(state, messages, ops, done))
 
     def _send(self, due: list[tuple[CheckBack, Record]]) -> list[CheckBack]:
-        """Send check-backs to local producers and return those. Relay the rest to the other nodes."""
+        """Send the check-backs in `due` to producers connected to this node, and return the ones that were sent.
+
+        The other nodes are asked to send the rest.
+        """
         sent: list[CheckBack] = []
         elsewhere: list[CheckBack] = []
         for check, half in due:
@@ -264,7 +285,7 @@ class CheckBackScheduler:
 
 
 async def _outcome(propose: Callable[[Done], None]) -> bool:
-    """Call `propose`, wait for its callback, and return whether the entry was committed."""
+    """Call `propose(callback)`, wait for the callback, and return whether the proposed log entry was committed."""
     finished = trio.Event()
     outcomes: list[bool] = []
 

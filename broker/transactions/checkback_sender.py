@@ -1,7 +1,8 @@
-"""Sends check-backs, which ask any member of the producer group for the outcome of a transaction.
+"""Sends check-backs, which ask any member of a producer group for the outcome of a transaction.
 
-If no member is connected to the leader, the leader relays the check-back to the followers. Each follower reads the half
-message from its own log, and reports whether it reached a producer. Only check-backs that were sent are counted.
+If no such producer is connected to the leader, the leader asks the followers to send the check-back. Each follower
+reads the half message from its own log, and tells the leader if it reached a producer. A check-back that reached no
+producer does not count towards the limit of check-backs.
 """
 
 from __future__ import annotations
@@ -22,34 +23,40 @@ if TYPE_CHECKING:
     from broker.context import BrokerContext
 
 CheckBack = tuple[int, int]
-"""A transaction id and its check-back count, including this check-back."""
+"""One check-back, as (transaction id, number of check-backs for that transaction including this one)."""
 _CHECK_BACK: Final = struct.Struct("<QI")
 PushCheckBack = Callable[[Caller, str, int, int, Record], bool]
-"""f(producer, broker name, transaction, check-back count, half message) sends a check-back in the producer's protocol.
-It returns False if the connection is closed."""
+"""A function that sends a check-back in the producer's wire protocol, and returns False if the connection is closed.
+
+Its arguments are the producer, the broker name, the transaction id, the check-back count and the half message.
+"""
 RELAYED_MAX: Final = 10_000
-"""Maximum relayed check-backs queued on this node. The oldest are dropped; the leader's next round repeats them."""
+"""Maximum number of check-backs that a follower queues to send on the leader's behalf.
+
+Beyond it, the oldest are dropped. The leader requests them again in its next periodic check.
+"""
 REPORTED_AT_ONCE: Final = 256
 
 
 class CheckBackSender:
-    """Sends check-backs to this node's producers, and relays them between nodes."""
+    """Sends check-backs to the producers connected to this node, and asks other nodes to reach the other producers."""
 
     def __init__(self, broker: BrokerContext, push: PushCheckBack) -> None:
         self._push = push
         self._broker = broker
         self._relayed: deque[CheckBack] = deque(maxlen=RELAYED_MAX)
         self._reported: dict[int, int] = {}
-        """Check-backs that other nodes have sent and that are not logged yet; at most one per open transaction."""
+        """Check-backs that followers have sent and that are not in the log yet, as {transaction id: count}."""
         self._arrived = trio.Event()
         self._next_member = 0
         broker.state.peer_messages.subscribe(self.receive, CHECK_BACKS)
         broker.state.peer_messages.subscribe(self._receive_report, CHECK_BACKS_SENT)
 
     def send(self, transaction: int, times: int, half: Record) -> bool:
-        """Send a check-back for the half message `half` to a producer on this node. Return False if there is none.
+        """Send a check-back to a producer connected to this node. Return False if no suitable producer is connected.
 
-        `transaction` is the transaction's id, and `times` is the number of check-backs, including this one.
+        `transaction` is the transaction's id, and `half` is its half message. `times` is the number of check-backs for
+        the transaction, including this one.
         """
         group = find_property(half.properties, b"PGROUP\x01") or b""
         members = self._broker.clients.producers(group.decode())
@@ -63,7 +70,7 @@ class CheckBackSender:
     # ----------------------------------------------------------------------------------------------- peer messages
 
     def relay(self, checks: list[CheckBack]) -> None:
-        """Ask the other nodes to send these check-backs, because this leader has no producer for them."""
+        """Ask the other nodes to send these check-backs, because no suitable producer is connected to this leader."""
         group = self._broker.group
         payload = _encode(CHECK_BACKS, checks)
         for peer in group.members.all:
@@ -71,7 +78,7 @@ class CheckBackSender:
                 group.send_app(peer, payload)
 
     def receive(self, _peer: str, payload: bytes | memoryview) -> None:
-        """Queue the check-backs that the leader has relayed to this node."""
+        """Queue the check-backs that the leader has asked this node to send to its producers."""
         self._relayed.extend(_decode(payload))
         self._arrived.set()
 
@@ -86,7 +93,10 @@ class CheckBackSender:
         return list(reported.items())
 
     async def run(self) -> None:
-        """Send the relayed check-backs, and report them to the leader. Runs until cancelled."""
+        """Send the check-backs that the leader has delegated to this node, and tell the leader which ones were sent.
+
+        Runs until cancelled.
+        """
         group = self._broker.group
         while True:
             await self._arrived.wait()

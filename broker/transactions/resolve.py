@@ -27,8 +27,11 @@ SYS_TRANSACTION_COMMITTED: Final = 8
 _BATCH_BYTES: Final = 256 * 1024
 _BATCH_ENDS: Final = 1_024
 _GATHERED_BYTES_MAX: Final = 64 * 1024 * 1024
-"""Maximum total size of half messages whose decisions wait to be logged. Further decisions are rejected, and a later
-check-back asks the producer again."""
+"""Maximum total size of the half messages whose commit or rollback is waiting to be written to the log.
+
+Beyond it, further commits and rollbacks are rejected. The transactions stay open, so a later check-back asks the
+producer again.
+"""
 _CHECKED_TOO_OFTEN: Final = CHECK_MAX_TIME_TOPIC.encode()
 
 
@@ -38,7 +41,10 @@ class Decision(Enum):
     COMMIT = "commit"
     ROLL_BACK = "roll back"
     GIVE_UP = "give up"
-    """The check-back limit is reached. The message goes to TRANS_CHECK_MAX_TIME_TOPIC, which must exist."""
+    """The producer did not decide within the allowed number of check-backs.
+
+    The message is moved to TRANS_CHECK_MAX_TIME_TOPIC. The caller must create that topic first.
+    """
 
 
 @define
@@ -52,18 +58,24 @@ class _Resolution:
 
 
 class TransactionResolver:
-    """Batches and logs decisions on the leader, and reads half messages on any node."""
+    """Writes transaction commits and rollbacks to the log in batches, on the leader.
+
+    It also reads half messages, which works on any node.
+    """
 
     def __init__(self, state: BrokerState) -> None:
         self._state = state
         self._ends: dict[int, _Resolution] = {}
-        """Decisions that have yet to be logged."""
+        """The commits and rollbacks that are waiting to be written to the log, by transaction id."""
         self._logged: dict[int, _Resolution] = {}
-        """The decisions of the entry that is in flight."""
+        """The commits and rollbacks in the log entry that is currently being replicated, by transaction id."""
         self._gathered_bytes = 0
 
     def position_of(self, transaction: int) -> int | None:
-        """Return the position of the newest copy of the half message, or None if that is not known now."""
+        """Return the log position of a transaction's half message, or None if it cannot be looked up right now.
+
+        If the message was copied to the end of the log to escape retention, this is the position of the newest copy.
+        """
         state = self._state
         try:
             units = state.queues.units(HALF_TOPIC, 0, state.transactions.copy_of(transaction), 1)
@@ -74,12 +86,16 @@ class TransactionResolver:
         return UNIT.unpack(units)[0] if units else None
 
     def is_lost(self, transaction: int) -> bool:
-        """Return whether the half message was removed by a forced trim of a full disk."""
+        """Return whether the transaction's half message was deleted to free space on a full disk."""
         state = self._state
         return state.transactions.copy_of(transaction) < state.queues.min_offset(HALF_TOPIC, 0)
 
     async def read(self, transaction: int) -> Record | None:
-        """Return the newest copy of the half message, or None if it cannot be read now. Yields only for a disk read."""
+        """Return a transaction's half message, or None if it cannot be read right now.
+
+        If the message was copied within the log, the newest copy is read. Other tasks run only if a disk read is
+        needed.
+        """
         state = self._state
         physical = self.position_of(transaction)
         if physical is None:
@@ -90,9 +106,9 @@ class TransactionResolver:
         return decode_record(data) if data is not None else None
 
     def settle(self, transaction: int, half: Record | None, decision: Decision, done: Done) -> None:
-        """Commit, roll back or give up a transaction, unless it already has a decision.
+        """Commit, roll back or give up a transaction. If it already has a decision, that earlier decision stands.
 
-        `done` is called once the transaction's first decision is committed to the log.
+        `done` is called once the decision that stands is committed to the Raft log.
         """
         table = self._state.transactions
         end = self._ends.get(transaction) or self._logged.get(transaction)
@@ -117,7 +133,7 @@ class TransactionResolver:
         )
 
     def _log(self) -> None:
-        """Log as many waiting decisions as fit into one entry."""
+        """Propose one log entry with as many of the waiting commits and rollbacks as fit."""
         messages: list[Reappend] = []
         total = 0
         while self._ends and len(self._logged) < _BATCH_ENDS:
@@ -154,7 +170,10 @@ class TransactionResolver:
             self._log()
 
     def _message(self, end: _Resolution) -> Reappend | None:
-        """Return the message to append for a decision, or None for a rollback or if the topic does not exist."""
+        """Return the message to append to the log when a transaction is committed or given up.
+
+        Returns None for a rollback, or if the destination topic does not exist.
+        """
         half = end.half
         if half is None or end.decision is Decision.ROLL_BACK:
             return None

@@ -25,7 +25,7 @@ _NOT_FOUND: Final = Failure(ErrorCode.FAILED, "Find prepared transaction message
 
 
 class TransactionService:
-    """Validates requests about open transactions, and passes decisions to the resolver."""
+    """Validates and carries out requests to commit, roll back or reopen a transaction."""
 
     def __init__(self, state: BrokerState, jobs: Jobs) -> None:
         self._state = state
@@ -35,9 +35,10 @@ class TransactionService:
     def end_transaction(
         self, caller: Caller, group: str, transaction: int, position: int, decision: Decision, done: Done
     ) -> None:
-        """Commit or roll back a transaction. `group` and `position` must match its half message.
+        """Commit or roll back a transaction.
 
-        The first decision wins. A repetition succeeds, and a contradicting decision fails.
+        `group` and `position` must be the producer group and the log position of the transaction's half message. Only
+        the first decision takes effect. Repeating that decision succeeds, and requesting the opposite fails.
         """
         self._end(caller, group, transaction, position, decision, done, None)
 
@@ -51,8 +52,11 @@ class TransactionService:
         done: Done,
         from_disk: bytes | None,
     ) -> None:
-        """Handle a decision. On a retry after a disk read, `from_disk` is the half message, or b"" if none was
-        found."""
+        """Validate a commit or rollback against the transaction's half message, and then carry it out.
+
+        `from_disk` is None on the first call. If the half message is not in memory, this method reads it from disk and
+        calls itself again. `from_disk` is then the message, or b"" if it was not found.
+        """
         state = self._state
 
         def resolved(failure: Failure | None) -> None:
@@ -94,7 +98,10 @@ class TransactionService:
         return Failure(ErrorCode.FAILED, f"the transaction was {outcome} before")
 
     def resume_check_backs(self, caller: Caller, position: int, done: Done) -> None:
-        """Reset the check-back count of the half message at `position`. Reopen its transaction if it hit the limit."""
+        """Restart the check-backs for the half message at log `position`, by resetting their count.
+
+        If the broker had given up on the transaction after too many check-backs, the transaction is reopened.
+        """
         self._start(caller, lambda: self._resume(position, done), done)
 
     async def _resume(self, position: int, done: Done) -> None:

@@ -3,7 +3,8 @@
 A half message is an ordinary record in queue 0 of RMQ_SYS_TRANS_HALF_TOPIC, and its queue offset is the transaction's
 id. One log entry both closes the transaction and stores the committed message, so a commit is atomic and happens once.
 
-Transactions from `frontier` on are implicitly open, and use no memory.
+The table does not store the newest transactions individually. Every id from `TransactionTable.frontier` on counts as
+open.
 """
 
 from __future__ import annotations
@@ -14,9 +15,9 @@ from typing import Any, Final
 from broker.state.table import Operation
 
 RESUMED_MAX: Final = 10_000
-"""How many reopened transactions are remembered, to keep them from being reopened twice."""
+"""Number of transactions remembered as reopened by an administrator, so that none is reopened twice."""
 ENDS_MAX: Final = 4_096
-"""The number of resolutions that are remembered, for producers that repeat a decision."""
+"""Number of recent transaction outcomes that are remembered, to respond to a repeated commit or rollback."""
 UNDERSTANDS_TRANSACTIONS: Final = 3
 """The first peer protocol version in which nodes can apply the operations of this table."""
 
@@ -28,24 +29,33 @@ class TransactionTable:
 
     def __init__(self) -> None:
         self.frontier = 0
-        """All half messages from this queue offset on are open, and have never been checked."""
+        """Every transaction with this id or a higher one is open and has had no check-back."""
         self.checks: dict[int, int] = {}
         """The check-back count of each open transaction with an id below `frontier`, in ascending order of ids."""
         self.moved: dict[int, int] = {}
-        """The queue offset of the newest copy, for transactions whose half message was appended again."""
+        """Maps a transaction id to the queue offset of its half message's newest copy.
+
+        A half message is copied to the end of the log so that retention can delete the old segment.
+        """
         self._settling: set[int] = set()
         self.ends: dict[int, bool] = {}
-        """Maps the most recently settled transactions to whether they were committed."""
+        """The outcomes of the most recently ended transactions, as {transaction id: whether it was committed}."""
         self.resumed: dict[int, None] = {}
-        """The TRANS_CHECK_MAX_TIME_TOPIC queue offsets of the half messages whose transactions were reopened."""
+        """The transactions that an administrator reopened after the broker had given up on them.
+
+        Each is identified by the queue offset of its half message in TRANS_CHECK_MAX_TIME_TOPIC.
+        """
         self._resuming: set[int] = set()
         self.rounds = 0
-        """The number of entries with check-backs that this node has applied since it started."""
+        """Number of log entries that recorded check-backs, among those applied since this node started."""
 
     # ------------------------------------------------------------------------------------------------------ reading
 
     def is_open(self, transaction: int) -> bool:
-        """Return whether the transaction is still unresolved. The caller must know that its half message exists."""
+        """Return whether the transaction is still unresolved.
+
+        The caller must check that the id exists, because an id that has not been assigned yet also counts as open.
+        """
         return transaction >= self.frontier or transaction in self.checks
 
     def is_settling(self, transaction: int) -> bool:
@@ -56,20 +66,28 @@ class TransactionTable:
         return self.checks.get(transaction, 0)
 
     def copy_of(self, transaction: int) -> int:
-        """Return the queue offset of the newest copy of the transaction's half message."""
+        """Return the queue offset of a transaction's half message.
+
+        If the message was copied to the end of the log to escape retention, this is the offset of the newest copy.
+        """
         return self.moved.get(transaction, transaction)
 
     def transaction_of(self, copy: int) -> int:
-        """Return the transaction whose half message, or its newest copy, is at this queue offset."""
+        """Return the id of the transaction whose half message is at queue offset `copy`.
+
+        The id equals that offset, unless the half message was copied there to escape retention.
+        """
         return next((transaction for transaction, newest in self.moved.items() if newest == copy), copy)
 
     def is_resumed(self, given_up: int) -> bool:
-        """Return whether the half message at this offset of TRANS_CHECK_MAX_TIME_TOPIC is reopened or being
-        reopened."""
+        """Return whether a transaction that the broker gave up on has been reopened, even if that is not committed yet.
+
+        `given_up` is the queue offset of its half message in TRANS_CHECK_MAX_TIME_TOPIC.
+        """
         return given_up in self.resumed or given_up in self._resuming
 
     def open_before(self, end: int) -> Iterator[int]:
-        """Yield the open transactions below queue offset `end`, oldest first. The table must not change meanwhile."""
+        """Yield the ids below `end` of the open transactions, oldest first. Do not change the table while iterating."""
         for transaction in self.checks:
             if transaction >= end:
                 return
@@ -123,7 +141,10 @@ class TransactionTable:
         self.moved.pop(transaction, None)
 
     def _track(self, transaction: int) -> None:
-        """Start tracking the open transactions up to and including this one individually, with 0 check-backs each."""
+        """Give every transaction up to this id its own check-back count in `checks`, starting at 0.
+
+        Transactions from `frontier` on have no count yet, so `frontier` moves past this id.
+        """
         if transaction >= self.frontier:
             self.checks.update(dict.fromkeys(range(self.frontier, transaction + 1), 0))
             self.frontier = transaction + 1

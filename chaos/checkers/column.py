@@ -12,7 +12,10 @@ _QUEUE_BITS: Final = 16
 
 
 class Column:
-    """A growable array of integers in which unset rows read as EMPTY. Memory use follows the highest row number."""
+    """A growable array of integers. An index that was never set reads as EMPTY.
+
+    Memory use is proportional to the highest index that was set.
+    """
 
     __slots__ = ("_rows",)
 
@@ -29,7 +32,7 @@ class Column:
         self._rows[row] = value
 
     def rows(self) -> list[tuple[int, int]]:
-        """Return (row, value) for every row that is set."""
+        """Return (index, value) for every index that has been set."""
         return [(row, value) for row, value in enumerate(self._rows) if value != EMPTY]
 
 
@@ -44,7 +47,7 @@ class Topics:
         return (number << _QUEUE_BITS | queue) << _OFFSET_BITS | offset
 
     def unpack(self, place: int) -> str:
-        """Return a packed (topic, queue, offset) as readable text."""
+        """Format `place`, an integer from `pack`, as readable text with the topic, queue and offset."""
         queue, offset = place >> _OFFSET_BITS, place & ((1 << _OFFSET_BITS) - 1)
         topic = list(self._numbers)[queue >> _QUEUE_BITS]
         return f"{topic}, queue {queue & ((1 << _QUEUE_BITS) - 1)}, offset {offset}"

@@ -19,7 +19,10 @@ class DueTimesKept(Checker):
         self._to_come: dict[int, Sent] = {}
         """Acknowledged messages that must still be delivered."""
         self._recalling: dict[int, Sent] = {}
-        """Messages with a recall in flight. Their delivery is optional unless the recall is rejected."""
+        """Messages whose recall (cancellation) has been requested but has no response yet.
+
+        Such a message may or may not be delivered. If the recall is rejected, it must be delivered.
+        """
         self._never: dict[int, Event] = {}
         """Messages that must never be delivered, because they were recalled or their send was rejected."""
         self._unsure_before = -1.0

@@ -9,7 +9,10 @@ from chaos.checkers.verdict import Verdict
 from chaos.history import Acknowledging, Event, Received
 
 TAKEN_AGAIN_S: Final = 1.0
-"""A consumer that was idle this long may have lost and regained its queue, so redeliveries are allowed."""
+"""A consumer may receive a message again if this long has passed since its previous message from that queue.
+
+In that time it may have lost the queue to a rebalance and regained it.
+"""
 
 
 class OneWorkerPerQueue(SequentialReadChecker):

@@ -1,4 +1,4 @@
-"""Checks that each term has at most one leader, and that name servers only route to nodes that have led."""
+"""Checks that each Raft term has at most one leader, and that routes point only to nodes that have been leader."""
 
 from __future__ import annotations
 
@@ -18,7 +18,10 @@ class OneLeaderPerTerm(Checker):
         """The leader of each term."""
         self._have_led = set() if first is None else {first}
         self._unproved: dict[str, RouteSeen] = {}
-        """Routes to nodes that have not yet reported being leader. The route may be observed before that report."""
+        """Name server routes that point to a node that has not yet been seen as leader.
+
+        Such a route is not a violation yet, because the node's own report that it leads may arrive later.
+        """
 
     def feed(self, event: Event) -> None:
         match event:

@@ -11,7 +11,10 @@ _REMOVED: Final = -2
 
 
 class Locations:
-    """Remembers one location per message. A redelivery must come from the same location."""
+    """Remembers the (topic, queue, offset) at which each message was first seen.
+
+    Seeing a message there again is a redelivery. Seeing it elsewhere means that it was stored twice.
+    """
 
     def __init__(self) -> None:
         self._topics = Topics()
@@ -25,12 +28,14 @@ class Locations:
         return self._count
 
     def removed(self, message: int) -> None:
-        """Note that retention deleted the message. Brokers can no longer deduplicate a late retry and may store it
-        again."""
+        """Record that retention deleted the message, so that it may now appear at a second location.
+
+        The broker can no longer recognize a late retry of its send as a duplicate.
+        """
         self._places[message] = _REMOVED
 
     def second(self, event: Received | Stored) -> str | None:
-        """Record a message's location. Return a violation text if the message was already seen at another location."""
+        """Record where a message was seen. If it was seen elsewhere before, return a description of that violation."""
         place = self._topics.pack(event.topic, event.queue, event.offset)
         first = self._places[event.message]
         if first == EMPTY:

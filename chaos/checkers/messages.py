@@ -1,6 +1,8 @@
-"""Checkers for ordinary messages: durability, no phantoms, no duplicates, order per key, and complete delivery.
+"""Checkers for ordinary messages.
 
-They rely on the final read, in which each topic is read from its first message to its last (`Stored` events).
+They check that messages are durable, stored once, ordered per key and all delivered, and that no unsent message
+appears. They rely on the "final read": at the end of a run, every topic is read in full, which yields one `Stored`
+event per message.
 """
 
 from __future__ import annotations
@@ -45,11 +47,11 @@ class PlainMessageChecker(Checker):
         """Called when the producer learns the outcome of a send."""
 
     def appears(self, event: Received | Stored) -> None:
-        """Called when a consumer or the final read sees a message."""
+        """Called when a consumer receives a message, or when the read of all topics at the end of the run finds it."""
 
 
 class AcknowledgedIsDurable(PlainMessageChecker):
-    """Checks that each acknowledged message is stored at the queue and offset in its receipt."""
+    """Checks that each acknowledged message is stored at the queue and offset that the broker told its producer."""
 
     name: ClassVar[str] = "acked-durable"
 
