@@ -6,8 +6,11 @@ from typing import TYPE_CHECKING, Final
 
 from attrs import field, frozen, validators
 
+from quorate.access.config import AccessConfig
 from quorate.remoting.codes import DEFAULT_REGION, PERM_READ_WRITE
+from quorate.runtime.cluster_secrets import ClusterSecrets
 from quorate.runtime.delay_levels import DELAY_LEVELS_TEXT, LONGEST_DAYS
+from quorate.runtime.tls_config import NodeTls
 
 if TYPE_CHECKING:
     from dledger.config import GroupConfig
@@ -32,6 +35,9 @@ class BrokerConfig:
     data_dir: str
     metrics: tuple[str, int] | None = None
     """Address of the HTTP endpoint for Prometheus metrics, or None to disable it."""
+    access: AccessConfig = field(factory=AccessConfig)
+    tls: NodeTls | None = None
+    secrets: ClusterSecrets = field(factory=ClusterSecrets)
 
     auto_create_topic: bool = True
     auto_create_group: bool = True

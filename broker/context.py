@@ -24,6 +24,8 @@ from broker.produce.service import SendService
 from broker.settings import OVERRIDES_FILE, BrokerSettings, read_overrides
 from broker.state.topics import TRACE_TOPIC
 from broker.transactions.service import TransactionService
+from quorate.access.audit import AuditLog
+from quorate.access.control import AccessControl
 from quorate.remoting.bodies import TopicConfig, TopicRouteData
 from quorate.remoting.codes import PERM_READ_WRITE
 
@@ -56,6 +58,7 @@ class BrokerContext:
         self.state = state
         self.group = group
         self.log = log
+        self.access = AccessControl(config.access.mode, AuditLog(env.clock, log))
         self.settings = BrokerSettings(config, self._saved_overrides())
         self.stats = BrokerStats(config.cluster, env.clock.wall_ms())
         self.earliest_ms = -1

@@ -8,7 +8,10 @@ from typing import Any
 import attrs
 from attrs import field, frozen
 
+from quorate.access.config import AccessConfig
+from quorate.runtime.cluster_secrets import ClusterSecrets
 from quorate.runtime.logs import Logger, get_logger
+from quorate.runtime.tls_config import NodeTls
 
 INTERVAL_MAX_MS = (1 << 31) - 1
 """The largest allowed interval between scans for expired brokers. RocketMQ has the same limit (a Java `int`)."""
@@ -28,6 +31,9 @@ class NamesrvConfig:
     secret: str | None = None
     """Password for replication between name servers. Required unless all addresses in `peers` are loopback."""
     cluster: str = "DefaultCluster"
+    access: AccessConfig = field(factory=AccessConfig)
+    tls: NodeTls | None = None
+    secrets: ClusterSecrets = field(factory=ClusterSecrets)
     log: Logger = field(factory=lambda: get_logger("namesrv"))
 
 

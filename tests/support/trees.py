@@ -18,6 +18,7 @@ LAYERS = (
     "quorate._native",
     "quorate.runtime",
     "quorate.remoting",
+    "quorate.access",
     "quorate.cluster",
     "quorate.cli",
     "quorate.__main__",

@@ -1,0 +1,1 @@
+"""Users, rules and access decisions, shared by brokers, name servers and the command line."""

@@ -1,0 +1,37 @@
+"""Identifies the sender of a remoting request by its signature."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from quorate.access.control import AccessControl, Principal
+from quorate.remoting.command import Command
+from quorate.remoting.signature import ACCESS_KEY, is_signed_by
+
+NO_KEY: Final = "username cannot be null."
+BAD_SIGNATURE: Final = "check signature failed."
+"""The message for a wrong signature, and also for an unknown user, so that user names cannot be discovered."""
+
+
+def identify(access: AccessControl, request: Command, host: str) -> Principal | str:
+    """Return the user who signed a request from `host`, or the reason why there is none. Nothing is recorded."""
+    name = request.ext.get(ACCESS_KEY)
+    if not name:
+        return NO_KEY
+    user = access.user(name)
+    # The signature is computed for unknown users too, so that the response time does not reveal them.
+    if not is_signed_by(request, "" if user is None else user.secret) or user is None:
+        return BAD_SIGNATURE
+    return Principal(name, host) if access.is_active(user) else f"User:{name} is disabled."
+
+
+def authenticate(access: AccessControl, request: Command, host: str) -> Principal | str:
+    """Return the principal of a request, or the message with which to reject it.
+
+    A failure is written to the audit log. In audit mode, the request then gets a principal without a user.
+    """
+    found = identify(access, request, host)
+    if isinstance(found, Principal):
+        return found
+    anonymous = Principal("", host)
+    return access.reject(anonymous, found) or anonymous

@@ -1,0 +1,131 @@
+"""Decides whether a user may perform an action. The decisions do not depend on the wire protocol."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Final, NamedTuple
+
+from attrs import field, frozen
+
+from quorate.access.audit import AuditLog
+from quorate.access.config import AccessMode
+from quorate.access.model import Action, Kind, User
+from quorate.access.table import AccessTable
+
+DECISIONS_MAX: Final = 50_000
+NAME_LENGTH_MAX: Final = 600
+"""No valid topic or group has a longer name. Decisions about longer names are not cached."""
+
+
+class Principal(NamedTuple):
+    """The authenticated sender of a request."""
+
+    user: str
+    """The user's name, or "" for a node or a request without a valid signature."""
+    host: str
+    is_node: bool = False
+    """Whether the sender has proved that it knows the cluster secret."""
+
+
+@frozen
+class LocalUsers:
+    """The users and the block list from the node's `admin_file`. Both take precedence over the access table."""
+
+    users: Mapping[str, User] = field(factory=dict)
+    blocked: frozenset[str] = frozenset()
+
+
+class AccessControl:
+    """Holds a node's current users, and decides requests.
+
+    `denial` only evaluates the rules. The `check` methods also apply the mode and write to the audit log. They return
+    the message for the client if the request must be rejected, and None if it may be served.
+    """
+
+    def __init__(self, mode: AccessMode, audit: AuditLog) -> None:
+        self.mode = mode
+        self.is_on = mode is not AccessMode.OFF
+        self.audit = audit
+        self.local = LocalUsers()
+        self.table: AccessTable | None = None
+        """The users from the control plane, or None until this node has received or loaded them."""
+        self.version = 0
+        """Increases whenever a decision may have changed. Caches of decisions must be dropped when it does."""
+        self.on_changed: list[Callable[[], None]] = []
+        self._decisions: dict[tuple[Principal, Action, Kind, str], str | None] = {}
+
+    def set_table(self, table: AccessTable) -> None:
+        self.table = table
+        self._changed()
+
+    def set_local(self, local: LocalUsers) -> None:
+        self.local = local
+        self._changed()
+
+    def _changed(self) -> None:
+        self._decisions.clear()
+        self.version += 1
+        for listener in self.on_changed:
+            listener()
+
+    def user(self, name: str) -> User | None:
+        """Return the user with this name, even a disabled one, or None if there is none."""
+        return self.local.users.get(name) or (None if self.table is None else self.table.users.get(name))
+
+    def is_active(self, user: User) -> bool:
+        """Return whether the user is neither disabled nor blocked."""
+        return user.is_enabled and user.name not in self.local.blocked
+
+    def is_super(self, principal: Principal) -> bool:
+        user = self.user(principal.user)
+        return user is not None and user.is_super and self.is_active(user)
+
+    def denial(self, principal: Principal, any_of: Action, kind: Kind, name: str) -> str | None:
+        """Return None if the rules allow at least one of the actions on a resource, and otherwise the reason."""
+        key = principal, any_of, kind, name
+        try:
+            return self._decisions[key]
+        except KeyError:
+            reason = self._decide(principal, any_of, kind, name)
+        if len(name) <= NAME_LENGTH_MAX:
+            if len(self._decisions) >= DECISIONS_MAX:
+                self._decisions.clear()
+            self._decisions[key] = reason
+        return reason
+
+    def _decide(self, principal: Principal, any_of: Action, kind: Kind, name: str) -> str | None:
+        user = self.user(principal.user)
+        if user is not None and not self.is_active(user):
+            return f"User:{user.name} is disabled."
+        if user is not None and user.is_super:
+            return None
+        rules = [] if user is None else [user.deciding_rule(one, kind, name, principal.host) for one in any_of]
+        if any(rule is not None and rule.is_allowed for rule in rules):
+            return None
+        why = "the decision is deny" if any(rules) else "no matched policies"
+        resource = f"{kind.value}:{name[:NAME_LENGTH_MAX]}"
+        return f"User:{principal.user} has no permission to access {resource} from {principal.host}, {why}."
+
+    def check(self, principal: Principal, any_of: Action, kind: Kind, name: str) -> str | None:
+        """Check that the principal may perform at least one of the actions on a resource."""
+        if not self.is_on or self._is_already_audited(principal):
+            return None
+        reason = self.denial(principal, any_of, kind, name)
+        return None if reason is None else self.reject(principal, reason)
+
+    def check_super(self, principal: Principal, what: str, *, also_in_audit: bool = False) -> str | None:
+        """Check that the principal is an administrator. `what` completes the phrase "has no permission to"."""
+        if not self.is_on or self.is_super(principal) or (self._is_already_audited(principal) and not also_in_audit):
+            return None
+        reason = f"User:{principal.user} has no permission to {what} from {principal.host}, only a Super user may."
+        return self.reject(principal, reason, also_in_audit=also_in_audit)
+
+    def _is_already_audited(self, principal: Principal) -> bool:
+        """Return whether audit mode is serving a request whose missing or wrong signature it has recorded."""
+        return self.mode is AccessMode.AUDIT and not principal.user
+
+    def reject(self, principal: Principal, reason: str, *, also_in_audit: bool = False) -> str | None:
+        """Record a failed check. Return `reason` if the mode requires rejecting the request, and otherwise None."""
+        is_rejected = self.mode is AccessMode.ENFORCE or also_in_audit
+        self.audit.record("rejected" if is_rejected else "would_reject", principal.user, principal.host, reason)
+        return reason if is_rejected else None
