@@ -168,8 +168,7 @@ class OpenTelemetryHooks(Hooks):
             self._process_seconds.record(handling.elapsed, measured)
 
     def sent_back(self, group: str, message: MessageExt, *, is_dead_letter: bool) -> None:
-        """Count a message that the consumer returned to the broker, in the metric
-        `quorate.client.returned.messages`."""
+        """Increment `quorate.client.returned.messages` for a message sent back for redelivery or as a dead letter."""
         attributes: Attributes = {
             "messaging.consumer.group.name": group,
             "messaging.destination.name": message.topic,
@@ -179,7 +178,7 @@ class OpenTelemetryHooks(Hooks):
 
 
 def context_of(message: ReceivedMessage) -> Context:
-    """Return a message's trace context, to use as the parent of your own span in the body of a loop.
+    """Return a message's trace context, to use as the parent of your own span when you iterate over messages.
 
     ```python
     async for message in inbox:
@@ -198,7 +197,7 @@ def _operation(name: str) -> Attributes:
 
 
 def _described(messages: Sequence[Message]) -> Attributes:
-    """Return the span attributes of a single message, or the message count of a batch."""
+    """Return the span attributes that describe `messages`. For a batch, the only attribute is the message count."""
     if len(messages) != 1:
         return {"messaging.batch.message_count": len(messages)}
     message = messages[0]
@@ -236,8 +235,8 @@ def _add_context(message: Message, inside: Context) -> None:
 def _current(span: Span, inside: Context, measured: Attributes) -> Iterator[None]:
     """Make `span` the current span for a `with` block. `inside` is the trace context that contains the span.
 
-    If the block raises, the exception is recorded on the span. Its type is also added as `error.type` to `measured`,
-    the attributes for the operation's metrics.
+    If the block raises, the exception is recorded on the span, and `error.type` is added to the metric attributes
+    `measured`.
     """
     token = context.attach(inside)
     try:

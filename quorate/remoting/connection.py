@@ -295,7 +295,7 @@ class Connection:
         return is_read
 
     def _track_backlog(self, *, made_progress: bool) -> None:
-        """Record this connection's unsent bytes in the server-wide total, or close the connection if it has too many.
+        """Update the server-wide count of unsent bytes, or close this connection if its send buffer is too large.
 
         `made_progress` means that the socket has just accepted some bytes.
         """
@@ -407,16 +407,16 @@ class Connection:
     def enable_fast_path(self, known: Any) -> None:
         """Let the C extension serve this connection's repeated pull requests, bypassing the Python handler.
 
-        `known` is the cache of earlier pulls that the C extension uses. The fast path is switched off again when
-        backpressure pauses the connection.
+        `known` caches the connection's earlier pull requests. The fast path ends when backpressure pauses the
+        connection.
         """
         if isinstance(self._stream, TcpStream) and self._stream.watched_by is not None:
             self._stream.watched_by.known[self._stream.descriptor] = self, known
 
     def pause(self, seconds: float) -> None:
-        """Apply backpressure by delaying, for `seconds`, the retry of the requests that the handler has postponed.
+        """Apply backpressure: have the server wait `seconds` before it retries this connection's postponed requests.
 
-        The server reads no new requests from a connection while it has postponed ones.
+        The server reads no new requests from the connection while any are postponed.
         """
         self.paused_until = self._clock.monotonic() + seconds
 

@@ -253,7 +253,7 @@ def _write_key(key: Any, raw_keys: bool, put: Any, depth: int) -> None:
 
 
 def queue_of_key(key: object) -> MessageQueue:
-    """Convert a map key (an ObjectKey, or a string containing its JSON) to a queue. Raises BodyError."""
+    """Convert a JSON map key to a MessageQueue. The key is an ObjectKey or a JSON string. Raises BodyError."""
     members: Any = loads(key) if isinstance(key, str) else key
     if isinstance(members, Mapping):
         try:

@@ -80,8 +80,8 @@ class FrameReader:
     def parse(self, data: Buffer) -> list[Frame]:
         """Consume `data` and return the frames that are now complete, in order. No reference to `data` is kept.
 
-        Raises RefusedFrame if a frame is too long or shorter than its header; the reader is then unusable. The error's
-        `frames` holds the valid frames that came before.
+        Raises RefusedFrame if a frame is too long, or too short for its declared header length. The error's `frames`
+        attribute holds the preceding valid frames. Do not use this FrameReader after an error.
         """
         if not self._pending:
             return self._parse_after([], data)
@@ -101,8 +101,7 @@ class FrameReader:
         return self._parse_after(frames, rest)
 
     def _parse_after(self, frames: list[Frame], data: Buffer) -> list[Frame]:
-        """Parse the complete frames in `data`, and return them appended to `frames`. Buffer any incomplete last
-        frame."""
+        """Return `frames` followed by the complete frames in `data`. An incomplete last frame is buffered."""
         limit = self._limit
         position = 0
         if self._cut_frames is not None:
@@ -138,7 +137,7 @@ class FrameReader:
     def _validate_start(self, start: bytes, frames: list[Frame]) -> None:
         """Raise RefusedFrame if `start`, the first few bytes of a frame, already shows that the frame is too long.
 
-        `frames` are the valid frames before it, which are attached to the error.
+        The error carries `frames`, the valid frames that were parsed earlier.
         """
         if int.from_bytes(start[:4].ljust(4, b"\0")) > self._limit:
             raise self._error(start, int.from_bytes(start[:4].ljust(4, b"\0")), 0, frames)

@@ -40,7 +40,10 @@ def optional(ext: Mapping[str, str], name: str, kind: type[int], default: _D, *,
 @overload
 def optional(ext: Mapping[str, str], name: str, kind: type[str], default: _D) -> str | _D: ...
 def optional(ext: Mapping[str, str], name: str, kind: type, default: object, *, bits: int = 64) -> object:
-    """Like `require`, but return `default` for a missing field or an empty int or bool field."""
+    """Return the header field `name` converted to `kind` (str, int or bool), or `default` if the field is missing.
+
+    An empty int or bool field counts as missing. Raises HeaderError for an invalid integer.
+    """
     text = ext.get(name)
     if text is None or (not text and kind is not str):
         return default

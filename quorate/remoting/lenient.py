@@ -121,7 +121,7 @@ def _struct(info: inspect.StructType) -> Reader:
 
 
 def _folded(name: object) -> str:
-    """Normalize a member name, so that case, `_` and `-` are ignored."""
+    """Normalize a JSON object's key for comparison: convert it to lower case, and remove `_` and `-`."""
     return name.replace("_", "").replace("-", "").lower() if isinstance(name, str) else ""
 
 
@@ -209,7 +209,7 @@ def _boolean(value: Any) -> bool | None:
 
 
 def _anything(value: Any) -> Any:
-    """Return an untyped JSON value with its null members removed."""
+    """Return a copy of a JSON value in which all objects have their null fields removed."""
     if isinstance(value, dict):
         return {key: _anything(member) for key, member in value.items() if member is not None}
     if isinstance(value, list):

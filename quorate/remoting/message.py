@@ -160,7 +160,10 @@ class MessageExt(Message, kw_only=True):
 
 
 def properties_to_string(properties: Mapping[str, str]) -> str:
-    """Encode properties as a string, with a trailing separator as in RocketMQ 5.x. Empty values are omitted."""
+    """Encode message properties in RocketMQ's wire format, omitting those with an empty name or value.
+
+    As in RocketMQ 5.x, the last property is also followed by a separator.
+    """
     return "".join([f"{name}\x01{value}\x02" for name, value in properties.items() if name and value])
 
 
@@ -243,7 +246,7 @@ class UniqKeyGenerator:
     """Generates the ids that a producer gives its messages (the UNIQ_KEY property).
 
     An id consists of the IP address, the pid, a salt, the milliseconds since the start of the month, and a 16-bit
-    counter. The salt distinguishes clients within one process; the Java client uses its class loader's hash there.
+    counter. The salt distinguishes clients within one process. (The Java client's salt is its class loader's hash.)
 
     If more than 65,536 ids are requested within a millisecond, the timestamp is advanced to keep them unique.
     """

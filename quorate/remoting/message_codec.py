@@ -1,8 +1,9 @@
 """Encodes and decodes stored message records and the bodies of batch sends. See docs/internals/formats.md.
 
-Both record versions (V1 and V2) are supported, with IPv4 or IPv6 addresses. The module also exports the byte offsets of
-a record's fields, so that a reader can get one field without decoding the record. Those offsets are valid only if the
-producer's address is IPv4.
+Both record versions (V1 and V2) are supported, with IPv4 or IPv6 addresses.
+
+The module also exports the byte offsets of a record's fields, for reading one field without decoding the record. The
+offsets assume that the producer address stored in the record is IPv4, because an IPv6 address shifts later fields.
 """
 
 from __future__ import annotations

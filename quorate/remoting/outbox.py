@@ -38,19 +38,22 @@ class Stored(Protocol):
 
     @property
     def mapped(self) -> Mapped | None:
-        """An object that can send this part from a memory map, without a copy.
+        """An object that sends this range of the commit log from a memory map, without a copy.
 
-        None if the part is not mapped, or if some of it has already been sent.
+        None if the range is not memory-mapped, or has already been partly sent.
         """
 
     def __len__(self) -> int:
         """Return the number of bytes left to send."""
 
     def read_now(self, nbytes: int) -> Buffer | None:
-        """Return the next 1 to `nbytes` bytes, or None if reading them would block on the disk."""
+        """Return up to `nbytes` of the unsent bytes, and at least one. Return None if the read would block."""
 
     async def read(self, nbytes: int) -> Buffer | None:
-        """Return the next 1 to `nbytes` bytes, waiting for the disk, or None if they are no longer stored."""
+        """Return up to `nbytes` of the unsent bytes, and at least one. May wait for the disk.
+
+        Returns None if the commit log no longer holds these bytes.
+        """
 
     def skip(self, nbytes: int) -> None:
         """Advance past `nbytes` bytes that the socket has accepted."""
@@ -60,10 +63,10 @@ Outbox = list[Buffer | Stored]
 
 
 def first_parts(outbox: Outbox, most: int) -> tuple[list[Buffer], int]:
-    """Return (buffers, total size) for the next write from the send buffer `outbox`, with at most `most` bytes.
+    """Return (buffers, total size) for the next socket write: up to `most` bytes from the start of `outbox`.
 
-    Collection stops after the first `Stored` part (a range of the commit log). The list is empty if `outbox` starts
-    with such a part and it is not in the page cache.
+    The buffers include at most one range of the commit log (a `Stored` object), as their last item. A range that is not
+    in the page cache is left out, so the list may be empty.
     """
     parts: list[Buffer] = []
     size = 0
@@ -156,9 +159,10 @@ class Backlog:
         return self.nbytes < EAGER_BYTES
 
     def hold(self, connection: SlowConnection, nbytes: int, now: float, *, made_progress: bool) -> None:
-        """Record that a connection has `nbytes` unsent, and close stalled connections if the total exceeds the limit.
+        """Record that a connection has `nbytes` of unsent data.
 
-        `made_progress` means that the connection's peer has just read some data.
+        If all connections together now exceed the memory limit, close those that have been stalled the longest.
+        `made_progress` means that this connection's peer has just read some data.
         """
         before, since = self._held.get(connection, (0, now))
         if made_progress:

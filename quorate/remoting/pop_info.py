@@ -40,9 +40,10 @@ def kind_of(topic: str) -> str:
 
 
 def stored_topic(group: str, topic: str, kind: str) -> str:
-    """Return the topic that stores a popped message: `topic` itself, or the group's retry topic for it.
+    """Return the name of the topic that stores a popped message: either `topic` or a POP retry topic.
 
-    `kind` is the topic kind from the receipt handle: NORMAL, RETRY or RETRY_V2. Any other value raises HeaderError.
+    `kind` comes from the receipt handle. NORMAL selects `topic`, and RETRY or RETRY_V2 selects the retry topic. Any
+    other value raises HeaderError.
     """
     if kind == NORMAL:
         return topic
@@ -52,7 +53,7 @@ def stored_topic(group: str, topic: str, kind: str) -> str:
 
 
 def normal_topic(group: str, topic: str) -> str:
-    """Return the original topic of a group's POP retry topic. Any other topic is returned unchanged."""
+    """Strip the prefix that marks `topic` as a POP retry topic of `group`. Other topics are returned unchanged."""
     for separator in _SEPARATORS.values():
         prefix = f"{RETRY_TOPIC_PREFIX}{group}{separator}"
         if topic.startswith(prefix):

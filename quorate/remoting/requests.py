@@ -33,9 +33,9 @@ class FrameHandler(Protocol):
         """
 
     def on_read_done(self) -> None:
-        """Process the work that the preceding `on_frames` calls have collected into a batch.
+        """Process, as one batch, any requests that the preceding `on_frames` calls have collected.
 
-        If this method writes responses, it must flush their connections itself.
+        If this method writes a response to a connection, it must also flush that connection.
         """
 
     def on_close(self, connection: Connection) -> None:
@@ -45,7 +45,7 @@ class FrameHandler(Protocol):
 class Requests:
     """Parses one connection's incoming requests and passes them to the handler.
 
-    Requests that the handler postpones are kept here until `catch_up` retries them.
+    The handler may postpone requests to apply backpressure. They are kept here until `catch_up` retries them.
     """
 
     __slots__ = ("_clock", "_error", "_handler", "_log", "_reader", "_rest", "_slices", "connection")
@@ -109,15 +109,15 @@ class Requests:
 
     @property
     def must_wait(self) -> bool:
-        """Whether the server must stop reading from this connection until it has awaited `catch_up`.
+        """Whether the server must await `catch_up` before it reads from this connection again.
 
-        This is the case if requests were postponed, the input is malformed, or too many responses are unsent.
+        True if the handler has postponed requests, the input is malformed, or too many responses are unsent.
         """
         connection = self.connection
         return bool(self._rest or self._error or (connection.outbox_bytes and connection.is_behind))
 
     async def catch_up(self) -> None:
-        """Retry the postponed requests, then wait until the client has read enough responses for reading to resume.
+        """Retry the requests that the handler postponed, then wait until the send buffer is no longer full.
 
         Closes the connection if the client has sent malformed bytes. Cancel-safe.
         """

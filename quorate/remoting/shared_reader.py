@@ -75,8 +75,7 @@ class SharedReader:
                 await trio.lowlevel.checkpoint()  # otherwise clients could get two time slices in one pass
 
     def _read(self, nursery: trio.Nursery) -> bool:
-        """Serve the readable connections. Return False if the time budget for this event loop iteration ran out
-        first."""
+        """Serve the readable connections. Return False if some must wait, because other tasks need to run first."""
         self._slices.reset()
         self._ready = self._ready or self._poll()
         while self._ready or self._blocked:
@@ -92,8 +91,10 @@ class SharedReader:
         return True
 
     def _poll(self) -> list[tuple[TcpStream, Requests]]:
-        """Let the C extension serve the requests that it can, and return the readable connections that are left for
-        Python."""
+        """Return the readable connections that Python code must serve.
+
+        The fast path in the C extension, if enabled, first serves the requests that it can.
+        """
         streams, slices, monotonic = self._streams, self._slices, self._clock.monotonic
         if self._fast_path is None or not streams.known or not slices.has_budget:
             return streams.ready()
@@ -111,9 +112,9 @@ class SharedReader:
         return ready
 
     def _serve(self, ready: list[tuple[TcpStream, Requests]]) -> None:
-        """Remove connections from the list `ready` and handle one read from each.
+        """Read once from each connection in `ready`, handle its requests, and remove it from the list.
 
-        Stops early if the time budget for this event loop iteration runs out.
+        Stops early once the server has spent too long on clients without letting other tasks run.
         """
         slices, monotonic = self._slices, self._clock.monotonic
         is_taken = False

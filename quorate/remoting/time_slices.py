@@ -1,10 +1,10 @@
-"""Limits the time that a server spends on client requests in one event loop iteration, so other tasks are not starved.
+"""Limits how long a server handles client requests without a break, so that its other tasks are not starved.
 
-The loop runs every ready task before it polls sockets and timers again. A thousand simultaneous expensive requests,
-such as pulls, would take a second. The broker would send no Raft heartbeats during that time.
+The event loop runs every ready task before it polls sockets and timers again. Without a limit, a thousand simultaneous
+pull requests would occupy it for a second, during which the broker would send no Raft heartbeats.
 
-Client work therefore has a time budget, called a time slice. Once it is used up, clients with expensive requests are
-queued, and a few of them are resumed in each iteration.
+Client work therefore has a time budget, called a time slice. Once the slice is used up, clients with expensive requests
+(pulls) are queued. A few of them are resumed in each event loop iteration.
 """
 
 from __future__ import annotations
@@ -37,22 +37,21 @@ class TimeSlices:
         self._has_waiters = trio.Event()
 
     def begin(self, now: float) -> None:
-        """Record that the server starts handling a client's requests at the monotonic time `now`.
+        """Note that the server starts handling a client's requests. `now` is the monotonic time.
 
-        The time budget is renewed if the event loop has meanwhile spent long enough idle or on other tasks.
+        A new time slice begins if, since the last one began, the event loop has been idle or run other tasks for long
+        enough.
         """
         if now - self._since - self.spent > RESET_AFTER_S:
             self._since, self.spent = now, 0.0
 
     @property
     def has_budget(self) -> bool:
-        """Whether an expensive request (a pull) can be served now: time is left in the budget, and no client is
-        queued."""
+        """Whether a pull request may be served now: the time slice is not used up, and no other client is waiting."""
         return self.spent < SOFT_LIMIT_S and not self._waiting
 
     async def wait(self) -> None:
-        """Queue the calling client's task until `run` resumes it, at least one event loop iteration later.
-        Cancel-safe."""
+        """Wait until it is this client's turn to be served, at least one event loop iteration from now. Cancel-safe."""
         self._has_waiters.set()
         await self._waiting.park()
 
@@ -61,7 +60,7 @@ class TimeSlices:
         self.spent = 0.0
 
     async def run(self) -> None:
-        """Resume waiting clients in FIFO order, until cancelled."""
+        """Resume the tasks blocked in `wait` in FIFO order, a few per event loop iteration, until cancelled."""
         while True:
             await self._has_waiters.wait()
             self._has_waiters = trio.Event()

@@ -34,9 +34,9 @@ class RealClock:
     __slots__ = ("monotonic",)
 
     def __init__(self, monotonic: Callable[[], float] = trio.current_time) -> None:
-        """Create a clock that reads trio's time by calling `monotonic`.
+        """Create a clock. `monotonic` is a function that returns trio's current time.
 
-        If trio was started with the `PlainTime` clock, pass `PlainTime.current_time`, which is faster than the default.
+        If trio runs with the `PlainTime` clock, pass the faster `PlainTime.current_time`.
         """
         # Bound once, so that hot paths call it without another Python frame in between.
         self.monotonic = monotonic

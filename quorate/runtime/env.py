@@ -83,8 +83,8 @@ class File(Protocol):
     def pread_parts(self, parts: Sequence[tuple[int, int]], base: int, nbytes: int) -> bytes:
         """Read many small ranges of the file with few system calls, and return them concatenated.
 
-        `parts` lists the ranges as (offset, size). Each range starts at file position `offset - base`. `nbytes` is the
-        sum of the sizes.
+        `parts` lists the ranges as (log position, size), and `base` is the position at which this file starts. `nbytes`
+        is the sum of the sizes.
         """
 
     def pwrite(self, data: Buffer, offset: int) -> None:
@@ -143,7 +143,7 @@ class Files(Protocol):
     """A file system. Paths are plain strings."""
 
     def open(self, path: str, *, create: bool = False) -> File:
-        """Open a file for reading and writing. Raises FileNotFoundError unless `create` is set."""
+        """Open a file for reading and writing. A missing file raises FileNotFoundError, unless `create` is set."""
 
     def exists(self, path: str) -> bool: ...
 
@@ -181,12 +181,12 @@ class WriteMarker(Protocol):
     """
 
     def read(self) -> bytes:
-        """Return the last record written, padded with zeros, or b"" if no record is available."""
+        """Return the bytes last passed to `write`, padded with zeros, or b"" if they are unavailable."""
 
     def write(self, record: bytes) -> None:
-        """Replace the stored record with `record`, which has at most 64 bytes. No sync is needed.
+        """Store `record`, at most 64 bytes, as the marker's new content. No sync is needed.
 
-        If the process is killed during the call, the record may be only partly written.
+        If the process is killed during the call, `record` may be only partly written.
         """
 
     def close(self) -> None: ...

@@ -25,7 +25,7 @@ this process, so `kill -9` loses exactly what a power failure could.
 - Open files are held in memory in full, so keep log segments small.
 
 **Evidence.** The first time a fault triggers after a plan change, a JSON line with the directory, the fault's name and
-the pid is appended to `PLAN.effects`. Until that line appears, the fault has had no effect.
+the pid is appended to `<path>.effects`. Until that line appears, the fault has had no effect.
 
 Delays block the caller as they would on a real machine: a slow or stalled write blocks the event loop, and a slow or
 stalled sync blocks its worker thread.
@@ -166,8 +166,7 @@ class _Control:
         self.plan = parse_plan(data, self._path)
 
     def record_effect(self, folder: str, fault: str) -> None:
-        """Record that `fault` has triggered in `folder`, by appending a line to the file `PLAN.effects` for tests to
-        read."""
+        """Record that `fault` has triggered in `folder`. Tests read these records from `<fault plan path>.effects`."""
         line = json.dumps({"folder": folder, "fault": fault, "pid": os.getpid()}) + "\n"
         descriptor = os.open(self._path + EFFECTS_SUFFIX, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o644)
         try:
@@ -178,8 +177,7 @@ class _Control:
     def poll(self) -> None:
         """Reload the fault plan if its file has changed.
 
-        If the plan cannot be read, the file operation that called this fails, because a test must not continue without
-        its faults.
+        Raises PlanError if the plan cannot be read, so that a test does not silently continue without faults.
         """
         now = time.monotonic()
         if now < self._next_poll:
@@ -304,7 +302,7 @@ class _Directory:
         return True
 
     def mark_readable(self, file: RealFile, offset: int, nbytes: int) -> None:
-        """Make an overwritten range readable again, as a drive does by remapping bad sectors."""
+        """Clear any injected read errors from a range that was overwritten, like a drive that remaps bad sectors."""
         ranges = self._unreadable.get(file.identity()) if self._unreadable else None
         if ranges is not None:
             stop = offset + nbytes
@@ -338,10 +336,11 @@ class _Directory:
         return min(self._free if self._free is not None else free, faults.total_bytes), faults.total_bytes
 
     def page_written_back(self, start: int, end: int) -> tuple[int, int] | None:
-        """Decide whether part of a write reaches the disk before any sync, as with the kernel's background writeback.
+        """Simulate background writeback: choose a part of the written range `start` to `end` to reach the disk
+        unsynced.
 
-        The write covers the bytes from `start` to `end`. Return a random (start, end) range of it that lies within one
-        page, or None. The fault plan sets the probability.
+        Returns the (start, end) of that part, which lies within one random page, or None for no writeback. The fault
+        plan sets the probability.
         """
         probability = self._faults.early_write_back
         if not probability or self._chance.random() >= probability:
@@ -358,7 +357,7 @@ class _Directory:
     def forget_dead_process(self) -> None:
         """Delete the files that an earlier process created but never synced, as a power failure would.
 
-        Called once this process has locked the directory.
+        The caller must hold the directory's lock.
         """
         if self.loses_unsynced and not self._is_clean:
             self._is_clean = True
@@ -417,8 +416,10 @@ class _Inode:
         return bool(self._dirty) or self._shrunk_to is not None or size != real_size
 
     def written(self, start: int, end: int) -> None:
-        """Mark a byte range as written but not synced. The fault plan may have one of its pages copied to disk right
-        away."""
+        """Mark a byte range as written but not synced.
+
+        With the `early_write_back` fault, one page of the range may be copied to disk immediately.
+        """
         with self._lock:
             if self._dirty and self._dirty[-1][0] <= start <= self._dirty[-1][1]:
                 self._dirty[-1] = (self._dirty[-1][0], max(end, self._dirty[-1][1]))
@@ -555,7 +556,7 @@ class FaultyFile(RealFile):
             self._inode.truncate(nbytes)
 
     def identity(self) -> FileIdentity:
-        """Return the identity of the file on disk, rather than of the in-memory copy that holds its unsynced writes."""
+        """Return the (device, inode number, generation) of the file on disk, even if I/O goes to an in-memory copy."""
         return super().identity() if self._inode is None else self._inode.identity
 
     def is_at(self, path: str) -> bool:
@@ -725,7 +726,10 @@ class FaultyFiles(RealFiles):
             self._move_below(folder, path, None)
 
     def _move_below(self, folder: _Directory, old: str, new: str | None) -> None:
-        """Update the tracked paths after directory `old` was renamed to `new`, or removed if `new` is None."""
+        """Update the in-memory state of the files under directory `old`, after the directory was renamed to `new`.
+
+        If `new` is None, the directory was removed.
+        """
         with folder.names_lock:
             for known in [known for known in folder.names if known.startswith(f"{old}/")]:
                 inode = folder.names.pop(known)
@@ -753,7 +757,7 @@ class FaultyFiles(RealFiles):
         super().sync_dir(path)
 
     def _settle(self, folder: _Directory, path: str) -> None:
-        """Apply the pending creation, rename or removal of one path to the disk."""
+        """Perform on the real disk the creation, rename or removal of `path` that so far exists only in memory."""
         folder.pending.discard(path)
         inode = folder.names[path]
         if inode is None:

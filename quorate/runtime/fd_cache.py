@@ -139,9 +139,9 @@ class SharingFile:
 
     @contextmanager
     def _borrowed(self) -> Iterator[File]:
-        """Provide the open file for a `with` block, without changing the descriptor cache.
+        """Yield the underlying open file, without changing the descriptor cache.
 
-        If the file is not cached, it is opened for the block and closed afterwards.
+        If the file is not cached, it is opened now and closed when the `with` block ends.
         """
         file = self._open.peek(self)
         if file is not None:
@@ -206,7 +206,7 @@ class SharingFile:
             return False
 
     def advise(self, kind: str, offset: int = 0, nbytes: int = 0) -> None:
-        """Give the kernel an access hint. A missing file is ignored here, because the next read reports it."""
+        """Tell the kernel how the file will be accessed. Does nothing if the file was removed or replaced."""
         with suppress(FileNotFoundError, Replaced):
             self._file().advise(kind, offset, nbytes)
 
@@ -215,7 +215,7 @@ class SharingFile:
         return False
 
     def unlock_pages(self) -> None:
-        """Do nothing, because this file never locks pages."""
+        """Do nothing, because this class never locks a file's pages in memory."""
 
     def release_descriptor(self) -> None:
         """Give up the cached descriptor. The file is reopened at its next use."""
@@ -231,8 +231,10 @@ _VIEWED: Final = (RealFile, SharingFile)
 
 
 def view_of(file: File) -> memoryview | None:
-    """Return a memory map of `file`, or None if it cannot be mapped. Pass it only to system calls (see
-    `RealFile.view`)."""
+    """Return a memory map of `file`, or None if it cannot be mapped.
+
+    Pass the map only to system calls. Reading it from Python would kill the process if a page is unreadable.
+    """
     return file.view() if isinstance(file, _VIEWED) else None
 
 
@@ -255,7 +257,7 @@ class SharingFiles:
         self.lock = files.lock
 
     def open(self, path: str, *, create: bool = False) -> File:
-        """Open a file for reading and writing. Raises FileNotFoundError unless `create` is set."""
+        """Open a file for reading and writing. A missing file raises FileNotFoundError, unless `create` is set."""
         return self.share(path, self._open.open(lambda: self._files.open(path, create=create)))
 
     def share(self, path: str, file: File) -> File:

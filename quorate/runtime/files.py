@@ -80,8 +80,8 @@ def identity_of(descriptor: int) -> FileIdentity:
 def data_extents(descriptor: int, offset: int = 0) -> list[tuple[int, int]]:
     """Return the (start, end) ranges of written data at or after `offset`, skipping holes and preallocated space.
 
-    All ranges are collected before any is returned. Once the caller starts reading the file, readahead can make the
-    kernel report unwritten space as data.
+    This is deliberately not a generator. If the caller read the file between ranges, readahead could make the kernel
+    report unwritten space as data.
     """
     end = os.fstat(descriptor).st_size
     found: list[tuple[int, int]] = []
@@ -100,9 +100,9 @@ def data_extents(descriptor: int, offset: int = 0) -> list[tuple[int, int]]:
 
 
 def join_parts(file: File, parts: Sequence[tuple[int, int]], base: int) -> bytes:
-    """Read the (offset, size) ranges in `parts` with one `pread` each, and concatenate them.
+    """Read several ranges of `file`, with one `pread` each, and return them concatenated.
 
-    Each range starts at file position `offset - base`.
+    `parts` lists the ranges as (log position, size), and `base` is the position at which the file starts.
     """
     return b"".join([file.pread(size, offset - base) for offset, size in parts])
 
@@ -196,8 +196,10 @@ class RealFile:
         return b"".join(parts)
 
     def pread_nowait(self, nbytes: int, offset: int) -> bytes | None:
-        """Read from the page cache only, or return None if that would block. Without RWF_NOWAIT support, read
-        normally."""
+        """Read from the page cache only. Return None if the read would have to wait for the disk.
+
+        On systems without RWF_NOWAIT, this is an ordinary blocking read.
+        """
         if self._nowait_flag is None:
             return self.pread(nbytes, offset)
         buffer = bytearray(nbytes)
@@ -221,9 +223,10 @@ class RealFile:
         return await trio.to_thread.run_sync(self.pread, nbytes, offset, limiter=self._readers)
 
     def pread_parts(self, parts: Sequence[tuple[int, int]], base: int, nbytes: int) -> bytes:
-        """Read the (offset, size) ranges in `parts` and concatenate them. Each starts at file position `offset - base`.
+        """Read several ranges of the file, and return them concatenated.
 
-        `nbytes` is the sum of the sizes. This may memory-map the file, so the file's length must not change afterwards.
+        `parts` lists the ranges as (log position, size), and `base` is the position at which this file starts. `nbytes`
+        is the sum of the sizes. This may memory-map the file, so the file's length must not change afterwards.
         """
         if len(parts) > _PARTS_WORTH_A_MAP:
             view = self.view()
@@ -318,7 +321,7 @@ class RealFile:
         return os.path.samestat(there, os.fstat(self._descriptor))
 
     def identity(self) -> FileIdentity:
-        """Return the file's device, inode number and generation."""
+        """Return the file's (device, inode number, generation). The generation tells reused inode numbers apart."""
         return identity_of(self._descriptor)
 
     def advise(self, kind: str, offset: int = 0, nbytes: int = 0) -> None:
@@ -389,7 +392,7 @@ class RealFiles:
         self._gatherer = _Gatherer()
 
     def open(self, path: str, *, create: bool = False) -> File:
-        """Open a file for reading and writing. Raises FileNotFoundError unless `create` is set."""
+        """Open a file for reading and writing. A missing file raises FileNotFoundError, unless `create` is set."""
         flags = os.O_RDWR | os.O_CLOEXEC | (os.O_CREAT if create else 0)
         return RealFile(path, os.open(path, flags, 0o644), self._sync_limiter, self._readers, self._gatherer)
 

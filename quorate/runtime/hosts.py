@@ -9,7 +9,7 @@ _NAME_OR_IPV4 = re.compile(r"[\w.-]+")
 
 
 def is_host(text: str) -> bool:
-    """Return whether `text` has the syntax of a single host name or IP address, unlike a list or a part of a URL."""
+    """Return whether `text` is a syntactically valid host name or IP address."""
     if _NAME_OR_IPV4.fullmatch(text):
         return True
     try:

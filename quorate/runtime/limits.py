@@ -51,7 +51,7 @@ def warn_if_few_open_files(log: Logger) -> None:
 
 
 def clients_max() -> int:
-    """Return the maximum number of client connections that leaves enough descriptors for everything else."""
+    """Return how many client connections fit in the open file limit, after a reserve for data files and peers."""
     allowed = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
     if allowed == resource.RLIM_INFINITY:
         return OPEN_FILES_TARGET
@@ -137,7 +137,7 @@ def freeze_gc() -> None:
 def can_lock_memory(nbytes: int) -> bool:
     """Raise the limit on locked memory, and return whether this process may now lock `nbytes` (mlock).
 
-    Returns True if that cannot be determined.
+    Returns True without checking on systems that lack `mlock2`.
     """
     hard = resource.getrlimit(resource.RLIMIT_MEMLOCK)[1]
     resource.setrlimit(resource.RLIMIT_MEMLOCK, (hard, hard))
@@ -170,9 +170,8 @@ def limit_data_of(pid: int, allowed: int) -> int:
 def usable_memory_bytes(groups: str = "/sys/fs/cgroup", membership: str = "/proc/self/cgroup") -> int:
     """Return the memory available to this process, including page cache.
 
-    This is the lowest of the machine's physical memory and the limits of the process's cgroup and its ancestors.
-    `groups` is the mount point of the cgroup file system, and `membership` is the file that lists this process's
-    cgroups.
+    This is the machine's physical memory, capped by the limits of the process's cgroup and all parent cgroups. `groups`
+    is the mount point of the cgroup file system, and `membership` is the file that lists this process's cgroups.
     """
     found = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
     lines = [line.split(":", 2) for line in _read_or_empty(Path(membership)).splitlines()]

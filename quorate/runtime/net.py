@@ -59,7 +59,7 @@ _wait_writable = trio.lowlevel.wait_writable
 class Watcher(Protocol):
     """The interface of an object that polls many streams for readability. `ReadableStreams` implements it.
 
-    A `TcpStream` needs it to unregister itself before it closes.
+    A `TcpStream` calls its watcher's `remove` method before closing.
     """
 
     known: dict[int, Any]
@@ -113,7 +113,10 @@ class TcpStream:
             raise trio.BrokenResourceError(f"{_text(self._peer)}: {error.strerror}") from error
 
     def send_by(self, send: SendItems, items: list[Any]) -> int:
-        """Call the non-blocking function `send(descriptor, items)` on this socket. Return the number of bytes sent."""
+        """Send `items` by calling the non-blocking function `send` with this socket's descriptor and `items`.
+
+        Returns the number of bytes sent.
+        """
         try:
             return send(self._socket.fileno(), items)
         except OSError as error:
@@ -297,9 +300,9 @@ class TcpStream:
 
 
 def send_by(stream: Stream, send: SendItems, items: list[Any]) -> int:
-    """Call `send(descriptor, items)` on the socket of a TCP stream, and return the number of bytes sent.
+    """Send `items` by calling the non-blocking function `send` with the stream's descriptor and `items`.
 
-    For any other kind of stream, send nothing and return 0.
+    Returns the number of bytes sent. If `stream` is not a `TcpStream`, nothing is sent and the result is 0.
     """
     return stream.send_by(send, items) if isinstance(stream, TcpStream) else 0
 
@@ -362,11 +365,11 @@ class TcpListener:
     async def accept(self) -> Stream:
         """Return the next incoming connection. Cancel-safe. Raises trio.ClosedResourceError after `aclose`.
 
-        While more connections are waiting, this yields to other tasks only once every `_ACCEPTED_AT_ONCE` calls.
-        Yielding on every call would make a burst of a thousand clients wait for seconds.
+        During a burst of connections, only an occasional call yields to other tasks. Yielding on every call would make
+        a thousand clients wait for seconds.
 
-        Connections that closed before they were accepted are skipped. After other errors, such as running out of
-        descriptors or memory, this logs once and keeps retrying.
+        Connections that closed before they were accepted are skipped. Other errors, such as running out of descriptors
+        or memory, are logged once and retried.
         """
         self._accepted += 1
         if self._accepted % _ACCEPTED_AT_ONCE:

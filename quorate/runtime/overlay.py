@@ -122,7 +122,7 @@ class OverlayFile:
         return False
 
     def unlock_pages(self) -> None:
-        """Do nothing, because this file never locks pages."""
+        """Do nothing, because this class never locks a file's pages in memory."""
 
     def close(self) -> None:
         """Do nothing, so that the modified pages are still there when the file is opened again."""
@@ -209,8 +209,7 @@ class OverlayFiles:
         return self._below.free_space(path)
 
     def lock(self, path: str) -> AbstractContextManager[None]:
-        """Take the lock on the underlying file system, so that no other process modifies the files while they are
-        read."""
+        """Lock `path` for real, not just in the overlay, so that no other process modifies the files being read."""
         return self._below.lock(path)
 
     def close(self) -> None:

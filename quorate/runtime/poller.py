@@ -1,11 +1,11 @@
 """Polls all of a node's busy sockets from one task, to avoid a trio event loop iteration per read.
 
-Replicating one message takes three socket reads: the client's request, the append on a follower, and the follower's
-acknowledgement. To make these reads cheap, one task polls the sockets of clients and Raft peers together, and runs
-their read callbacks.
+Socket reads must be cheap, because each replicated message takes three: the leader reads the client's request, a
+follower reads the append, and the leader reads the follower's acknowledgement.
 
-That task keeps polling while trio has nothing else to do. It yields as soon as another task is runnable, a timer is
-due, or one of trio's own descriptors is ready. See docs/decisions/0014-single-poller-task.md.
+The polling task watches the sockets of both clients and Raft peers, and runs their read callbacks. It yields as soon as
+another task is runnable, a timer is due, or one of trio's own descriptors is ready. See
+docs/decisions/0014-single-poller-task.md.
 """
 
 from __future__ import annotations
@@ -101,7 +101,7 @@ class _Poller:
                 self._call_readers()
 
     def _call_readers(self) -> None:
-        """Poll the sockets and run their read callbacks, until trio has other work or `TIME_SLICE_S` has passed."""
+        """Poll the sockets and run their read callbacks, for up to 10 ms or until trio has other work."""
         loop, readers, poll, now = self._loop, self._readers, self._all_descriptors.poll, PlainTime.current_time
         until = now() + TIME_SLICE_S
         readable = poll(0)
@@ -131,8 +131,8 @@ _current_poller = trio.lowlevel.RunVar[_Poller | None]("poller", None)
 def start_poller(on_round: Callable[[], None]) -> bool:
     """Start the task that polls all sockets of this event loop. trio must be running with the `PlainTime` clock.
 
-    The task calls `on_round` before each further round of reads, so that a watchdog can tell that it is making
-    progress.
+    The task may poll many times without yielding. It calls `on_round` between batches of reads, so that a watchdog does
+    not mistake this for a stall.
 
     Returns False if the task cannot be started: on macOS, or if this version of trio has different internals.
     `read_while` then falls back to waiting on each socket separately.
@@ -151,8 +151,8 @@ def start_poller(on_round: Callable[[], None]) -> bool:
 async def read_while(descriptor: int, read: Read) -> None:
     """Call `read` whenever the descriptor is readable, until `read` returns False or `notify_closing` is called.
 
-    `read` may run in the shared polling task instead of the calling task, but its exceptions are still raised here. It
-    is never called after this call has been cancelled.
+    `read` may run in the task that polls all sockets, but its exceptions are still raised in the calling task. Once the
+    calling task is cancelled, `read` is not called again.
     """
     poller = _current_poller.get()
     if poller is not None:

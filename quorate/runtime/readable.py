@@ -57,7 +57,9 @@ class ReadableStreams(Generic[T]):
             self.known.pop(stream.descriptor, None)
 
     def ready(self) -> list[tuple[TcpStream, T]]:
-        """Return some of the streams that have data, have ended or have failed, as the (stream, owner) pairs given to
-        `add`."""
+        """Return a (stream, owner) pair for each stream that has data, has ended or has failed.
+
+        `owner` is the object that was passed to `add`. The list's length is capped, so a later call may return more.
+        """
         watched = self._watched
         return [watched[descriptor] for descriptor, _ in self._epoll.poll(0, _AT_ONCE)]

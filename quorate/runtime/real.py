@@ -96,8 +96,8 @@ def real_env(
 ) -> Env:
     """Create the `Env` of a real node, as opposed to a simulated one.
 
-    Create one per trio event loop, because all its TCP streams share a receive buffer. `monotonic` is the function that
-    reads trio's time. Raises OSError if `QUORATE_FAULTS` names a fault injection file that cannot be used.
+    Each trio event loop needs its own `Env`, because the TCP streams of an `Env` share a receive buffer. `monotonic`
+    returns trio's current time. Raises OSError if `QUORATE_FAULTS` names a fault injection file that cannot be used.
     """
     files, boot_id, clock = RealFiles(), None, RealClock(monotonic)
     if (plan := fault_plan()) is not None:

@@ -1,4 +1,8 @@
-"""Lets unmodified client programs run in the simulator: a client created without an `Env` uses `simulated_env`."""
+"""Lets unmodified client programs run in the simulator.
+
+The simulator puts its `Env` (clock, network and so on) in the context variable `simulated_env`. Clients use that `Env`
+unless they are given another.
+"""
 
 from __future__ import annotations
 

@@ -1,14 +1,13 @@
-"""Write markers: small records in shared memory with which a node detects that its data directory lost writes.
+"""Write markers, with which a restarted node detects that its data directory has lost writes.
 
-Each data directory has a marker file in /dev/shm, which survives a process restart but not a reboot. The file's name is
-derived from the node's identity and the directory's path. The marker therefore still applies if the directory is
-replaced by a copy.
+A marker is a small file in /dev/shm that records how far the node has written. It survives a process restart, but not a
+reboot, and a container may lose it at each restart. The file is named after the node and the directory's path, so it
+still applies if the directory is replaced by a copy.
 
-The file holds the record and the directory's path, and is locked while in use. Opening a marker also cleans up: it
-removes unlocked marker files whose directory no longer exists.
+The file also holds the directory's path, and is locked while in use. Opening a marker deletes any unlocked markers
+whose directory no longer exists.
 
-No record is kept if /dev/shm is not a tmpfs, or if the data directory is on that same file system. A container may lose
-/dev/shm at each restart.
+No marker is kept if /dev/shm is not a tmpfs, or if the data directory is on that same file system.
 """
 
 from __future__ import annotations
@@ -58,11 +57,11 @@ class MemoryWriteMarker:
         self._map = mmap.mmap(self._descriptor, RECORD_BYTES_MAX)
 
     def read(self) -> bytes:
-        """Return the record, padded with zeros, or b"" if shared memory is unavailable."""
+        """Return the marker's content, padded with zeros, or b"" if shared memory is unavailable."""
         return self._map[:] if self._map is not None else b""
 
     def write(self, record: bytes) -> None:
-        """Overwrite the start of the stored record with `record`."""
+        """Write `record` at the start of the marker file. Does nothing if shared memory is unavailable."""
         if self._map is not None:
             self._map[: len(record)] = record
 
@@ -82,7 +81,7 @@ class MemoryWriteMarker:
 
 
 def marker_path(folder: str, owner: str) -> str:
-    """Return the path in /dev/shm of the marker file for the data directory `folder`. `owner` identifies the node."""
+    """Return the path in /dev/shm of the write marker that the node `owner` keeps for its data directory `folder`."""
     digest = hashlib.sha256(os.fsencode(os.path.realpath(folder))).hexdigest()
     return f"{MEMORY_FOLDER}/{_PREFIX}{owner}-{digest[:16]}"
 

@@ -58,7 +58,7 @@ class Namespace:
                 raise
 
     def enter(self) -> None:
-        """Move this thread into the namespace. Sockets and child processes that the thread then creates belong to it.
+        """Move this thread into the namespace, so that its new sockets and child processes are created there.
 
         Call this only inside `with returning():`, which moves the thread back afterwards.
         """
@@ -106,7 +106,7 @@ def unavailable_reason() -> str | None:
 
 @contextmanager
 def returning() -> Iterator[None]:
-    """Restore this thread's current network namespace when the block ends. Raises OSError."""
+    """When the `with` block ends, move this thread back to the network namespace it started in. Raises OSError."""
     before = os.open(_OWN_NAMESPACE, os.O_RDONLY)
     try:
         yield

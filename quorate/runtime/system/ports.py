@@ -24,7 +24,7 @@ class NoFreePorts(OSError):
 
 @frozen
 class PortRange:
-    """A reserved range of `PORTS` loopback ports, starting at `first`. `take_ports` gives it to no other caller.
+    """A range of 100 loopback ports, starting at `first`, that `take_ports` has reserved for one cluster.
 
     As a context manager it yields `first`, and releases the range on exit.
     """

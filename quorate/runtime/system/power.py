@@ -61,7 +61,7 @@ def cut_power(pid: int, folder: str) -> None:
 
 
 def is_mounted(image: str) -> bool:
-    """Return whether `image` is still attached to a loop device. An image must not be mounted twice."""
+    """Return whether the disk image `image` is still mounted, that is, attached to a loop device."""
     for device in Path("/sys/block").glob("loop*/loop/backing_file"):
         try:
             if device.read_text().strip() == image:

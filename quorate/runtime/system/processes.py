@@ -196,7 +196,7 @@ class Daemon:
             self._write(text)
 
     def report(self, document: dict[str, Any]) -> None:
-        """Send the background process's result, a JSON document, to the foreground process. Later calls are ignored."""
+        """Send the daemon's JSON result to the foreground process that forked it. Only the first call has an effect."""
         if self._done:
             return
         self._done = True
@@ -279,7 +279,7 @@ def listening_process(port: int) -> ProcessId | None:
 
 
 def connected_process(port: int) -> ProcessId | None:
-    """Return the process that has a connection from this local TCP port, or None if /proc shows none."""
+    """Return the process that owns a TCP connection whose local port is `port`, or None if /proc shows none."""
     return _socket_holder(port, lambda state: state != _LISTENING)
 
 
@@ -329,7 +329,7 @@ def _open_files(folder: Path) -> Iterator[str]:
 
 @define
 class Child:
-    """A child process of the supervisor, with the pipe on which it reports events."""
+    """A child process started by `spawn`, with the pipe on which it reports events to this process."""
 
     popen: subprocess.Popen[bytes]
     id: ProcessId
@@ -380,8 +380,8 @@ def spawn(
     its output is appended to `stderr_path`. `environment` holds additional environment variables.
 
     The child gets its own process group. Ctrl-C therefore does not reach it, and the caller controls the shutdown
-    order. The fork happens on the calling thread, because Linux sends the parent-death signal when the forking thread
-    exits.
+    order. Call this from a long-lived thread: a child that uses `die_with_parent` is killed when the thread that
+    started it exits.
 
     If PYTHONDONTWRITEBYTECODE is set, the child caches its bytecode in the directory `bytecode`. Without a cache,
     compiling takes half of a node's startup time.

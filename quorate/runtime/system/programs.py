@@ -102,14 +102,12 @@ Result = TypeVar("Result")
 
 
 def parallel_map(work: Callable[[Item], Result], items: Iterable[Item], jobs: int) -> Iterator[Result]:
-    """Apply `work` to each item in `jobs` processes, and yield the results in order. If `jobs` is 1, run in this
-    process."""
+    """Like `map(work, items)`, but run in a pool of `jobs` processes. If `jobs` is 1, run in this process."""
     return map(work, items) if jobs == 1 else map_in_processes(work, items, jobs)
 
 
 def map_in_processes(work: Callable[[Item], Result], items: Iterable[Item], count: int) -> Iterator[Result]:
-    """Apply `work` to each item in `count` new processes, each with its own hash seed, and yield the results in
-    order."""
+    """Like `map(work, items)`, but run in a pool of `count` new processes, each with its own hash seed."""
     with multiprocessing.get_context("spawn").Pool(count, _init_worker, (os.getpid(),)) as pool:
         yield from pool.imap(work, items, chunksize=1)
 
@@ -124,9 +122,9 @@ R = TypeVar("R")
 
 
 def run_in_trio_thread(function: Callable[[], Awaitable[R]]) -> R:
-    """Run the async `function` under trio in a new thread, block until it finishes, and return or raise its outcome.
+    """Run the async `function` under trio in a new thread, block until it finishes, and return its result.
 
-    This works whichever event loop the calling thread runs.
+    Exceptions are re-raised. The calling thread may itself be running an event loop, such as trio's or asyncio's.
     """
     results: list[R] = []
     errors: list[BaseException] = []

@@ -47,7 +47,7 @@ class NotStarted(Exception):
 
 @frozen
 class SharedCluster:
-    """One process's handle on the shared cluster. The cluster keeps running while any handle is held."""
+    """A handle on a test cluster that several processes share. The cluster runs until all handles are released."""
 
     namesrv: str
     data: str
@@ -92,7 +92,10 @@ def unused_name(about: str) -> str:
 
 
 def _hold(lock: str) -> IO[bytes] | None:
-    """Take a shared lock on the cluster's lock file. Return None if the cluster is stopping or has stopped."""
+    """Open the cluster's lock file, take a shared lock on it, and return the open file.
+
+    Returns None if the cluster is stopping or has stopped.
+    """
     try:
         file = open(lock, "rb")  # noqa: SIM115 - open for as long as the cluster is used
     except FileNotFoundError:

@@ -22,7 +22,7 @@ def ending_signals() -> tuple[signal.Signals, ...]:
     """Return the signals on which a command must stop its child processes and exit.
 
     These are SIGTERM, SIGINT and SIGHUP. SIGHUP is left out if it is currently ignored, as under `nohup`. SIGINT is
-    included even if it is ignored, which is how shells start background commands.
+    always included, although shells start background commands with SIGINT ignored.
     """
     return SIGNALS if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN else (*SIGNALS, signal.SIGHUP)
 
@@ -82,8 +82,8 @@ def _restore_handlers() -> None:
 def _before_fork() -> None:
     """Block SIGTERM and SIGINT while this thread forks.
 
-    Otherwise a signal could reach the child before the child has restored its original handlers, and Python would drop
-    that signal.
+    The child first has to remove the signal handlers that this module installed. Python would drop a signal that
+    arrived before then.
     """
     if _stops:
         _masks[threading.get_ident()] = signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)

@@ -102,8 +102,10 @@ class LineSplitter:
         self._decoder: codecs.IncrementalDecoder | None = None
 
     def feed(self, data: bytes) -> Iterator[bytes]:
-        """Yield the lines that `data` completes. Raises ValueError for invalid text, or UTF-16 without a byte order
-        mark."""
+        """Add `data` to the input, and yield the lines that are now complete.
+
+        Raises ValueError if the input cannot be decoded, or is UTF-16 without a byte order mark.
+        """
         if not self._is_begun:
             data, self._rest = self._rest + data, b""
             if b"\n" not in data and len(data) <= self._line_bytes_max:
@@ -113,7 +115,7 @@ class LineSplitter:
         yield from self._split(data)
 
     def end(self) -> Iterator[bytes]:
-        """Yield the final line if it has no line ending. Raises ValueError like `feed`."""
+        """At the end of the input, yield any last line that has no line ending. Raises ValueError for invalid text."""
         if not self._is_begun:
             data, self._rest = self._rest, b""
             self._begin(data)
