@@ -142,9 +142,9 @@ class _Tally:
         return f"{before}{met} of {len(self.reached)} states" if self.reached else ""
 
     def audited(self, again: Sequence[str]) -> None:
-        """Record and print the seeds whose second run differed from their first, which shows nondeterminism.
+        """Record and print the seeds that are nondeterministic: their second run differed from their first.
 
-        `again` holds a hash of each second run's event trace, in the order of the seeds in `self.to_audit`.
+        `again` holds one hash per seed in `self.to_audit`: the hash of the second run's event trace.
         """
         pairs = zip(self.to_audit.items(), again, strict=True)
         self.unstable = [seed for (seed, first), second in pairs if first != second]

@@ -133,7 +133,7 @@ class Misdated(Event, tag="misdated", frozen=True):
 
 
 class Stored(Event, tag="stored", frozen=True):
-    """Event: the scan of a topic at the end of the run has found a message."""
+    """Event: a message was found in a topic. Each topic is read in full at the end of a run."""
 
     message: int
     topic: str
@@ -142,9 +142,9 @@ class Stored(Event, tag="stored", frozen=True):
 
 
 class ReadToTheEnd(Event, tag="read to the end", frozen=True):
-    """Event: the scan of a topic at the end of the run is complete.
+    """Event: a topic has been read in full at the end of a run.
 
-    A `Stored` event has been recorded for every message in the topic.
+    Every message in the topic now has a `Stored` event.
     """
 
     topic: str

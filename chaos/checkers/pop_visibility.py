@@ -33,7 +33,7 @@ class PopVisibility(Checker):
     name: ClassVar[str] = "pop-visibility"
 
     def __init__(self, group: str, *, is_ordered: bool = False) -> None:
-        """All consumers of `group` must pop with the same invisible time."""
+        """Create a checker for the consumer group `group`, whose consumers must all use the same invisible time."""
         super().__init__()
         self._group = group
         self._returns_min = 0 if is_ordered else 1

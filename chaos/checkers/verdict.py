@@ -66,7 +66,7 @@ class Checker(ABC):
         """Return the verdict. Called after all faults have ended and consumers had time to receive everything."""
 
     def shortest(self, seconds: float) -> float:
-        """Return the shortest acceptable duration of a delay of `seconds`, after subtracting the clock tolerances."""
+        """Return the shortest wait that still counts as a delay of `seconds`, allowing for inaccurate clocks."""
         return seconds * (1 - self.clocks_differ) - self.early_seconds
 
     def verdict(self, sentence: str, numbers: dict[str, float], *, has_evidence: bool) -> Verdict:

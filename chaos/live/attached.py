@@ -128,7 +128,10 @@ class RunningCluster(Cluster):
         return hit
 
     async def start(self, *names: str) -> None:
-        """Wait until killed nodes are ready again, restarting them if the supervisor does not. Raises ClusterError."""
+        """Wait until the named nodes are ready again after a kill. Raises ClusterError.
+
+        If `quorate up` does not restart dead nodes automatically, this method requests the restarts.
+        """
         clock = self.env.clock
         for name in names:
             before = self._hit.pop(name, None)
@@ -141,7 +144,7 @@ class RunningCluster(Cluster):
                 await clock.sleep(POLL_S)
 
     async def watch(self, history: History) -> None:
-        """Record the role and process changes of all nodes in the history, until cancelled."""
+        """Record in `history` when a node starts, exits or changes its Raft role. Runs until cancelled."""
         async with quorate.connect(self.namesrv, env=self.env) as client, trio.open_nursery() as nursery:
             for name in self.brokers():
                 nursery.start_soon(self._watch_role, client, name, history)

@@ -153,7 +153,10 @@ def run_command(
 
 
 def _validate_names(env: Env, source: str, scenario: Scenario, data_path: str | None) -> None:
-    """Raise UsageError if the scenario names something unknown, or SystemExit if no cluster runs in `data_path`."""
+    """Raise UsageError if the scenario has an invalid cluster or an unknown fault, target or workload.
+
+    Raise SystemExit if `data_path` is given but is not the data directory of a running cluster.
+    """
     try:
         config = shape_config(scenario.cluster, CHECKED_PORT_BASE)
         if data_path is not None:
@@ -238,9 +241,9 @@ def _print_result(played: Played, folder: str, *, as_json: bool) -> None:
 
 
 def _run(body: Callable[[], Awaitable[T]]) -> T:
-    """Run `body` under trio, and turn expected errors into one line and an exit code.
+    """Run `body` under trio. On an expected error, print a one-line message and raise SystemExit.
 
-    A terminating signal cancels `body`, which undoes its faults before the process exits.
+    A termination signal cancels `body`, so that it can undo the injected faults before the process exits.
     """
 
     async def until_signalled() -> T:
@@ -283,7 +286,7 @@ def _failed(reason: BaseException | None, code: int = EXIT_KIT_FAILED) -> System
 
 
 def _show(event: Event) -> None:
-    """Print a progress line if the event is the observed effect of a fault, or an important change of a node."""
+    """Print a progress line if the event reports a fault's effect, a leader change, or a node going up or down."""
     match event:
         case Evidence():
             click.echo(f"{event.at:7.2f}  {event.by}: {event.what if event.is_there else f'NO EFFECT, {event.what}'}")

@@ -19,8 +19,10 @@ class Disks:
     """Controls the disk faults of each broker's data directory."""
 
     def __init__(self, files: Files, data: str, plan: str) -> None:
-        """`data` is the cluster's data directory. `plan` is the path of the file that lists the faults for the
-        nodes."""
+        """Create the disk fault injector for the cluster whose data directory is `data`.
+
+        `plan` is the path of the file from which the nodes read their disk faults.
+        """
         self._files = files
         self._data = data
         self._plan = plan

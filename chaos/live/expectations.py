@@ -19,7 +19,10 @@ class ExpectationsMet(Checker):
     name: ClassVar[str] = "service"
 
     def __init__(self, expect: Expect, client_delay_s: float = 0.0) -> None:
-        """`client_delay_s` is added to the outage limit, to allow for clients that are slow to notice a failover."""
+        """Create a checker for the limits in `expect`.
+
+        `client_delay_s` extends the longest allowed outage, for clients that are slow to notice a failover.
+        """
         super().__init__()
         self._outage_max_s = math.inf if expect.outage_max is None else expect.outage_max.longest + client_delay_s
         self._expect = expect

@@ -1,6 +1,6 @@
-"""Checks after a run that the brokers have equal Raft logs, can look up messages by key, and leaked no files.
+"""Checks the brokers after a run: equal Raft logs, working lookups by key, and no leaked file descriptors.
 
-If the scenario sets a limit, it also checks how often a lagging broker caught up by copying whole log segments.
+A scenario can also limit how often a lagging broker may copy whole log segments to catch up.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ POLL_S: Final = 0.1
 
 @frozen
 class Known:
-    """A message that was found when its topic was scanned at the end of the run."""
+    """A stored message that every broker should be able to find by its unique key."""
 
     topic: str
     unique_key: str
@@ -53,11 +53,13 @@ def open_files(cluster: Cluster) -> dict[str, int]:
 async def compare(
     cluster: Cluster, messages: Sequence[Known], opened_before: Mapping[str, int], max_installs: int | None
 ) -> list[Verdict]:
-    """Run the final checks, after the workloads have ended and their clients have disconnected.
+    """Wait for all brokers to catch up with the leader, and then run the final checks.
 
-    `messages` are stored messages to look up by key. `opened_before` is each broker's number of open files at the start
-    of the run. `max_installs` limits how often a broker may have caught up by copying log segments. A broker that is
-    still catching up gets CATCH_UP_TIMEOUT_S seconds to finish first.
+    Call this after the workloads have ended and their clients have disconnected.
+
+    - `messages` are stored messages to look up by key.
+    - `opened_before` is each broker's number of open files at the start of the run.
+    - `max_installs` is how many times a broker is allowed to have copied whole log segments to catch up.
     """
     behind = await _wait_for_catch_up(cluster)
     if behind is not None:
@@ -126,7 +128,7 @@ def digest_of_log(files: Files, folder: str, begin: int, end: int) -> str:
 
 
 async def _look_up(client: quorate.Client, addresses: Mapping[str, str], messages: Sequence[Known]) -> Verdict:
-    """Check that every broker finds a sample of the messages by their unique keys."""
+    """Take a sample of `messages`, and check that every broker can find each one by its unique key."""
     some = messages[:: len(messages) // LOOKED_UP_MAX + 1]
     numbers = {"looked_up": float(len(some) * len(addresses))}
     for name, address in addresses.items():
@@ -165,7 +167,10 @@ def _count_open(now: Mapping[str, int], before: Mapping[str, int]) -> Verdict:
 
 
 def _count_installs(statuses: Mapping[str, Mapping[str, Any]], allowed: int) -> Verdict:
-    """Check that no broker caught up by copying whole log segments more than `allowed` times."""
+    """Check that each broker needed at most `allowed` installs.
+
+    In an install, a lagging broker catches up by copying whole log segments.
+    """
     numbers = {name: float(each["counters"]["installs"]) for name, each in statuses.items()}
     name = max(numbers, key=lambda name: numbers[name])
     if numbers[name] > allowed:

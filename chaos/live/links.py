@@ -78,9 +78,9 @@ class Links(ABC):
 
     @property
     def enter_machine(self) -> Callable[[str], AbstractContextManager[None]] | None:
-        """A function for starting a node in its own network namespace, or None if nodes use the host's network.
+        """A function that maps a node's name to a context manager for entering the node's network namespace.
 
-        The function takes a node's name, and returns a context manager that enters that node's namespace.
+        Nodes are started inside that context. The value is None if nodes use the host's network.
         """
         return None
 

@@ -68,8 +68,8 @@ class Nemesis:
     async def play(self, steps: Sequence[Step], seconds: float) -> None:
         """Inject the scheduled faults in `steps`, and return when all of them have ended.
 
-        A fault is postponed while the Raft group could not survive it. It is skipped if it is still waiting `seconds`
-        after this call.
+        A fault is postponed until the Raft group can survive it. Postponed faults are dropped once this method has run
+        for `seconds`.
         """
         clock = self._cluster.env.clock
         begin = clock.monotonic()

@@ -157,9 +157,9 @@ def kinds_in(scenario: Scenario) -> list[type[Fault]]:
 
 
 def _disks_for(kinds: Sequence[type[Fault]]) -> dict[str, Any] | None:
-    """Return the disk fault settings that brokers must be started with for the fault classes `kinds`.
+    """Return the disk settings that brokers need at startup so that the faults in `kinds` can be injected later.
 
-    Return None if none of the classes injects a disk fault.
+    Return None if `kinds` has no disk fault.
     """
     wanted = [kind.disks for kind in kinds if kind.disks is not None]
     return {name: value for disks in wanted for name, value in disks.items()} if wanted else None

@@ -40,7 +40,7 @@ async def _say_nothing(near: Stream) -> None:
 
 
 class Proxies(Links):
-    """Runs the proxies of one cluster."""
+    """Injects network faults by passing a cluster's traffic through TCP proxies."""
 
     async def put_between(self, config: ClusterConfig, nursery: trio.Nursery) -> ClusterConfig:
         """Start the proxies for the cluster's first Raft group, and return `config` with addresses that use them."""

@@ -63,7 +63,7 @@ class Outcome:
 
 
 class Run:
-    """Runs one scenario on a cluster that is already ready."""
+    """Runs one scenario on a cluster that the caller has started."""
 
     def __init__(
         self,
@@ -73,7 +73,10 @@ class Run:
         history: History,
         start_java: StartJava | None = None,
     ) -> None:
-        """If `start_java` is given, it starts Apache's Java client, which then runs the "orders" workload."""
+        """Prepare a run of `scenario` on `cluster`.
+
+        Pass `start_java`, a function that starts Apache's Java client, to run the "orders" workload with that client.
+        """
         self._cluster = cluster
         self._env = cluster.env
         self._scenario = scenario
@@ -95,7 +98,7 @@ class Run:
             self._acknowledged += 1
 
     async def play(self) -> Outcome:
-        """Run all phases and return the outcome."""
+        """Start the workloads, inject the faults, let the consumers catch up, and return the checked outcome."""
         clock, phases = self._env.clock, self._scenario.phases
         opened_before = open_files(self._cluster)
         begin = clock.monotonic()

@@ -104,9 +104,9 @@ class NemesisLine(Struct, forbid_unknown_fields=True, frozen=True, kw_only=True)
 
 
 class Expect(Struct, forbid_unknown_fields=True, frozen=True, kw_only=True):
-    """The `[expect]` section: limits on a run's results.
+    """The `[expect]` section of a scenario: limits on a run's results.
 
-    A result below a minimum makes the run inconclusive, and one above a maximum fails it.
+    A run is inconclusive if it misses a `min_*` limit, and fails if it exceeds any other limit.
     """
 
     min_acknowledged: Count = 1000

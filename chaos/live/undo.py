@@ -143,7 +143,7 @@ class Undo:
 
 
 async def start_node(state: UpState, name: str) -> None:
-    """Ask the supervisor to start a node that is down, and wait until it is ready. Raises ClusterError."""
+    """Ask the `quorate up` process to start a node, and wait until the node is ready. Raises ClusterError."""
     try:
         reply = await ask_local(state.control, {"do": "restart", "node": name}, timeout_s=RESTART_WITHIN_S)
     except (OSError, ValueError) as error:

@@ -33,7 +33,7 @@ class Recovery:
 
 @define
 class _PendingRecovery:
-    """The observations so far about a recovery in progress."""
+    """The measurements so far of an outage that began with a fault on the leader."""
 
     fault: FaultBegan
     leader: str
@@ -46,7 +46,7 @@ class _PendingRecovery:
 
 
 class Recoveries:
-    """Finds the outages caused by leader faults in the events of a run."""
+    """Reads the events of a run, and finds the outage that follows each fault on the leader."""
 
     def __init__(self) -> None:
         self.found: list[Recovery] = []

@@ -36,7 +36,7 @@ class ShownFault:
 
 @define
 class Slice:
-    """The send counts and latencies of one time slice."""
+    """The counts and latencies of the sends in one short interval of a run. Each interval is a point in the charts."""
 
     at: float
     acknowledged: int = 0
@@ -95,7 +95,7 @@ class Timeline:
                 pass
 
     def finish(self) -> None:
-        """Complete the chart data at the end of the run, by ending the periods that are still in progress."""
+        """Complete the chart data. Call this after the last event of the run."""
         for node, (since, state, term) in self._now.items():
             self.nodes[node].append(StateSpan(since, max(since, self.ended), state, term))
         if self.slices:

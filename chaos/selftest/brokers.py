@@ -43,7 +43,7 @@ def retries_stored(patch: Any) -> None:
 
 
 def age_by_date(patch: Any) -> None:
-    """Injected bug: The time for which duplicate sends are detected is measured only by wall clocks, which can jump."""
+    """Injected bug: The deduplication window for sends is measured by wall clocks alone, which can jump."""
     patch.setattr(DedupWindow, "is_young", lambda self, _position, age_ms: age_ms <= self.window_ms)
 
 
@@ -126,7 +126,7 @@ def keys_not_made_again(patch: Any) -> None:
 
 
 def leads_from_the_start(patch: Any) -> None:
-    """Injected bug: A node that knows no leader yet registers itself as the leader."""
+    """Injected bug: A node that does not know the leader yet tells the name server that it is the leader."""
     broker_id = Registration._broker_id
 
     def too_early(self: Registration) -> int:

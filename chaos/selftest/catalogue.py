@@ -41,7 +41,10 @@ class Bug:
 
 @frozen(kw_only=True)
 class Found:
-    """The result of the search for one bug. `seed` is None if the bug was missed."""
+    """The result of running the simulator with one injected bug.
+
+    `seed` is the seed that exposed the bug, or None if no seed did.
+    """
 
     name: str
     engine: str
@@ -67,9 +70,9 @@ def _of_core(core: type[Raft], first: int) -> Bug:
 
 
 def _run_seed(bug: InjectedBug, seed: int, *, is_drawn: bool = False) -> str | None:
-    """Run a seed with the bug injected, and return the violation only if it is the expected one.
+    """Simulate one seed with `bug` injected. Return the violation message if it contains `bug.expected`, or else None.
 
-    With `is_drawn`, the settings come from the seed alone, instead of being tuned to expose the bug.
+    The simulation settings are tuned to expose the bug, unless `is_drawn` asks for random settings.
     """
     text = violation(bug, seed, is_drawn=is_drawn)
     return text if text is not None and bug.expected in text else None
@@ -101,7 +104,8 @@ BUGS: Final = {
 def look_for(name: str, *, is_anew: bool = False) -> Found:
     """Run seeds until one exposes the injected bug `name`. Safe to call in a worker process.
 
-    With `is_anew`, start at seed 0 and use random settings as `chaos sim` does, not those tuned for the bug.
+    By default, the first seed and the simulation settings are chosen to expose the bug quickly. With `is_anew`, the
+    search starts at seed 0 and uses random settings.
     """
     bug = BUGS[name]
     seeds = range(ANEW_SEEDS) if is_anew else range(bug.first, bug.first + NEXT_SEEDS)

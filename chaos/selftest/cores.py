@@ -199,7 +199,7 @@ class MembersThatRefuseNothing(Configuration):
 
 
 class ChangesNotRefused(Raft):
-    """Injected bug: Membership changes are accepted at any time, and several at once (raft-dev 2015)."""
+    """Injected bug: A membership change is never refused, even while another one is in progress (raft-dev 2015)."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
@@ -340,8 +340,7 @@ PLAN_OVERRIDES: dict[type[Raft], dict[str, Any]] = {
 def violation(bug: type[Raft], seed: int, *, is_drawn: bool = False) -> str | None:
     """Simulate one seed with the faulty Raft class `bug`, and return the violated invariant or None.
 
-    By default, the simulation settings are tuned to expose this bug sooner. With `is_drawn`, the seed's random settings
-    are used unchanged.
+    The simulation settings are tuned to expose the bug, unless `is_drawn` asks for random settings.
     """
     changes = {} if is_drawn else PLAN_OVERRIDES.get(bug, {})
     return run_plan(attrs.evolve(draw_plan(seed), **changes), bug).violation

@@ -102,9 +102,9 @@ def small(seed: int, **changes: Any) -> FullPlan:
 
 
 def violation(bug: InjectedBug, seed: int, *, is_drawn: bool = False) -> str | None:
-    """Run a seed with the bug injected, and return the violation, if any.
+    """Simulate one seed with `bug` injected, and return the violated invariant or None.
 
-    With `is_drawn`, the settings come from the seed alone, instead of being tuned to expose the bug.
+    The simulation settings are tuned to expose the bug, unless `is_drawn` asks for random settings.
     """
     with injected(bug.inject):
         return run_plan(draw_plan(seed) if is_drawn else small(seed, **bug.changes)).violation

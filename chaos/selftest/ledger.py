@@ -36,7 +36,7 @@ def second_sync_trusted(patch: Any) -> None:
 
 
 def page_cache_trusted(patch: Any) -> None:
-    """Injected bug: After a failed sync, the next start reads cached pages that are not on the disk."""
+    """Injected bug: A node that restarts after a failed fsync trusts cached pages that never reached the disk."""
     patch.setattr(log_store, "forget_cached_pages", lambda *_: None)
 
 
@@ -48,7 +48,7 @@ def damage_cut(patch: Any) -> None:
 
 
 def evidence_lost(patch: Any) -> None:
-    """Injected bug: Recovery ignores its records of which entries were synced, and so mistakes corruption for a torn
+    """Injected bug: A restarting node ignores which log entries were synced, and so mistakes corruption for a torn
     write."""
     patch.setattr(recovery, "_rows_evidence", lambda *_: {})
     reword(patch, log_store, "_load", ("            durable_index,\n", "            0,\n"))
@@ -65,7 +65,8 @@ def blank_votes(patch: Any) -> None:
 
 
 def formatted_node_votes(patch: Any) -> None:
-    """Injected bug: A node with a reformatted directory votes as if the group were new, although a peer has a log."""
+    """Injected bug: A node whose data was erased votes as if the Raft group were new, although a peer has log
+    entries."""
     reword(patch, Raft, "_end_being_new", ("self.recovering = recovering", "recovering = False"))
 
 
@@ -144,10 +145,12 @@ TRIMMED = {**SEGMENTS, "retention_bytes": 4 * 65_536, "retention_seconds": 1.0, 
 
 
 def _bug(inject: Patch, first: int, expected: str, *kinds: str, **changes: Any) -> InjectedBug:
-    """Define an injected bug that is tested on a Raft group without brokers, unless `changes` says otherwise.
+    """Define an injected bug. By default, it is tested on a Raft group without brokers.
 
-    `first` is the first seed that finds the bug, and `expected` is part of the violation text. `kinds` are the kinds of
-    fault to inject (random if empty), and `changes` overrides other simulation settings.
+    - `first` is the first seed that exposes the bug.
+    - `expected` is text that the violation message must contain.
+    - `kinds` are the kinds of fault to inject (random if empty).
+    - `changes` overrides other simulation settings.
     """
     if kinds:
         changes["kinds"] = kinds

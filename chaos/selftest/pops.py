@@ -20,7 +20,7 @@ from quorate.remoting.headers import optional
 
 
 def acknowledged_too_soon(patch: Any) -> None:
-    """Injected bug: The broker responds to an acknowledgement before it is committed."""
+    """Injected bug: The broker confirms a consumer's POP acknowledgement without waiting for the Raft commit."""
 
     def at_once(*arguments: Any) -> Any:
         respond_when_done(*arguments)(None)
@@ -91,8 +91,10 @@ def order_ignored(patch: Any) -> None:
 def _bug(inject: Patch, first: int, expected: str, *kinds: str, **changes: Any) -> InjectedBug:
     """Define an injected bug that is tested under the POP workload.
 
-    `first` is the first seed that finds the bug, and `expected` is part of the violation text. `kinds` are the kinds of
-    fault to inject, and `changes` overrides other simulation settings.
+    - `first` is the first seed that exposes the bug.
+    - `expected` is text that the violation message must contain.
+    - `kinds` are the kinds of fault to inject.
+    - `changes` overrides other simulation settings.
     """
     return InjectedBug(
         inject, first, expected, {"kinds": kinds, "workloads": ("pop",), "fault_seconds": 6.0, "rate": 60.0, **changes}

@@ -52,7 +52,8 @@ def nobody_asked(patch: Any) -> None:
 
 
 def due_by_date(patch: Any) -> None:
-    """Injected bug: Delayed messages fall due by the leader's own wall clock, not by the Raft group's shared clock."""
+    """Injected bug: The leader times delayed messages with its own wall clock instead of the Raft group's shared
+    clock."""
     patch.setattr(GroupClock, "now_ms", lambda self: self._clock.wall_ms())
 
 
@@ -73,7 +74,7 @@ def waiting_forgotten(patch: Any) -> None:
 
 
 def recalls_ignored(patch: Any) -> None:
-    """Injected bug: A recalled message is delivered anyway."""
+    """Injected bug: A delayed message is delivered although its producer has recalled (cancelled) it."""
     patch.setattr(TimerTable, "is_recalled", lambda *_: False)
 
 

@@ -1,7 +1,8 @@
 """The common interface of the simulator's two engines.
 
-`core` runs the Raft core against models of the driver, disk and network, and is fast enough for many seeds. `full` runs
-the real programs on simulated machines.
+- "core" runs only the Raft algorithm, against models of its event loop, disk and network. It is fast enough for many
+  seeds.
+- "full" runs the real servers and clients on simulated machines.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ class Play(Protocol):
 
 @frozen(kw_only=True)
 class Engine:
-    """One simulator engine ("core" or "full"), as the functions and settings that the `chaos` commands need."""
+    """Holds the functions and settings that the `chaos` commands need to run one simulator engine, "core" or "full"."""
 
     name: str
     draw_plan: Callable[[int], RunPlan]

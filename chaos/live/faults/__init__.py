@@ -1,1 +1,1 @@
-"""Faults for real processes, with one module per family. `catalogue` lists them all."""
+"""The faults that can be injected into real processes. The module `catalogue` lists them all."""

@@ -33,7 +33,7 @@ class Fault(ABC):
     """Whether this fault needs the network fault injector (proxies or network namespaces)."""
 
     def __init__(self, cluster: Cluster, targets: Sequence[str], rng: Random) -> None:
-        """`targets` are node names."""
+        """Create a fault for the nodes named in `targets`, without injecting it yet."""
         self.cluster = cluster
         self.targets = tuple(targets)
         self.rng = rng

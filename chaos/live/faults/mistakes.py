@@ -27,7 +27,7 @@ class _Mistake(Fault):
 
     @abstractmethod
     async def make(self, name: str) -> str:
-        """Apply the simulated operator error to the directory of the stopped node `name`, and describe the error."""
+        """Destroy the data of the stopped node `name`, and return a description of what was done."""
 
     async def begin(self) -> str:
         cluster, leader, name = self.cluster, self.cluster.leader(), self.targets[0]

@@ -1,10 +1,10 @@
 """Limits the faults that destroy data to what a Raft group is meant to survive.
 
-Crashes, partitions and pauses lose no acknowledged data, so they are not limited. Neither are power losses with sync
-flush.
+Two faults can lose acknowledged data: erasing a disk, and a power loss with async flush. At most a minority of the
+nodes may be recovering from these faults at once. A disk is erased only if a majority of the nodes would still hold
+every committed entry.
 
-Erasing a disk can lose data, and so can a power loss with async flush. At most a minority of the nodes may be
-recovering from such a fault at once. A disk is erased only if a majority of the nodes still has its committed entries.
+All other faults are unlimited: crashes, partitions, pauses, and power losses with sync flush.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from dledger.core.quorum import majority
 
 
 class Budget:
-    """Decides whether a fault is allowed now, by inspecting the disks of all nodes."""
+    """Decides whether the Raft group could survive a data-destroying fault now, by inspecting all nodes' disks."""
 
     def __init__(self, plan: Plan, properties: Properties, nodes: Mapping[str, Member]) -> None:
         self._plan = plan
@@ -41,8 +41,8 @@ class Budget:
     def may_wipe(self, node: Member) -> bool:
         """Return whether this node's disk can be erased without endangering a committed entry.
 
-        That is the case if each entry in the node's log is also stored by a majority of the voters, not counting this
-        node. Entries that cannot be part of a quorum are ignored.
+        Each entry on the disk must also be stored by a majority of the voters, not counting this node. An entry is
+        exempt if it conflicts with a committed entry, or if it is uncommitted and no other voter has it.
         """
         properties = self._properties
         if node.disk.recovering or not properties.committed_index or not self._may_impair(node):

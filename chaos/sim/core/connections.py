@@ -90,7 +90,7 @@ class Conn:
 
 
 class End(Protocol):
-    """The interface through which the connection model accesses a node's process."""
+    """The interface through which the simulated network accesses a node's process."""
 
     @property
     def is_alive(self) -> bool: ...
@@ -297,7 +297,7 @@ class Connections:
             self._lost(conn)
 
     def _stop_accepting(self, conn: Conn) -> None:
-        """Close the connection on the node that accepted it, and discard the requests that this node has not read."""
+        """Close the server side of the connection, and discard its unread requests."""
         conn.is_accepted = False
         conn.requests.queue.clear()
         conn.requests.owed = 0
@@ -309,7 +309,7 @@ class Connections:
             self._lost(conn)
 
     def _lost(self, conn: Conn) -> None:
-        """Tell the node that opened the connection that it is lost, and make that node reconnect at once."""
+        """Report a lost connection to the node that opened it, and start reconnecting at once."""
         conn.is_up = False
         conn.is_loss_reported = False
         conn.attempts = 0

@@ -266,7 +266,7 @@ class Driver:
     # Driver iterations
 
     def post(self, kind: type, *details: Any) -> None:
-        """Queue an event for the core. Ignored while the node is down."""
+        """Queue an event for this node's Raft algorithm. Does nothing while the node is down."""
         if self.raft is not None:
             self._inbox.append((kind, details))
             self._want_turn()

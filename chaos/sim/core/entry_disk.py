@@ -106,7 +106,7 @@ class SimDisk:
             self._owner.saved(state)
 
     def write(self) -> int:
-        """Write the entries that were appended in memory to the page cache.
+        """Copy newly appended log entries from the process's memory to the page cache.
 
         Return the index of the last entry written, or 0 if the write will complete asynchronously.
         """
@@ -185,7 +185,8 @@ class SimDisk:
     # The end of a process
 
     def process_ended(self) -> None:
-        """Drop the entries that were appended but not written, and cancel the operations in flight."""
+        """Handle the death of the process: drop the log entries that were only in its memory, and cancel its disk
+        I/O."""
         self._writes = []
         self._sync = None
         if self.written < self.log.last_index:

@@ -20,9 +20,10 @@ EQUAL_WITHIN = 20.0
 
 
 def run_phases(world: World, faults: Sequence[Fault], until: float | None = None) -> None:
-    """Run all phases. Raises an AssertionError that names the violated invariant.
+    """Run a simulation: inject `faults` under load, end them, and check the final state.
 
-    With `until`, stop at that virtual second and skip the final check.
+    Raises AssertionError if an invariant is violated. With `until`, stop at that virtual second and skip the final
+    check.
     """
     plan, timeline = world.plan, world.timeline
     for name in plan.initial_members:

@@ -18,7 +18,7 @@ class PropertyBroken(AssertionError):
 
 
 class Timeline:
-    """Runs scheduled actions in time order, and records the trace."""
+    """Runs scheduled actions in order of virtual time, and keeps a trace of the simulation's events."""
 
     def __init__(self, *, keep_trace: bool = False) -> None:
         self.now = 0.0

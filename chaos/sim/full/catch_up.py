@@ -1,4 +1,7 @@
-"""Tests that a follower catches up after a long outage under load, and copies whole log segments at most once."""
+"""Tests that a follower catches up after a long outage under load.
+
+The follower may fall back on copying whole log segments, but only once.
+"""
 
 from __future__ import annotations
 

@@ -38,7 +38,7 @@ REPAIR_SECONDS: Final = 30.0
 
 
 def names_of(plan: FullPlan) -> Names:
-    """Return the topic and group names, padded to the lengths in `plan`."""
+    """Return the names of the test's topics and consumer group. `plan` sets their lengths, to test long names."""
     topic, remade = (name.ljust(plan.topic_letters, "_") for name in ("Orders", "Comings"))
     return Names(topic=topic, remade=remade, group="readers".ljust(plan.group_letters, "_"))
 
@@ -182,7 +182,8 @@ class ClusterSystem(ServerSystem):
                 self._world.fail(wrong)
 
     def _kept_from(self) -> int:
-        """Return the log position before which retention has deleted messages on at least one running broker."""
+        """Return the log position before which messages may be missing, because retention deleted them on some
+        broker."""
         kept_from = 0
         for name in self.running():
             with suppress(ProcessDead):  # the machine's next process has not opened its log yet
@@ -190,9 +191,10 @@ class ClusterSystem(ServerSystem):
         return kept_from
 
     def _note_lagging_nodes(self) -> None:
-        """Record the current time for each node that is down, has restarted or is lagging.
+        """Remember, for each node, the latest time at which it was seen to be down, newly restarted or lagging.
 
-        A node is lagging if it lacks entries that another node had already applied at the previous call.
+        This method is called periodically. A node is lagging if it still lacks entries that another node had applied by
+        the previous call.
         """
         now, applied_before = self._world.time.now, self._applied_index
         for name in self._plan.members:
@@ -209,11 +211,11 @@ class ClusterSystem(ServerSystem):
         return self._behind_at.get(name, -1.0) >= since - POLL_SECONDS
 
     def _wrong_until(self) -> float:
-        """Return a cutoff time: delayed messages that were sent before it are allowed to arrive early.
+        """Return a cutoff time, or -1 if no leader's wall clock has jumped.
 
-        A node that was lagging when a message was sent computes the message's age from its own wall clock. If that
-        clock has jumped and the node becomes leader, it may deliver the message early. Returns -1 if no leader's clock
-        has jumped.
+        Delayed messages sent before the cutoff are allowed to arrive early. A node that was lagging when such a message
+        was sent has to compute the message's age from its own wall clock. If that clock jumps and the node becomes
+        leader, the delay can end too soon.
         """
         leaders = {name for name in self.oracle.leaders.values() if self._world.machines[name].clock.stepped_at >= 0}
         return max((self._behind_at.get(name, -1.0) + POLL_SECONDS for name in leaders), default=-1.0)
@@ -245,11 +247,11 @@ class ClusterSystem(ServerSystem):
         return self._workloads.awaited()
 
     def _missing(self, leader: str) -> list[int]:
-        """Return the numbers of the stored or acknowledged messages that the consumer group has not received.
+        """Return the numbers of the test messages that the consumer group should have received but has not.
 
-        Messages that retention has deleted do not count as missing. Once retention has deleted anything, messages that
-        a consumer retried or rejected do not count either. They were copied to the retry or dead-letter topic, and the
-        test does not track whether those copies were deleted.
+        Messages that retention has deleted are exempt. Once retention has deleted anything, retried and rejected
+        messages are exempt too, because the test cannot tell whether their copies in the retry and dead-letter topics
+        still exist.
         """
         oracle = self.oracle
         kept_from = _kept_from(self.nodes[leader].group)
@@ -274,8 +276,8 @@ class ClusterSystem(ServerSystem):
     def _is_lost(self, sent: Sent, first: int) -> bool:
         """Return whether retention may have deleted an acknowledged message before it was read.
 
-        `first` is the first log position that is still kept. Retention deletes a pending delayed message only if a disk
-        is full.
+        Retention has deleted the log up to position `first`. Delayed messages are protected from retention until they
+        are due, unless a disk fills up.
         """
         if sent.kind == "delayed":
             return first > 0 and bool(self._world.faults_applied["full disk"])
@@ -416,7 +418,7 @@ class ClusterSystem(ServerSystem):
 def _difference(one: Any, other: Any, at: str) -> str | None:
     """Describe the first difference between two nested structures of dicts and lists, or return None.
 
-    `at` is the path of the structures, and is used as a prefix in the description.
+    `at` names the two structures in the description. Keys and list indexes are appended to it.
     """
     if isinstance(one, dict) and isinstance(other, dict) and one.keys() == other.keys():
         found = [_difference(one[key], other[key], f"{at}.{key}") for key in one]

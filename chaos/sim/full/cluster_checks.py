@@ -33,7 +33,7 @@ def check_keys(name: str, node: BrokerNode, topic: str) -> None:
 
 
 def wrong_route(routes: RouteManager, names: Mapping[str, str], leaders: Mapping[int, str]) -> str | None:
-    """Return a violation text if a broker is registered as the leader of a term that it did not lead.
+    """Return an error message if the name server lists a broker as the leader of a term that it did not lead.
 
     `names` maps addresses to node names, and `leaders` maps terms to node names.
     """
@@ -47,7 +47,7 @@ def wrong_route(routes: RouteManager, names: Mapping[str, str], leaders: Mapping
 def check_connections(network: Network, nodes: Collection[str], ports: Mapping[int, str]) -> None:
     """Check that no node leaves old connections open after it has reconnected. Raises Broken.
 
-    `ports` maps each server port to check to a name for the error message.
+    Only connections to `ports` are checked. Its keys are port numbers, and its values are labels for error messages.
     """
     opened = Counter((stream.process.machine.name, *stream.peer) for stream in network.unclosed)
     for (name, host, port), count in opened.items():

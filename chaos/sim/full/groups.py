@@ -113,7 +113,7 @@ Place = tuple[int, int]
 
 
 class Rows:
-    """The test operations in one uncommitted log entry, kept so that their outcomes can be reported later."""
+    """The proposals in one uncommitted log entry, kept so that their proposers can be told the outcome later."""
 
     __slots__ = ("body", "found", "position", "waiters")
 
@@ -125,7 +125,7 @@ class Rows:
 
 
 def places_in(body: memoryview, count: int, position: int) -> list[Place]:
-    """Return the log position and operation number of each of the `count` records in a log entry's body.
+    """Return (log position, operation number) for each of the `count` operations in a log entry's body.
 
     `position` is the log position at which the body starts.
     """
@@ -228,7 +228,7 @@ class SmallMachine:
         return 1 << 62
 
     def reappend_before(self, position: int) -> None:
-        """Do nothing, since this state machine has no old records that it must save from deletion by retention."""
+        """Do nothing, since this state machine lets retention delete any old log entry."""
 
     def store_time_ms(self, entry: EntryView) -> int | None:
         if not entry.count:
@@ -240,7 +240,7 @@ class SmallMachine:
         """Do nothing, since a checkpoint is taken every few seconds anyway."""
 
     def put(self, group: RaftGroup, operation: Operation, size: int, wall_ms: int) -> None:
-        """Propose an operation, as a record of `size` bytes in the log entry that the leader is assembling.
+        """Propose an operation: pad it to `size` bytes, and add it to the leader's next log entry.
 
         Exceptions from `RaftGroup.reserve` propagate.
         """
@@ -349,7 +349,7 @@ class GroupSystem(RaftSystem):
             group.iterate_now_if_idle()
 
     async def _read(self, process: Process, group: RaftGroup, machine: SmallMachine) -> None:
-        """Read random log offsets until cancelled, and check that only committed records are visible."""
+        """Read from the Raft log at random until cancelled, and check that only committed operations are readable."""
         rng = process.env.rng("reader")
         while True:
             await process.env.clock.sleep(rng.expovariate(1 / READ_SECONDS))
@@ -423,9 +423,9 @@ class GroupSystem(RaftSystem):
             self._check_records(self.victim)
 
     def _check_records(self, name: str) -> None:
-        """Check that node `name` returns every record unchanged.
+        """Check that every applied operation reads back unchanged from the log of node `name`.
 
-        A record with a flipped bit that has not been repaired may be unreadable, but must never be returned corrupted.
+        A read may fail because of an unrepaired bit flip, but must never return corrupted data.
         """
         group = self._groups[name]
         for offset, number in self._machines[name].applied.items():

@@ -1,8 +1,7 @@
 """Simulates an operator destroying one node's data at the worst moment.
 
-One follower is taken down, so that only the leader and the other follower (the victim) store the newest entries. Then
-the victim's directory is reformatted or replaced by an old copy. Usually the leader is also killed before the first
-follower returns.
+Follower A is taken down, so that only the leader and follower B store the newest entries. Then B's directory is
+reformatted or replaced by an old copy. Usually the leader is also killed before A returns.
 """
 
 from __future__ import annotations

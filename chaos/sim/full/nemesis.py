@@ -54,7 +54,8 @@ class Nemesis:
         }
 
     async def run(self, faults: Sequence[Fault]) -> None:
-        """Inject each fault at its time, and return when the fault phase ends."""
+        """Inject each fault at its scheduled time. Return at the virtual time `plan.fault_seconds`, skipping later
+        faults."""
         seconds = self._world.plan.fault_seconds
         for fault in faults:
             if fault.at >= seconds:

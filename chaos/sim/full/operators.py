@@ -86,10 +86,7 @@ class Operators:
             await admin.create_topic(self._names.retry, queues=queues)
 
     async def restore(self, admin: Admin) -> None:
-        """Grow the test topics and the retry topic back to their maximum number of queues.
-
-        Otherwise, messages in queues that the test has removed could not be consumed.
-        """
+        """Restore every queue that the test removed by shrinking a topic, so that its messages can be consumed."""
         if not self._has_changed:
             return
         if self._is_unsure:

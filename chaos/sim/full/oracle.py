@@ -32,7 +32,7 @@ Place = tuple[int, int]
 
 @frozen
 class Names:
-    """The names of a run's topics and consumer group. Some plans pad them to the maximum length."""
+    """The names of a run's topics and consumer group. Some runs test names of the maximum allowed length."""
 
     topic: str
     """The main topic, which is resized but never deleted."""
@@ -108,10 +108,10 @@ class Oracle:
     def __init__(
         self, world: World, names: Names, has_missed: Callable[[str, float], bool], others: Collection[str] = ()
     ) -> None:
-        """`has_missed(node, time)` returns whether a node was down or lagging at any moment since `time`.
+        """Create an oracle for the topics and the consumer group in `names`.
 
-        `others` names the topics of additional workloads. New messages in those topics are also queued in
-        `self.to_read`, for the caller to read and check.
+        `has_missed(node, time)` returns whether a node was down or lagging at any moment since `time`. `others` names
+        more topics to watch. Their new messages are also queued in `self.to_read`, for the caller to check.
         """
         self._world = world
         self._names = names
@@ -180,9 +180,9 @@ class Oracle:
 
     @staticmethod
     def is_placed(sent: Sent) -> bool:
-        """Return whether the send `sent` was acknowledged with a queue and offset that will stay valid.
+        """Return whether a message was acknowledged with a queue and offset that will stay valid.
 
-        That excludes delayed messages, and messages to the topic that the test deletes and recreates.
+        This is never true of delayed messages, or of messages in the topic that the test deletes and recreates.
         """
         return sent.outcome == "acknowledged" and sent.kind != "delayed" and not sent.is_remade
 
@@ -220,17 +220,16 @@ class Oracle:
                 self._world.fail(f"{node} has another message at {topic:.20}/{queue_id}/{offset} than was there")
 
     def deleted(self, index: int) -> None:
-        """Record that the log entry at `index` deletes the topic that the test repeatedly recreates."""
+        """Record a topic deletion at log index `index`. The test deletes only one topic, but does so repeatedly."""
         if index not in self.cleared:
             self.cleared[index] = self._newest
             self._cleared_at = self._world.time.now
 
     def found(self, unit: Unread, body: bytes, *, kept_from: int) -> None:
-        """Check a message that a broker has stored: it must not be a duplicate, and a delayed message must not be
-        early.
+        """Check that a stored message is not a duplicate and, if it was delayed, did not arrive early.
 
-        `unit` says where and when the message was stored. Retention has deleted the log before position `kept_from`.
-        Copies in that part do not count as duplicates, since a broker cannot compare with deleted messages.
+        `unit` says where and when the message was stored. Copies before log position `kept_from` do not count as
+        duplicates: retention has deleted them, so the broker could not detect them.
         """
         number = number_in(body)
         if unit.topic == self._names.dead:
@@ -250,10 +249,10 @@ class Oracle:
             self._came(unit, number, copies[0].begun_at, copies[0].level)
 
     def _came(self, unit: Unread, number: int, begun_at: float, level: int) -> None:
-        """Check that the delayed message `number` was not added to its queue too early.
+        """Check that a delayed message was not added to its queue too early.
 
-        `unit.at` is the time at which it was added, and `level` is its delay level. The delay began no earlier than the
-        virtual time `begun_at`.
+        `number` identifies the message. It was sent at the virtual time `begun_at` with the delay level `level`, and
+        reached its queue at `unit.at`.
         """
         if unit.at < earliest(begun_at, level) and not self._may_be_early(begun_at):
             self._world.fail(f"message {number} had delay level {level} but arrived after {unit.at - begun_at:.2f} s")
@@ -290,9 +289,8 @@ class Oracle:
 
         `place` is the message's (queue id, offset), and `position` is its log position.
 
-        A partitioned follower may still serve messages from before the deletion. A consumer that reads those messages
-        will skip the recreated topic's messages at the same offsets. Such offsets are remembered, so that the skipped
-        messages do not count as lost.
+        A partitioned follower may still serve the deleted topic. Reading from it advances the consumer's offset, so the
+        consumer skips messages of the recreated topic. The oracle must not report those messages as lost.
         """
         if position <= self.cleared_to and self._world.time.now > self._cleared_at + IN_HANDS_SECONDS_MAX:
             queue_id, offset = place
@@ -301,7 +299,7 @@ class Oracle:
     def is_passed(self, place: Place) -> bool:
         """Return whether consumers may skip the message at `place`, a (queue id, offset) of a recreated topic.
 
-        They may if they have already read up to that offset in the topic's old, deleted messages.
+        Skipping is allowed if a stale read of the deleted topic has already moved them past that offset.
         """
         return place[1] <= self._misled.get(place[0], -1)
 

@@ -20,7 +20,10 @@ VIRTUAL_SECONDS_MAX = 600.0
 async def run_phases(
     world: World, system: SystemUnderTest, faults: Sequence[Fault], until: float | None = None
 ) -> None:
-    """Run all phases, or stop at the virtual second `until`. A violation is left in `world.violation`."""
+    """Run a simulation: start the machines, inject `faults` under load, end the faults, and check the final state.
+
+    With `until`, stop at that virtual second. A violated invariant is stored in `world.violation`, not raised.
+    """
     event_queue = world.event_queue
     with world.scope:
         async with trio.open_nursery() as nursery:

@@ -1,4 +1,4 @@
-"""Derives from a seed the settings of a simulation that runs the real servers: programs, hardware and faults."""
+"""The settings of a simulation that runs the real servers: programs, hardware and faults. A seed determines them."""
 
 from __future__ import annotations
 
@@ -142,7 +142,7 @@ class FullPlan(RunPlan):
 
     @property
     def members(self) -> tuple[str, ...]:
-        """All machines whose nodes are, or may become, members of the group."""
+        """The names of all nodes that can be in the Raft group: the initial members, and spares that may join later."""
         return (*INITIAL_MEMBERS, *(f"n{len(INITIAL_MEMBERS) + number}" for number in range(self.spares)))
 
     @property
@@ -187,8 +187,8 @@ class FullPlan(RunPlan):
 def draw_plan(seed: int) -> FullPlan:
     """Derive a simulation's settings from its seed.
 
-    Every fourth seed gets many kinds of fault, and a network and disks of random quality. Most other seeds get a good
-    network and a few kinds of fault in quick succession. Those runs are faster and find most bugs.
+    Most seeds get a good network and a few kinds of fault in quick succession, which runs fast and finds most bugs.
+    Every fourth seed gets many kinds of fault, and a network and disks of random quality.
     """
     if seed % CATCH_UP_EVERY == CATCH_UP_EVERY - 1:
         limit = stream(seed, "catch-up plan").choice((0, 4 * CATCH_UP["segment_bytes"]))

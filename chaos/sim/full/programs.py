@@ -193,7 +193,8 @@ class Senders:
             await self._sending.send_again(client, message, sent, client)
 
     async def send_last(self) -> None:
-        """After the faults, send a few more messages to both topics, retrying until each is acknowledged."""
+        """After the faults have ended, send a few more messages to each test topic, retrying until they are
+        acknowledged."""
         while self.client is None:  # noqa: ASYNC110 - the program is still starting
             await trio.sleep(0.1)
         rng = self._world.rng
@@ -248,10 +249,9 @@ class Readers:
                             nursery.start_soon(self._send_on, client, message.body, dict(message.properties))
 
     def _is_consumed(self, message: ReceivedMessage, rng: Random) -> bool:
-        """Record a delivered message, and return True if it was consumed successfully.
+        """Handle a delivered message as a test consumer, and return whether it counts as consumed.
 
-        To test retries and dead letters, this method retries or rejects some messages at random, and then returns
-        False.
+        A random share of the messages is retried or rejected instead, to test retries and dead letters.
         """
         oracle, number = self._oracle, number_in(message.body)
         if message.reconsume_times:

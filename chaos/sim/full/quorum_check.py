@@ -17,9 +17,9 @@ from dledger.store.segments import segment_name
 
 
 def proven_on(disk: Disk, folder: str) -> int:
-    """Return the highest log index that a restarted node could prove to be durable from the files in `folder`.
+    """Return the highest log index that the files in `folder` prove to have been synced to disk.
 
-    If an entry above this index is damaged, recovery may take it for an incomplete write and discard it.
+    A restarting node may mistake damage above this index for a torn write, and discard the damaged entry.
     """
     last = saved_of(disk, folder).durable_index
     for path in disk.paths_below(folder):

@@ -18,7 +18,7 @@ DAMAGE_CUT: Final = "damaged tail of the log truncated; a leader has to confirm 
 
 
 class RecoveryChecker:
-    """Tracks which members of a Raft group may have lost data, and checks that they know this when they restart."""
+    """Checks that a Raft node that may have lost data detects the possible loss when it restarts."""
 
     def __init__(self, world: World, votes: VoteChecker) -> None:
         self._world = world
@@ -62,7 +62,8 @@ class RecoveryChecker:
         self._replaced.discard(name)
 
     def _begins(self, name: str, fields: Mapping[str, Any]) -> None:
-        """Check that a node that may have lost entries knows this at startup, so that it does not vote as usual.
+        """Check that a node that may have lost log entries starts in the recovering state, in which its vote does not
+        count.
 
         `fields` are the key-value pairs of the diagnostic message that node `name` logs at startup.
         """
@@ -78,10 +79,9 @@ class RecoveryChecker:
         self._votes.check_saved(name)
 
     def _truncates_damage(self, name: str, fields: Mapping[str, Any]) -> None:
-        """Check that a node that truncates its Raft log at a damaged entry does not lose an applied entry for good.
+        """Check a truncation of a damaged Raft log: applied entries may be discarded only if a peer will resend them.
 
-        Applied entries may be discarded only if a peer will supply them again. `fields` are the key-value pairs of the
-        diagnostic message that node `name` logs about the truncation.
+        `fields` are the key-value pairs of the diagnostic message that node `name` logs about the truncation.
         """
         first = fields["first"]
         if fields["supplier"] is None and first <= self._applied.get(name, 0):

@@ -30,7 +30,7 @@ class ServerSystem(RaftSystem):
     stops_removed = True  # a removed broker that is not notified would keep serving pulls
 
     def __init__(self, world: World, programs: Sequence[str]) -> None:
-        """`programs` are the names of the client machines to create."""
+        """Create simulated machines for the servers, and one client machine for each name in `programs`."""
         super().__init__(world)
         for name in (NAME_SERVER, *programs):
             world.add_machine(name)
@@ -73,7 +73,7 @@ class ServerSystem(RaftSystem):
         await self.name_server.run()
 
     async def run_program(self, process: Process) -> None:
-        """Run the client program that belongs on the simulated machine of `process`, until cancelled."""
+        """Run a client program in `process` until cancelled. Subclasses choose the program by the machine's name."""
         await trio.sleep_forever()
 
     def built(self, process: Process, node: BrokerNode) -> None:

@@ -336,9 +336,9 @@ class RaftSystem(ABC):
         return f"{recovering[0]} is recovering" if recovering else None
 
     def waiting_records(self) -> str | None:
-        """Describe a node that still counts some records as uncommitted, or return None.
+        """Describe a node that still counts some of its proposals as waiting for a commit, or return None.
 
-        Once all work has finished, such a count indicates a leak.
+        Once all work has finished, a nonzero count indicates a leak.
         """
         for name in self.running():
             if self.groups[name].statistics().waiting_records:
@@ -346,7 +346,8 @@ class RaftSystem(ABC):
         return None
 
     def check_logs_equal(self) -> None:
-        """Compare the files of all members, byte by byte, over the part that all of them have committed."""
+        """Check that the Raft logs of all members are byte for byte equal, over the committed range that all still
+        store."""
         members = self.members()
         begin = max(self.groups[name].first_position for name in members)
         end = min(self.groups[name].committed_position for name in members)

@@ -172,9 +172,9 @@ class SimulatedCluster:
             world.end()
 
     def _faults_from(self, begin: float) -> list[Fault]:
-        """Return the fault schedule for this cluster's seed, shifted to start soon after the time `begin`.
+        """Return this cluster's fault schedule, with the first fault shortly after the virtual time `begin`.
 
-        The shift ensures that even a short program experiences a fault.
+        The early start ensures that even a short program experiences a fault.
         """
         faults = draw_schedule(plan_for_program(self.seed))
         first = begin + stream(self.seed, "first fault").random() * FIRST_FAULT_SECONDS

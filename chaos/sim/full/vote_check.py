@@ -22,7 +22,10 @@ class VoteChecker:
     """Checks all votes of one Raft group."""
 
     def __init__(self, machines: dict[str, Machine], folder: Callable[[str], str], fail: Callable[[str], None]) -> None:
-        """`folder(name)` returns a node's Raft directory, and `fail` is called with the text of a violation."""
+        """Create a checker for the votes of the nodes on `machines`.
+
+        `folder(name)` returns a node's Raft directory, and `fail(message)` reports a violation.
+        """
         self._machines = machines
         self._folder = folder
         self._fail = fail

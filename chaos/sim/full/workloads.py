@@ -32,15 +32,18 @@ Two levels match RocketMQ's defaults and two do not, because default and custom 
 
 
 class Workloads:
-    """Runs the optional workloads that the simulation's settings select, and passes their events to the checkers."""
+    """Runs a simulation's optional workloads, such as POP consumers, and passes their events to the checkers."""
 
     def __init__(
         self, world: World, namesrv: str, wrong_until: Callable[[], float], first_position: Callable[[], int]
     ) -> None:
-        """`wrong_until` and `first_position` are callbacks that report what clients cannot observe.
+        """Create the checkers for the workloads in `world.plan`.
 
-        `wrong_until()` returns a cutoff time: delayed messages sent before it may arrive early, because a wall clock
-        has jumped. `first_position()` returns the log position before which retention has deleted all messages.
+        Two callbacks tell the checkers what clients cannot observe:
+
+        - `wrong_until()` returns a cutoff time. Delayed messages sent before it may arrive early, because a wall clock
+          has jumped.
+        - `first_position()` returns the log position up to which retention has deleted messages.
         """
         self._world = world
         self._namesrv = namesrv

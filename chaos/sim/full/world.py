@@ -70,11 +70,10 @@ class SystemUnderTest(RaftNodes, Protocol):
         """Return the directory of a node's log segments."""
 
     def may_damage_victim(self, *, with_power_cut: bool) -> bool:
-        """Return whether a fault may corrupt the Raft log of node `self.victim` now, which needs all members healthy.
+        """Return whether a fault may corrupt the Raft log of node `self.victim` now. All members must be healthy.
 
-        When it returns True, it also records the node's applied index. A later check uses that index to verify that the
-        node has not silently lost an applied entry. Set `with_power_cut` if the node will also lose power: only its
-        durable entries are then expected to survive.
+        If so, also record the node's applied index, so that a later check can detect silently lost entries. Set
+        `with_power_cut` if the node will also lose power: only its durable entries are then expected to survive.
         """
 
     async def run_node(self, process: Process, task_status: trio.TaskStatus[Any]) -> None:
@@ -120,14 +119,14 @@ class SystemUnderTest(RaftNodes, Protocol):
         """Run the final checks. Raises Broken on a violation."""
 
     def leftovers(self) -> str | None:
-        """Describe a pending request or record that was never cleaned up, or return None."""
+        """Describe a proposal that still counts as pending after all work has finished, or return None."""
 
     def describe(self, name: str) -> str:
         """Describe the state of one node in one line."""
 
 
 class SimLogger(Logger):
-    """A logger that writes a node's log into the run's trace."""
+    """A logger that writes a node's diagnostic messages to the simulation's event trace."""
 
     __slots__ = ("_node", "_world")
 
@@ -154,7 +153,7 @@ class SimLogger(Logger):
 
 
 class World:
-    """The machines, network and trace of one run of the full engine."""
+    """The machines, network and event trace of one simulation that runs the real servers."""
 
     subnet = "10.0.0"
 
@@ -337,7 +336,7 @@ def leaves(error: BaseException | None) -> list[BaseException]:
 
 
 def where(error: BaseException) -> str:
-    """Return the innermost source location of an exception, formatted for a violation text."""
+    """Return " (file:line function)" for the place where `error` was raised, or "" if it has no traceback."""
     trace = error.__traceback__
     while trace is not None and trace.tb_next is not None:
         trace = trace.tb_next
