@@ -88,7 +88,7 @@ def _like(
 def _like(method: Any) -> Any:
     """Return a decorator that gives an asyncio method the signature of `method`, its counterpart in the trio client.
 
-    This is `like` with different type hints. Editors that use jedi for completion show the trio method itself.
+    This wrapper exists for its type hints, which make jedi-based editors show `method` in code completion.
     """
     return like(method)
 
@@ -143,7 +143,7 @@ class Assigned(EventProxy):
     _portal: AsyncioPortal[Any]
 
     async def wait(self) -> None:
-        """Wait until the event is set. Cancel-safe."""
+        """Wait until the consumer's first rebalance is complete. Cancel-safe."""
         await self._portal.call(self._inner.wait)
 
 

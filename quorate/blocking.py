@@ -109,7 +109,7 @@ class Assigned(EventProxy):
     _portal: ThreadPortal[Any]
 
     def wait(self) -> None:
-        """Block until the event is set."""
+        """Block until the consumer's first rebalance is complete."""
         self._portal.call(self._inner.wait)
 
 
@@ -232,8 +232,7 @@ class _Iterator(InboxIterator[ReceivedMessage]):
 
 
 class _BlockingSource:
-    """Wraps a blocking `Inbox` in async methods, so that `Handlers`, the async code that calls message handlers, can
-    use it.
+    """Gives a blocking `Inbox` the async interface that the `Handlers` class needs to fetch and acknowledge messages.
 
     The methods block the thread and never suspend, so they need no event loop.
     """

@@ -144,12 +144,14 @@ class Client:
 
         - `body` is bytes, or text that is sent as UTF-8.
         - `tag` and `properties` can be used in consumers' filters. `key` and `keys` index the message for lookups.
-        - `delay` (seconds or a timedelta), `at` or `delay_level` (1 to 18) postpones delivery. It is never early.
+        - `delay` (seconds or a timedelta), `at` or `delay_level` (1 to 18) postpones delivery. The message is never
+          delivered early.
         - `queue` or `selector` chooses the queue.
         - Messages with the same `order_key` go to the same queue and are stored in call order, even across failures.
 
-        Retries keep the message's id (UNIQ_KEY), so a broker group does not store them twice. Any number of tasks may
-        send concurrently. Beyond 1,024 messages or 16 MiB in flight, sends wait, and their `timeout` starts afterwards.
+        Retries keep the message's id (UNIQ_KEY), so a broker group does not store the message twice. Any number of
+        tasks may send concurrently. Once 1,024 messages or 16 MiB are in flight, further sends wait for capacity. That
+        wait does not count toward `timeout`.
 
         Raises SendRefused if the broker rejects the message permanently, InvalidArgument if no broker would accept it,
         and SendFailed on timeout; check its `maybe_stored`. A cancelled send may or may not be stored.
@@ -392,9 +394,10 @@ class Client:
     ) -> TransactionProducer:
         """Return a producer of transactional messages, which are delivered only if a block of your code succeeds.
 
-        `group` names a producer group. If a process is killed during a transaction, the broker passes the message to
-        the `listener` of any process in that group. The listener returns True to commit, False to roll back, or None if
-        the outcome is not known yet. Raises InvalidArgument for an invalid group name.
+        `group` names a producer group. If a process is killed during a transaction, the broker asks another process in
+        that group for the outcome, by passing the transaction's message to its `listener`. The listener returns True to
+        commit, False to roll back, or None if the outcome is not known yet. Raises InvalidArgument for an invalid group
+        name.
         """
         producer = TransactionProducer(self.transactions, group, listener)
         producer._listen()
@@ -440,8 +443,7 @@ async def background_nursery() -> AsyncIterator[trio.Nursery]:
 async def _served_by(run: Callable[..., Awaitable[object]]) -> AsyncIterator[None]:
     """Run the function `run` in a background task until the `with` block has exited.
 
-    The task is shielded from outside cancellation. Even a cancelled block commits its offsets as it exits, and that
-    requires the task to be running.
+    The task is shielded from outside cancellation, because a cancelled consumer still needs it to commit offsets.
     """
     scope = trio.CancelScope()
 

@@ -243,11 +243,10 @@ class Inbox:
                 self._pause(assignment, wait_s if self.orderly else REDELIVER_S)
 
     async def _return_later(self, raw: MessageExt, assignment: MessageSource, due_at: float) -> None:
-        """Keep trying to send the message `raw` back to the broker, so that it is redelivered at `due_at` (monotonic
-        time).
+        """Keep trying to send the message `raw` back to the broker, for redelivery at the monotonic time `due_at`.
 
-        If the broker has not accepted the message by then, this consumer redelivers it itself, by putting it back into
-        `assignment`, the buffer that it came from.
+        If no attempt has succeeded by `due_at`, redeliver the message locally by putting it back into its buffer,
+        `assignment`.
         """
         while True:
             await self._clock.sleep(max(0.0, min(REDELIVER_S, due_at - self._now())))
@@ -278,9 +277,10 @@ class Inbox:
         A message is acknowledged when the handler returns. If the handler raises an Exception, that is logged and the
         message is redelivered. An orderly inbox handles one message per queue at a time.
 
-        `order_by` returns a key for each message. Messages with equal keys are handled one at a time, in queue order;
-        the key None imposes no order. Pass "key" to use the `order_key` that the message was sent with, or else its
-        first key. A failed message is redelivered after later ones with its key; use an orderly inbox to prevent that.
+        `order_by` is a function of a message. Messages for which it returns the same value are handled one at a time,
+        in queue order, unless that value is None. With `order_by="key"`, the value is the `order_key` that the message
+        was sent with, or else the first of its `keys`. Later messages can overtake one that failed; use an orderly
+        inbox to prevent that.
         """
         handlers = Handlers(self._client, self, awaitable(handler), order_by)
         await self._run(handlers, handlers.work, concurrency)
@@ -360,14 +360,13 @@ class Inbox:
         return messages
 
     def _mark_delivered(self, message: ReceivedMessage) -> None:
-        """Record that `receive` or an `async for` loop has passed the message to user code, and start the user's
-        `handling` hooks."""
+        """Mark the message as delivered to user code, and start the user's hooks (`Hooks.handling`) for it."""
         message._is_taken = True
         if self._client.hooks is not None:
             self._client.hooks.handling(self.group, [message]).begin()
 
     def _begin_slice(self) -> None:
-        """Start a time slice of up to 1 ms, in which buffered messages are delivered without yielding to other
+        """Start a period of up to 1 ms in which this inbox delivers buffered messages without yielding to other
         tasks."""
         self._membership.detect_pause()
         self._slice_ms = self._clock.wall_ms()
@@ -403,11 +402,10 @@ class Inbox:
                 self._offer(message._assignment)
 
     def _settle_abandoned(self) -> None:
-        """Deal with the messages that a user's `async for` loop left unacknowledged, so that the committed offset can
-        advance.
+        """Redeliver the messages that the user's `async for` loops left unacknowledged when they ended.
 
-        A message is sent back to the broker if the loop raised an exception or the message is marked for retry.
-        Otherwise this consumer delivers the message again itself.
+        These messages would otherwise hold back the committed offset. A message is sent back to the broker if its loop
+        raised an exception, or if the user called `retry` or `reject` on it. The others go back into the local buffer.
         """
         while self._abandoned:
             message = self._abandoned.pop()
@@ -485,12 +483,10 @@ class Inbox:
         return await self._membership.persist_now(timeout=timeout)
 
     async def finish_open_messages(self) -> None:
-        """Acknowledge or send back the last message of each `async for` loop, after the `subscribe` block has exited
-        normally.
+        """Acknowledge the last message of each `async for` loop. Called when the `subscribe` block exits normally.
 
-        The message is acknowledged if its loop ended normally. It is sent back to the broker if the loop raised an
-        exception, or if the user called `retry` or `reject` on it. All other messages stay unacknowledged and are
-        redelivered.
+        If the loop raised an exception, or the user called `retry` or `reject` on the message, the message is sent back
+        to the broker instead. Any other unacknowledged messages are left to be redelivered.
         """
         await trio.lowlevel.checkpoint()
         for message in list(self._open.values()):
@@ -508,11 +504,11 @@ class Inbox:
     async def leave(self, failure: BaseException | None) -> None:
         """Leave the consumer group. Takes at most 6 s, and completes even if cancelled.
 
-        Every unacknowledged message is redelivered. Some are first sent back to the broker explicitly:
+        `failure` is the exception that ended the `subscribe` block, or None. Every unacknowledged message will be
+        redelivered. Two kinds are explicitly sent back to the broker before leaving:
 
-        - The messages that user code was handling, if the `subscribe` block raised an exception. `failure` is that
-          exception, or None.
-        - Any message that precedes an acknowledged one in its queue. This lets the committed offset advance past both.
+        - Messages that user code was handling, if there is a `failure`.
+        - Messages that keep the committed offset from advancing past a later, acknowledged message.
         """
         self.stop()
         self._leaving = True
@@ -533,7 +529,7 @@ class Inbox:
                 message._handling.end()
 
     async def _send_back_interrupted(self, message: ReceivedMessage) -> None:
-        """Send a message whose handling was interrupted by shutdown back to the broker for redelivery.
+        """Send an unfinished message back to the broker at shutdown, for redelivery.
 
         Does nothing if the broker would drop the message or move it to the dead-letter queue.
         """
@@ -548,9 +544,9 @@ class Inbox:
         return self._membership.wants(topic)
 
     def connection_lost(self, address: str) -> None:
-        """Handle a lost connection to the broker at `address`.
+        """Record that the connection to the broker at `address` has closed.
 
-        When a consumer disconnects, the broker removes it from its consumer group.
+        A broker removes a disconnected consumer from its group, so this consumer's queues may have been reassigned.
         """
         self._membership.connection_lost(address)
 
@@ -564,7 +560,7 @@ class Inbox:
 
     @property
     def _is_member(self) -> bool:
-        """False once this consumer has unregistered, so that a later heartbeat does not register it again."""
+        """Return False once this consumer has left its group, so that heartbeats do not register it again."""
         return not self._membership.has_unregistered
 
     def heartbeat_data(self) -> ConsumerData:

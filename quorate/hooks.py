@@ -90,10 +90,10 @@ class Hooks:
         return nullcontext()
 
     def handling(self, handling: Handling) -> AbstractContextManager[object]:
-        """Return a context manager that wraps the handling of a message. It sees any exception that the handler raises.
+        """Return a context manager that wraps the handling of a message.
 
-        Context variables that the hook sets are visible in handler functions, but not in the body of a `for` loop over
-        messages.
+        The context manager sees any exception that the handler raises. Context variables that it sets are visible in
+        handler functions, but not in the body of a `for` loop over messages.
         """
         return nullcontext()
 
@@ -129,13 +129,16 @@ class HookChain:
         self._failed: set[str] = set()
 
     def sending(self, topic: str, messages: Sequence[Message]) -> Interceptor[Sending]:
-        """Return an `Interceptor` that runs the hooks for one send. The caller must set `Sending.receipt`."""
+        """Return an `Interceptor` that runs the hooks for one send.
+
+        If the send succeeds, the caller must set `Sending.receipt` before exiting the interceptor.
+        """
         return Interceptor(Sending(self._client_id, topic, messages), self._sending, self.guarded)
 
     def handling(self, group: str, messages: Sequence[Handled]) -> Interceptor[Handling]:
-        """Return an `Interceptor` that runs the hooks around the handling of `messages`.
+        """Return an `Interceptor` that runs the hooks before and after user code processes `messages`.
 
-        The interceptor is also stored in each message, as `_handling`.
+        Each message keeps a reference to the interceptor in its `_handling` attribute.
         """
         handling = Handling(self._client_id, group, [message.raw for message in messages])
         interceptor = Interceptor(handling, self._handling, self.guarded)
@@ -170,7 +173,8 @@ def _is_inherited(method: Callable[..., object]) -> bool:
 def in_hooks(
     chain: HookChain | None, group: str, handler: Callable[[M], Awaitable[object]]
 ) -> Callable[[M], Awaitable[object]]:
-    """Wrap a message or batch handler so that each call runs inside the hooks, if there are any."""
+    """Wrap `handler` so that the user's hooks run before and after each call. Return it unchanged if `chain` is
+    None."""
     if chain is None:
         return handler
 

@@ -97,9 +97,10 @@ def by_key(key: Text) -> Selector:
 
 @lru_cache(maxsize=4096)
 def in_order_of(key: Text) -> Choice:
-    """Return a function that selects the queue for messages whose `order_key` is `key`. It agrees with `by_key`.
+    """Return a function that selects the queue for messages whose `order_key` is `key`.
 
-    The choice stays the same when the first send creates the topic, because the client predicts the new topic's queues.
+    It selects the same queue as `by_key(key)`. If the topic does not exist yet, it selects among the queues that the
+    topic is expected to get, so the choice stays the same after the topic is created.
     """
     selector = by_key(key)
     return lambda route, message: selector(route.writable, message)
@@ -234,8 +235,8 @@ class Producer:
         """Add RocketMQ's UNIQ_KEY (message id) and WAIT properties to the outgoing messages, and return the request
         body.
 
-        For a batch send, `batch` holds the messages and `message` is only their envelope. The envelope gets the id of
-        the first message.
+        For a batch send, `batch` holds the messages. `message` then supplies only the request header, and gets the id
+        of the batch's first message.
         """
         if batch is None:
             self._prepare(message)
@@ -378,7 +379,7 @@ class Producer:
 
 
 class _Send:
-    """The retry loop of one message or batch, which runs until a broker stores it or the timeout expires."""
+    """Sends one message or batch, and retries until a broker has stored it or the timeout expires."""
 
     __slots__ = (
         "attempts",
@@ -517,10 +518,10 @@ class _Send:
     async def _ask(
         self, tries: Tries, target: MessageQueue, address: str | None, remaining: float
     ) -> tuple[str, Command] | None:
-        """Send the message to the broker at `address`, for the queue `target`. Return (responder's address, response).
+        """Send the message to the queue `target` on the broker at `address`, waiting at most `remaining` seconds.
 
-        `tries` tracks the earlier attempts. If one of them has received a late response, that response is returned and
-        nothing is sent. `remaining` is the time left in seconds. Returns None if no response arrives.
+        Returns (responder's address, response), or None if no response arrives. If an earlier attempt in `tries` has
+        received a response in the meantime, that response is returned and nothing is sent.
         """
         try:
             result = tries.take()
@@ -552,7 +553,8 @@ class _Send:
         return _receipt(self.message, self.targets[responder], response, elapsed_ms, self.attempts, count)
 
     async def _choose_again(self, tries: Tries) -> None:
-        """Refresh the route and select a queue again, because the topic has fewer queues than the route listed."""
+        """Refresh the route and make the next attempt select a new queue. Called when the selected queue no longer
+        exists."""
         with self.clock.move_on_at(self.deadline):
             await self.producer.refresh_route(self.message.topic, self.problems)
             if self.attempts > 1:
@@ -563,11 +565,10 @@ class _Send:
     async def _prepare_retry(
         self, tries: Tries, route: TopicRoute, target: MessageQueue, *, is_exhausted: bool
     ) -> None:
-        """Prepare to retry after a failed attempt to send to the queue `target`: refresh the route, and possibly back
-        off.
+        """Refresh the route after a failed attempt to send to the queue `target`, and back off if no broker is left to
+        try.
 
-        `is_exhausted` means that every broker in the target's group has been tried. The backoff happens only in that
-        case, and only if no other broker group can be tried.
+        `is_exhausted` means that every broker in the Raft group of `target` has been tried.
         """
         elsewhere = len(route.members) > 1 and self.chosen is None and len(self.failed_groups) < RETRIES_ELSEWHERE
         self.failed_groups.append(target.broker_name)

@@ -131,7 +131,10 @@ async def pull_from(
 
 
 def matches(message: MessageExt, subscription: SubscriptionData) -> bool:
-    """Return whether the message's tag matches `subscription`. Brokers compare only hashes, which can collide."""
+    """Return whether the message's tag matches `subscription`.
+
+    The client must check this because brokers filter only by the tag's hash, and hashes can collide.
+    """
     return not subscription.tags_set or message.tags in subscription.tags_set
 
 
@@ -257,10 +260,10 @@ async def query_offset(
 ) -> int | None:
     """Return a consumer group's committed offset in `queue`, or None if there is none.
 
-    Set `is_held` if the caller is already consuming the queue. The broker then does not assume that the caller will
-    continue from the returned offset.
+    Set `is_held` if the caller is already consuming the queue and may keep its current position. Otherwise the broker
+    takes the request to mean that the caller restarts from the returned offset.
     """
-    # If the topic was recreated, that position is stale, so the broker must not assume that the caller has reset it.
+    # If the topic was recreated, the caller's position is stale, so the broker must not assume that it was reset.
     held = {"isHeld": True} if is_held else {}
     response = await client.call_group(
         queue.broker_name,
@@ -283,9 +286,10 @@ async def update_offset(
     timeout: float = 3.0,
     unless: Callable[[], bool] | None = None,
 ) -> bool:
-    """Commit a consumer group's offset in `queue`. A failed request is not retried once `unless()` returns True.
+    """Commit a consumer group's offset in `queue`.
 
-    Returns False if the broker ignored the commit because an operator has reset the group's offset.
+    Returns False if the broker ignored the commit because an operator has reset the group's offset. `unless` is an
+    optional callback that stops the retries by returning True.
     """
     response = await client.call_group(
         queue.broker_name,

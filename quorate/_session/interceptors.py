@@ -15,8 +15,8 @@ class Interceptor(Generic[T]):
     """Runs the user's hooks around one operation: a send, or the handling of a message.
 
     Each hook supplies a context manager, which this class enters before the operation and exits afterwards. Use an
-    interceptor in a `with` statement. If the operation does not fit in one block, call `begin` and `end` instead. These
-    two methods run the hooks in a copy of the caller's context variables.
+    interceptor in a `with` statement, or call `begin` and `end` if the operation starts in one function and ends in
+    another. With `begin`, context variables that the hooks set are not visible to the caller.
     """
 
     __slots__ = ("_entered", "_guarded", "_inside", "_make", "about", "context")

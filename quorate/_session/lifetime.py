@@ -18,7 +18,10 @@ _INBOX = "with mq.subscribe(...) as inbox"
 
 
 class _Block:
-    """Base class for context managers that detect misuse and raise an error that shows the correct `with` statement."""
+    """Base class for context managers that raise an error if they are used outside a `with` statement.
+
+    The error message shows the correct statement.
+    """
 
     _block = ""
 
@@ -39,7 +42,7 @@ class _Block:
 
 
 class Opening(_Block, AbstractAsyncContextManager[T], Generic[T]):
-    """An async context manager that raises a helpful error if it is awaited, iterated or used with plain `with`."""
+    """Wraps an async context manager, and raises a helpful error if it is used without `async with`."""
 
     def __init__(self, block: str, context: Callable[[], AbstractAsyncContextManager[T]]) -> None:
         self._block = block
@@ -63,7 +66,7 @@ class Opening(_Block, AbstractAsyncContextManager[T], Generic[T]):
 
 
 class BlockingOpening(_Block, AbstractContextManager[T], Generic[T]):
-    """A context manager that raises a helpful error if it is awaited, iterated or used with `async with`."""
+    """Wraps a blocking context manager, and raises a helpful error if it is used without a plain `with`."""
 
     def __init__(self, block: str, context: AbstractContextManager[T]) -> None:
         self._block = block
@@ -111,9 +114,10 @@ class Connecting(Opening[T]):
 def connecting(
     loop: Loop,
 ) -> Callable[[Callable[P, AbstractAsyncContextManager[T]]], Callable[P, AbstractAsyncContextManager[T]]]:
-    """Return a decorator that makes a `connect` function raise a helpful error when it is misused.
+    """Return a decorator that adds usage checks to a `connect` function.
 
-    `loop` names the async library that the function requires, "trio" or "asyncio".
+    The user gets a helpful error for omitting `async with`, or for running under an async library other than `loop`
+    ("trio" or "asyncio").
     """
 
     def decorate(connect: Callable[P, AbstractAsyncContextManager[T]]) -> Callable[P, AbstractAsyncContextManager[T]]:

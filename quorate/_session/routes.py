@@ -70,8 +70,8 @@ class TopicRoute:
 def route_of(topic: str, data: TopicRouteData, fetched_at: float, *, provisional: bool = False) -> TopicRoute:
     """Build a `TopicRoute` from `data`, a name server's response.
 
-    Set `provisional` if the topic does not exist yet. `data` must then be the route of TBW102, RocketMQ's template for
-    new topics. The result has at most 4 queues in each broker group that creates topics automatically.
+    Set `provisional` to predict the route of a topic that does not exist yet. `data` must then be the route of TBW102,
+    the topic that RocketMQ uses as a template for new topics.
     """
     members = {broker.broker_name: dict(broker.broker_addrs) for broker in data.broker_datas}
     writable: list[MessageQueue] = []
@@ -134,7 +134,7 @@ class RouteCache:
         return sorted(self._wanted)
 
     def forget(self, topic: str) -> None:
-        """Stop polling for a topic that is no longer used."""
+        """Remove the topic's route from the cache, and stop refreshing it."""
         self._wanted.pop(topic, None)
         self._lost.pop(topic, None)
         self._missing.pop(topic, None)
@@ -182,10 +182,10 @@ class RouteCache:
         return route
 
     async def get(self, topic: str, *, for_publish: bool = False) -> TopicRoute:
-        """Return the cached route, or fetch it from a name server. Raises NoRoute. Cancel-safe.
+        """Return the topic's cached route, or fetch it from a name server. Raises NoRoute. Cancel-safe.
 
-        Set `for_publish` when sending, because the first send creates a missing topic. For such a topic, the result is
-        a provisional route: it lists the writable queues that the topic is expected to get.
+        Set `for_publish` when sending. If the topic does not exist yet, the result then lists the queues that the first
+        send is expected to create.
         """
         route = self.at_hand(topic)
         if route is not None and (for_publish or not route.provisional):
@@ -193,10 +193,7 @@ class RouteCache:
         return await self.refresh(topic, for_publish=for_publish)
 
     async def refresh(self, topic: str, *, for_publish: bool = False) -> TopicRoute:
-        """Fetch the topic's route from a name server, even if it is cached. Otherwise like `get`. Cancel-safe.
-
-        As an exception, a route that was fetched in the last `COALESCE_S` seconds is returned from the cache.
-        """
+        """Like `get`, but use the cached route only if it was fetched in the last `COALESCE_S` seconds. Cancel-safe."""
         await trio.lowlevel.checkpoint()
         while (lookup := self._lookups.get(topic)) is not None:
             await lookup.done.wait()
@@ -328,7 +325,10 @@ class RouteCache:
         raise NoRoute(f"no name server responds: {'; '.join(problems)}")
 
     async def is_name_server_stale(self, *, timeout: float) -> bool:
-        """Return whether the name server in use is cut off from a majority of the name servers. Raises NoRoute."""
+        """Return whether this client's current name server is cut off from a majority of the name servers.
+
+        Raises NoRoute if no name server responds.
+        """
         response = await self.call_name_server(RequestCode.GET_BROKER_CLUSTER_INFO, timeout=timeout)
         return "controlPlaneStale" in response.ext
 
@@ -341,7 +341,7 @@ class RouteCache:
             self._current += 1
 
     async def poll(self) -> None:
-        """Refresh the routes in use until cancelled: every 30 s, or every 3 s for a topic that was not found."""
+        """Refresh each topic's route every 30 s, or every 3 s if the topic was not found. Runs until cancelled."""
         while True:
             await self._clock.sleep(1.0)
             for topic in list(self._wanted):

@@ -160,7 +160,10 @@ class _Copy:
         self._total = manifest_info["committed_position"] - manifest_info["first_position"]
 
     async def take(self) -> Manifest:
-        """Download everything and return the manifest of the copy. Raises Failure, LedgerError or OSError."""
+        """Download the committed log and the metadata snapshot, and return a manifest that lists the log segments.
+
+        Raises Failure, LedgerError or OSError.
+        """
         from dledger.store.base import BaseRecord
         from dledger.store.manifest import Manifest, SegmentInfo
         from dledger.tools.backup import describe_tail
@@ -333,8 +336,7 @@ def _nodes_to_restore(group: GroupSection, members: Members | None) -> list[str]
     `members` is the membership recorded in the backup, or None if the group still had its initial members. Raises
     Failure if the node names in the configuration do not match that membership.
 
-    The nodes' addresses may have changed. When a peer's address in the log is unreachable, a node tries the configured
-    address.
+    Addresses need not match, because a node that cannot reach a peer at its old address tries the configured one.
     """
     voters = [founder.name for founder in group.founders] if members is None else list(members.voters)
     names = voters if members is None else members.all

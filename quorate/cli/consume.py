@@ -100,9 +100,9 @@ async def _consume(
 
 @asynccontextmanager
 async def explained_silence(clock: Clock, start: str, as_json: bool) -> AsyncIterator[trio.CancelScope]:
-    """Print "waiting for messages" if the `with` block is still running after `SILENCE_S` seconds.
+    """Print "waiting for messages" after `SILENCE_S` seconds, if stderr is a terminal and `as_json` is False.
 
-    Yields a cancel scope, which the caller cancels to suppress the notice. The notice is printed only on a terminal.
+    To suppress the notice, exit the `with` block or cancel the yielded cancel scope.
     """
     silence = trio.CancelScope()
 

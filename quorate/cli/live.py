@@ -123,7 +123,7 @@ class LiveView:
     async def _watch_at_one_size(
         self, supervisor: Supervisor, reader: StatusReader, brokers: Sequence[RunningNode]
     ) -> None:
-        """Keep redrawing the table until the terminal is resized. Then clear the screen, which resizing garbles."""
+        """Keep redrawing the status table until the terminal is resized, and then clear the garbled screen."""
         size = self._console.size
         with Live(console=self._console, auto_refresh=False) as live:
             while not supervisor.is_stopping and self._console.size == size:
@@ -138,7 +138,10 @@ class LiveView:
             self._print_steps()
 
     def _draw(self, statuses: Sequence[NodeStatus]) -> RenderableType:
-        """Render the tables and events to fit the terminal, dropping the least useful columns and the oldest events."""
+        """Render a status table for each Raft group, followed by recent events.
+
+        If the terminal is too small, the least useful columns and the oldest events are left out.
+        """
         now = self._env.clock.monotonic()
         rows = [self._row(status, now) for status in statuses]
         headings = list(HEADINGS)

@@ -65,7 +65,10 @@ class Given:
 
 
 class Lines:
-    """A `Source` that makes one message of each non-empty line of standard input. Blank JSON lines are skipped too."""
+    """A `Source` that makes one message from each line of standard input.
+
+    Empty lines are skipped. If the input is JSON, lines that contain only whitespace are skipped too.
+    """
 
     def __init__(self, stream: BinaryIO, *, are_json: bool) -> None:
         self._input = StandardInput(stream)

@@ -449,9 +449,10 @@ async def _add_node(name: str, peer: str, stays_learner: bool, wait_s: float, ta
 
 
 def _section(group_name: str, target: Target) -> GroupSection | None:
-    """Return a Raft group's settings, as saved in the data directory or else as given in the configuration file.
+    """Return a Raft group's settings from the data directory, or from the configuration file if no cluster was created
+    in that directory.
 
-    Returns None if neither has the group, or if the cluster was selected with --namesrv.
+    Returns None if the group is not found, the configuration is the built-in default, or --namesrv was given.
     """
     from quorate.cluster.config import DEFAULT_NAME
     from quorate.cluster.layout import read_identity

@@ -48,10 +48,13 @@ class Service(Protocol):
     async def run(self, *, task_status: trio.TaskStatus[object] = trio.TASK_STATUS_IGNORED) -> None: ...
 
     async def stop(self, drain_s: float) -> None:
-        """Transfer leadership, keep forwarding requests for `drain_s` seconds, and then make `run` return."""
+        """Stop the node gracefully, which makes `run` return.
+
+        A broker first gives up any leadership, and forwards client requests to the leader for `drain_s` seconds.
+        """
 
     def is_caught_up(self) -> bool:
-        """Return whether the node has caught up with its peers after losing its data or starting empty."""
+        """Return whether the node's data is up to date. A node that starts empty must first copy its peers' data."""
 
 
 @frozen(kw_only=True)
@@ -286,7 +289,7 @@ async def _report_when_filled(env: Env, service: Service, events: EventWriter) -
 
 
 async def _exit_with_supervisor(env: Env, assignment: Assignment) -> None:
-    """Exit when the supervisor (the `quorate up` process) dies.
+    """Exit this process when its parent, the `quorate up` supervisor, dies.
 
     This is needed on platforms where the kernel cannot signal a process when its parent dies.
     """
@@ -321,7 +324,8 @@ class _NamesrvService:
                 raise ConfigError(str(error)) from None
 
     async def stop(self, drain_s: float) -> None:
-        """Stop immediately. A name server has nothing to hand over, because brokers register their routes again."""
+        """Stop immediately. No routes need to be saved, because brokers register with every name server
+        periodically."""
         self._stopped.cancel()
         await trio.lowlevel.checkpoint()
 

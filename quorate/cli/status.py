@@ -73,7 +73,10 @@ async def _status(data_path: str | None, config_path: str | None, as_json: bool)
 
 
 def _nodes_of(config: ClusterConfig) -> tuple[RunningNode, ...]:
-    """Return the configured nodes with their advertised addresses, for a cluster that runs under `quorate serve`."""
+    """Return a `RunningNode` for each node in `config`, with the address that clients connect to.
+
+    This is for nodes started with `quorate serve`, which no supervisor keeps a record of.
+    """
     advertised: dict[tuple[str | None, str], Address | None] = {
         (group.name, node.name): node.advertise for group in config.groups for node in group.nodes
     }

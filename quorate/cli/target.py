@@ -102,7 +102,10 @@ def _relative_to_file(config: ClusterConfig, path: str) -> ClusterConfig:
 
 
 def layout_of(files: Files, data_path: str | None, config_path: str | None) -> Layout:
-    """Return the layout of the data directory that the options select. Raises Failure."""
+    """Return the `Layout` of the data directory: `data_path` if given, or else the directory in the configuration.
+
+    Raises Failure if the configuration cannot be loaded.
+    """
     if data_path is None:
         data_path = load_config(files, config_path).cluster.data
     return Layout(absolute_path(data_path))
@@ -110,7 +113,7 @@ def layout_of(files: Files, data_path: str | None, config_path: str | None) -> L
 
 @frozen
 class Running:
-    """A cluster that `quorate up` is running on this machine."""
+    """A running local cluster that was started by `quorate up`."""
 
     layout: Layout
     config: ClusterConfig
@@ -137,7 +140,10 @@ def _nothing_runs(layout: Layout) -> Failure:
 def config_of(
     files: Files, namesrv: str | None, data_path: str | None, config_path: str | None
 ) -> ClusterConfig | None:
-    """Return the configuration of the cluster that the options select, or None if it is unknown. Raises Failure."""
+    """Return the configuration of the cluster running in the data directory, or else load the configuration file.
+
+    Returns None if `namesrv` is given or there is no configuration. Raises Failure if a file is invalid.
+    """
     if namesrv:
         return None
     layout = layout_of(files, data_path, config_path)
@@ -151,7 +157,11 @@ def config_of(
 
 
 def namesrv_of(files: Files, namesrv: str | None, data_path: str | None, config_path: str | None) -> str:
-    """Return the name server addresses that the options select, separated by semicolons. Raises Failure."""
+    """Return the name server addresses to connect to, separated by semicolons.
+
+    They come from `namesrv`, or else the cluster running in the data directory, or else the configuration. Raises
+    Failure if a file is invalid, or if `data_path` is given but no cluster is running in it.
+    """
     if namesrv:
         return namesrv
     layout = layout_of(files, data_path, config_path)

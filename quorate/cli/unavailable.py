@@ -1,4 +1,4 @@
-"""Lets commands such as `quorate group list` show partial results and name the Raft groups that are down."""
+"""Reports which Raft groups are down when a command such as `quorate group list` can show only partial results."""
 
 from __future__ import annotations
 
@@ -28,7 +28,8 @@ async def unregistered_groups(mq: quorate.Client, target: Target) -> dict[str, s
 
 
 def incomplete_text(unavailable: Mapping[str, str]) -> str:
-    """Return the warning that follows a listing from which some Raft groups are missing."""
+    """Return a warning that a command's result is incomplete. `unavailable` maps each Raft group that is down to the
+    reason."""
     groups = "; ".join(f"Raft group {name} is down ({reason})" for name, reason in sorted(unavailable.items()))
     return f"the result is incomplete: {groups}"
 

@@ -174,7 +174,7 @@ async def _when_ready(supervisor: Supervisor, view: View, daemon: Daemon | None,
 
 
 async def _report_startup_progress(env: Env, supervisor: Supervisor, daemon: Daemon) -> None:
-    """During `up --detach`, keep telling the foreground process what startup is still waiting for."""
+    """Report startup progress from the background supervisor to the waiting `quorate up --detach` command."""
     reported = ""
     await env.clock.sleep(MISSING_LOOK_S)
     while not supervisor.ready.is_set():

@@ -1,8 +1,10 @@
 """Parses and validates cluster.toml, the configuration file that all nodes of a cluster share.
 
-Validation covers unknown keys (with a suggestion), types, ranges and constraints between settings. The first problem
-raises a one-sentence `ConfigError`. cattrs is imported only to parse a file: nodes started by `quorate up` receive the
-validated configuration as JSON (`to_plain`).
+Validation checks for unknown keys, wrong types, values out of range and conflicting settings. The first problem raises
+a one-sentence `ConfigError`.
+
+The validation library, cattrs, is slow to import. Nodes started by `quorate up` avoid it by receiving an already
+validated configuration as JSON (see `to_plain`).
 """
 
 from __future__ import annotations
@@ -484,11 +486,11 @@ def _show(value: Any) -> str:
 def _leaves(error: Exception, steps: tuple[str | int, ...]) -> Iterator[tuple[tuple[str | int, ...], str, int]]:
     """Flatten a nested cattrs validation error into (path, message, rank) tuples, one for each problem.
 
-    A path is the tuple of keys and list indexes that leads to the problem in the TOML document. `steps` is the path of
-    `error` itself.
+    `path` is the keys and list indexes that lead to the problem in the TOML document. `steps` is the path of `error`
+    itself.
 
-    A lower rank marks a more useful message. For example, a misspelt key causes both an "unknown key" and a "missing
-    key" error, and "unknown key" has the lower rank.
+    `rank` orders the messages, most useful first. For example, a misspelt key causes two errors, and "unknown key"
+    sorts before "missing key".
     """
     import cattrs
 

@@ -310,7 +310,7 @@ def _why_leaderless(group: GroupView, voters: list[str]) -> tuple[str, str]:
 
 
 def _non_member(group: GroupView, node: NodeView, section: GroupSection | None) -> Finding:
-    """Report a running node that is not a member of its group because it was removed or has not been added yet."""
+    """Warn that a running node is not a member of its Raft group. It was either removed or never added."""
     configured = section.nodes if section is not None else ()
     peer = next((str(each.peer) for each in configured if each.name == node.node_id), "HOST:PORT")
     return Finding(

@@ -1,4 +1,4 @@
-"""Builds the `quorate ...` commands that error messages and other output suggest, ready to be pasted into a shell."""
+"""Builds ready-to-paste `quorate ...` command lines, for use as suggestions in error messages and other output."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def command(*words: str, data: str | None = None) -> str:
 
 
 def other_cluster() -> str:
-    """Return advice on starting or selecting a cluster, to append to the error that no cluster is reachable.
+    """Return advice on how to start or select a cluster. It is appended to the error message when no cluster responds.
 
     Returns "" if the user has already selected a cluster explicitly.
     """

@@ -97,7 +97,7 @@ class ClusterIdentity:
     config: ClusterConfig
 
     def formatted(self) -> ClusterIdentity:
-        """Return a copy in which `is_formatted` is True for every configured Raft group."""
+        """Return a copy in which every configured Raft group is marked as created (`is_formatted`)."""
         identity = self
         for group in self.config.groups:
             identity = identity.formatted_group(group.name)
@@ -167,10 +167,10 @@ def _dump(document: Any) -> bytes:
 
 
 def write_up_state(files: Files, layout: Layout, state: UpState) -> None:
-    """Write DATA/up.json atomically. Raises OSError.
+    """Write DATA/up.json, atomically if possible. Raises OSError.
 
-    An atomic write needs a temporary file, so on a full disk the file is overwritten in place instead. The content is
-    always padded to whole disk blocks, so that overwriting it needs no new space.
+    If the disk is too full for a temporary file, up.json is overwritten in place. Its content is always padded to whole
+    disk blocks, so that overwriting needs no new space.
     """
 
     def plain(_: Any, __: Any, value: Any) -> Any:
@@ -309,22 +309,20 @@ def is_node_blank(files: Files, folder: str) -> bool:
 
 
 def filling_mark(folder: str) -> str:
-    """Return the path of the marker file that shows that the broker in `folder` is still copying the log from its
-    peers.
+    """Return the path of the "filling" marker file in a broker's directory, `folder`.
 
-    The file exists only for a broker that started with an empty directory.
+    If a broker starts with an empty directory, this file exists until the broker has copied the log from its peers.
     """
     return f"{folder}/filling"
 
 
 def lost_folders(files: Files, group: GroupSection, folders: Mapping[str, str]) -> list[str]:
-    """Check whether too many nodes of a Raft group have lost their data for the other nodes to restore it.
+    """Return the directories of a Raft group's initial members that lost their data, if the loss is too large to
+    repair.
 
-    If so, return the directories of the initial members that lost their data. Otherwise return an empty list. `folders`
-    maps node ids to directories.
-
-    A node counts as lost if it has no log, or is still copying the log from its peers. However, the result is always
-    empty if every node has a log.
+    A node has lost its data if it has no log or is still copying the log from its peers. The loss is too large if some
+    node has no log, and the affected initial members are at least as many as the intact nodes. Otherwise the result is
+    empty. `folders` maps node ids to directories.
     """
     blank = {name for name in folders if is_node_blank(files, folders[name])}
     lacking = blank | {name for name in folders if files.exists(filling_mark(folders[name]))}
@@ -333,7 +331,7 @@ def lost_folders(files: Files, group: GroupSection, folders: Mapping[str, str]) 
 
 
 def as_lost(folders: Sequence[str]) -> str:
-    """Describe the directories returned by `lost_folders`, for an error message."""
+    """Return an error phrase saying that the data in `folders` is missing or incomplete."""
     return f"{' and '.join(folders)} {'has' if len(folders) == 1 else 'have'} no data, or incomplete data"
 
 

@@ -1,5 +1,4 @@
-"""Implements the pytest fixture `quorate_own_cluster`: a real cluster for a single test, which may inject faults into
-it.
+"""Implements the pytest fixture `quorate_own_cluster`, which gives one test a real cluster to inject faults into.
 
 The methods of `OwnCluster` are not async, so both sync and async tests can call them. Each method returns the name of
 the affected node.
@@ -45,7 +44,7 @@ class OwnCluster:
         return self._signal(node, signal.SIGKILL)
 
     def pause(self, node: str = LEADER) -> str:
-        """Suspend a node's process until `resume` is called, as happens during a virtual machine migration."""
+        """Freeze a node's process with SIGSTOP until `resume` is called. This simulates a virtual machine migration."""
         return self._signal(node, signal.SIGSTOP)
 
     def resume(self, node: str) -> str:

@@ -90,7 +90,10 @@ async def known_addresses(client: quorate.Client, configured: Mapping[str, Seque
 
 
 async def view_groups(env: Env, client: quorate.Client, addresses: Mapping[str, Sequence[str]]) -> list[GroupView]:
-    """Query all nodes concurrently. A node that does not respond is recorded with the reason, and raises no error."""
+    """Query all nodes concurrently for their Raft state, and return one `GroupView` per Raft group.
+
+    If a node does not respond, the result records the reason, and no error is raised.
+    """
     found: dict[tuple[str, str], NodeView] = {}
 
     async def query(group: str, address: str) -> None:

@@ -158,9 +158,9 @@ def _from_runtime_info(node: RunningNode, info: Mapping[str, str]) -> NodeStatus
 
 
 def _membership(node_id: str, info: Mapping[str, str]) -> str | None:
-    """Return whether `node_id` is a "voter", a "learner" or not a member ("none") of its Raft group.
+    """Return a node's membership in its Raft group: "voter", "learner", or "none" for a non-member.
 
-    `info` is a broker's GET_BROKER_RUNTIME_INFO response. Returns None if it does not list the group's members.
+    `info` is a broker's GET_BROKER_RUNTIME_INFO response. Returns None if that response has no member list.
     """
     voters = [name for name in info.get("raftMembers", "").split(";") if name]
     if not voters:
@@ -199,10 +199,10 @@ def _behind(status: NodeStatus, leader: NodeStatus | None) -> NodeStatus:
 
 
 def with_membership(statuses: Sequence[NodeStatus], reports: Mapping[str, Mapping[str, str]]) -> list[NodeStatus]:
-    """Fill in each node's `membership` as its group's leader reports it, because a removed node may not know of its
-    removal.
+    """Fill in each node's `membership` from the report of its group's leader.
 
-    `reports` maps the name of each responding node to its GET_BROKER_RUNTIME_INFO response.
+    The node's own report is not used, because a removed node may not know that it was removed. `reports` maps the name
+    of each responding node to its GET_BROKER_RUNTIME_INFO response.
     """
     leaders: dict[str | None, NodeStatus] = {}
     for status in statuses:
@@ -256,7 +256,7 @@ def _problems_of(members: Sequence[NodeStatus], reports: Mapping[str, Mapping[st
 
 
 def with_cause(text: str, handshake_error: str | None) -> str:
-    """Append the peer handshake error to `text`, if there is one."""
+    """Return `text` followed by `handshake_error`, or just `text` if there is no error."""
     return f"{text}: handshake failed: {handshake_error}" if handshake_error else text
 
 

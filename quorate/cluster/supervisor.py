@@ -72,7 +72,7 @@ class StartFailed(ClusterError):
 
 
 class NotReadyInTime(ClusterError):
-    """Raised when the nodes are running, but a node does not become ready or a group elects no leader in time."""
+    """Raised when startup times out because a running node is still not ready, or a Raft group still has no leader."""
 
 
 @frozen(kw_only=True)
@@ -229,10 +229,10 @@ class Supervisor:
         self._slots[name].wake.set()
 
     def format_at_next_start(self, name: str) -> None:
-        """Make a broker create a new log at its next start (--format), instead of copying the log from its peers
-        (--join).
+        """Pass --format instead of --join at the broker's next start.
 
-        Chaos tests use this to simulate an operator's mistake.
+        A broker with an empty directory then creates a new log instead of copying its peers' log. Chaos tests use this
+        to simulate an operator's mistake.
         """
         self._slots[name].is_format_requested = True
 
@@ -285,9 +285,9 @@ class Supervisor:
         scope.cancel()
 
     async def _wait_ready(self) -> None:
-        """Wait for startup to finish.
+        """Wait for startup to finish. Raises NotReadyInTime if it stops making progress.
 
-        Raises NotReadyInTime if startup stalls, unless the only cause is that nodes are repairing their logs.
+        If startup is held up only by nodes that are repairing their logs, this sets `notice` and returns normally.
         """
         if not await self._is_ready_in_time():
             self.notice = await self._why_not_ready()
@@ -329,9 +329,10 @@ class Supervisor:
         return work, len(self._leaderless())
 
     async def _why_not_ready(self) -> str:
-        """Raise NotReadyInTime with the reason why startup has stalled.
+        """Find out why startup has stalled.
 
-        If the only reason is that nodes are repairing their logs, return a message for the operator instead.
+        If the only cause is that nodes are repairing their logs, return a notice for the operator. For any other cause,
+        raise NotReadyInTime.
         """
         late = [slot.node.name for slot in self._slots.values() if not slot.ready.is_set()]
         if late:
@@ -405,7 +406,10 @@ class Supervisor:
             self._emit("restarting", slot.node.name, f"{slot.node.name} is restarting")
 
     async def _wait_startable(self, slot: _Slot) -> None:
-        """Wait until it is safe to start the node, or until the cluster stops."""
+        """Wait until the node may start, or until the cluster stops.
+
+        A node with an empty directory must wait until enough peers have a log that it can copy.
+        """
         while not self._is_stopping:
             reason = self._start_blocker(slot.node)
             if reason is not None and reason != slot.start_blocker:
@@ -649,7 +653,7 @@ class Supervisor:
 
 
 def _retry_advice() -> str:
-    """Return the advice that follows a failed startup."""
+    """Return the advice to append to a startup error message."""
     return f"all nodes were stopped; run `{command('doctor')}` to look for a cause, or `{command('up')}` to try again"
 
 

@@ -202,7 +202,10 @@ class CustomizedRetryPolicy(Body):
 
 
 class GroupRetryPolicy(Body):
-    """A consumer group's retry policy. `type` selects one of the two policies, and either may be absent."""
+    """A consumer group's retry policy. `type` selects exponential backoff or an explicit list of delays.
+
+    The settings for either type may be None.
+    """
 
     type: RetryPolicyType = "CUSTOMIZED"
     exponential_retry_policy: ExponentialRetryPolicy | None = None
@@ -305,7 +308,7 @@ class TopicConfig(Body):
 class TopicConfigSerializeWrapper(Body):
     """The settings of all topics of a broker.
 
-    Three fields describe the queue mappings of RocketMQ's static topics. Quorate leaves those fields empty.
+    The fields with `mapping` in their names are for RocketMQ's static topics. Quorate leaves them empty.
     """
 
     topic_config_table: dict[str, TopicConfig] = {}
@@ -391,8 +394,7 @@ def register_body_crc(data: bytes) -> int:
 def _all_topics(wrapper: TopicConfigSerializeWrapper) -> dict[str, Any]:
     """Return the fields of `wrapper` that are not None, as a dict, without converting nested values.
 
-    This replaces the recursive `to_plain`, which would block the broker for half a second if there are thousands of
-    topics.
+    Converting them with `to_plain` would block the broker for half a second if there are thousands of topics.
     """
     names = zip(wrapper.__struct_encode_fields__, wrapper.__struct_fields__, strict=True)
     members = {wire: getattr(wrapper, name) for wire, name in names}
@@ -855,7 +857,7 @@ def decode_held_queues(data: bytes | memoryview | str) -> list[MessageQueue]:
 
 
 def encode_names(key: str, names: Sequence[str]) -> bytes:
-    """Encode `{"key":[names]}`, the shape of many small responses."""
+    """Encode a JSON object that maps `key` to the list `names`. Many small responses have this shape."""
     return dumps({key: list(names)}, raw_keys=False)
 
 
