@@ -26,7 +26,7 @@ class DiskFull(Overloaded):
 
 
 class TooLarge(LedgerError):
-    """The record or entry exceeds the maximum entry size."""
+    """A proposal was rejected because it does not fit into one log entry."""
 
 
 class FormatError(LedgerError):
@@ -48,8 +48,8 @@ class StoreFailed(LedgerError):
 
 
 class NoSpace(StoreFailed):
-    """A write failed because the disk is full, before any fsync. Unlike other `StoreFailed` errors, it may be
-    retried."""
+    """A write failed because the disk is full. No fsync has failed, so unlike other `StoreFailed` errors, this one may
+    be retried."""
 
 
 class CoreStopped(LedgerError):

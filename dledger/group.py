@@ -198,22 +198,22 @@ class RaftGroup:
     # they are bound directly to the batch's methods (see __init__).
 
     def staged_of_open_batch(self) -> Any | None:
-        """Return the state machine's uncommitted changes for the next log entry, as stored by `set_open_staged`, or
-        None.
+        """Return the state machine's uncommitted changes for the log entry that is being built, or None if
+        `set_open_staged` has attached none.
 
         Call this after `reserve`, because `reserve` may start a new entry.
         """
         return self._batch.staged
 
     def set_open_staged(self, staged: Any) -> None:
-        """Attach `staged`, the state machine's uncommitted changes, to the batch that becomes the next log entry.
+        """Attach the state machine's uncommitted changes, `staged`, to the log entry that is being built.
 
-        The state machine gets `staged` back in its `apply`, `discard` or `orphan` call for that entry.
+        They are later passed to `StateMachine.apply`, `StateMachine.discard` or `StateMachine.orphan`.
         """
         self._batch.staged = staged
 
     def seal(self) -> None:
-        """Turn the records collected so far into a log entry now, instead of waiting for the Raft driver to do so."""
+        """Turn the current batch of proposals into a log entry now, instead of waiting for the Raft driver to do so."""
         self._batch.seal()
 
     def propose(self, *, records: Sequence[bytes] = (), ops: bytes = b"", staged: Any) -> int:
@@ -227,10 +227,9 @@ class RaftGroup:
         return self._batch.propose(records, ops, staged)
 
     def position_for(self, total_bytes: int) -> int:
-        """Return the physical offset at which the next call of `propose` will store its data, of size `total_bytes`.
+        """Return the physical offset at which the next `propose` call will store its `total_bytes` of data.
 
-        Records that were added earlier are first turned into a log entry of their own. Raises the same errors as
-        `reserve`.
+        Any pending batch of proposals first becomes a separate log entry. Raises the same errors as `reserve`.
         """
         return self._batch.position_for(total_bytes)
 
@@ -248,11 +247,11 @@ class RaftGroup:
             self._driver.defer_iteration()
 
     def iterate_now_if_idle(self) -> None:
-        """Process the waiting proposals now if the whole log is committed. Otherwise schedule the Raft driver to
-        process them.
+        """Replicate the pending proposals at once, unless an earlier entry is still uncommitted. In that case, leave
+        them to the Raft driver's task.
 
-        Call this after handling a batch of requests. A single send is then replicated without delay, while under load
-        many sends share one log entry. The state machine's callbacks may run before this method returns.
+        Call this after handling a batch of requests. An idle group then adds no delay, while a busy one batches many
+        proposals into one entry. The state machine's callbacks may run before this method returns.
         """
         if self._driver is not None:
             self._driver.iterate_now_if_idle()
@@ -347,8 +346,8 @@ class RaftGroup:
         return self._driver is not None and self._driver.peers.send_app(peer_id, payload)
 
     def older_members(self, version: int) -> list[str]:
-        """Return the members whose last connection used a peer protocol older than `version`. While there are any, the
-        caller must not propose entries that need `version`."""
+        """Return the members that last connected with a protocol version below `version`. Do not propose entries that
+        require `version` until the result is empty."""
         return self._driver.peers.older_members(version) if self._driver is not None else []
 
     def transfer_leadership(self, target: str | None = None) -> None:
@@ -397,8 +396,9 @@ class RaftGroup:
         """Add a learner, promote one, or remove a member, and return once the change is committed. If the call is
         cancelled, the outcome is unknown.
 
-        Raises NotLeader, or LedgerError with the reason. Because a member's address stays in the log, the change is
-        rejected if a different node responds at that address. A promotion is also rejected if no node responds there.
+        A node's address is checked before the node is added or promoted, because the log stores the address
+        permanently. The change is rejected if the address belongs to a different node. A promotion also requires the
+        node to be reachable. Raises NotLeader, or LedgerError with the reason.
         """
         driver = self._leading()
         members = driver.roster.members
@@ -438,10 +438,10 @@ class RaftGroup:
             self._life.accept_loss()
 
     def hold_segments(self, holder: str, position: int, seconds: float) -> None:
-        """Keep the segment files from log position `position` on from being deleted for `seconds`, for example during a
-        backup.
+        """Keep the segment files that hold log position `position` and later, for example during a backup. The hold
+        expires after `seconds`.
 
-        `holder` names the caller; a second call with the same name replaces the first. Retention may still hide the
+        `holder` names the caller, and a new call with the same name replaces the hold. Retention may still hide the
         messages in these segments from consumers.
         """
         if self._life.fetch_server is not None:
@@ -469,7 +469,7 @@ class RaftGroup:
     async def _outcome(self, ask: Callable[[Done], object], seconds: float | None) -> str | None:
         """Start an operation by calling `ask(callback)`, and wait for the operation to call `callback`.
 
-        Returns None on success, an error message on failure, or the constant LATE if `seconds` pass first.
+        Returns None on success, or an error message on failure. A timeout after `seconds` returns the sentinel LATE.
         """
         done = trio.Event()
         outcome: list[str | None] = []

@@ -82,8 +82,12 @@ class LifeCycle:
         serving: Callable[[Driver | None], None],
         before_reopen: Callable[[], Awaitable[None]],
     ) -> None:
-        """If `listener` is given, it is used instead of binding the configured address. `serving` is called with each
-        new driver, and with None when that driver stops. `before_reopen` is awaited before the log is reopened."""
+        """Store the node's settings and callbacks.
+
+        - `listener`, if given, accepts peer connections in place of the configured address.
+        - `serving` is called with the Raft driver when the node starts to serve, and with None when it stops.
+        - `before_reopen` is awaited before the log is closed and recovered again.
+        """
         self._env = env
         self._config = config
         self._machine = machine
@@ -527,7 +531,8 @@ class LifeCycle:
         listener: Listener,
         task_status: trio.TaskStatus[None],
     ) -> None:
-        """Run the driver, the peer connections and the fetch server. Raises Reopen if the log must be opened again."""
+        """Take part in the Raft group until the node stops: run Raft, keep the peers connected, and serve their
+        requests for log data. Raises Reopen if the log must be opened again."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(driver.peers.run, listener)
             nursery.start_soon(server.run)

@@ -37,11 +37,13 @@ class StateMachine(Protocol):
     All calls are synchronous and come from the Raft driver, except `restore`, which is called before the driver starts.
     An exception stops the node, because its state could no longer be trusted.
 
-    The machine sees only entries with broker data. Each entry is first staged, which means added to the machine's
-    uncommitted state. Later the entry gets either `apply` or `discard`, unless the driver stops first. Before that, it
-    may get one `orphan` call.
+    The machine sees only entries with broker data. Each entry goes through these steps, unless the driver stops first:
 
-    If the log is repaired or replaced while the process runs, the machine gets `stopped` and then `restore` again.
+    - The entry is *staged*: added to the machine's uncommitted state.
+    - `orphan` is called, at most once, if the leader gives up waiting for the commit.
+    - `apply` is called if the entry commits, and `discard` if it is dropped.
+
+    If the log is repaired or replaced while the process runs, `stopped` is called, followed by `restore`.
     """
 
     def stage(self, entry: EntryView) -> Any:
@@ -74,14 +76,14 @@ class StateMachine(Protocol):
         """Send any buffered responses. Called each time the Raft driver has finished processing a batch of events."""
 
     def restore(self, checkpoint: bytes | None, *, first_index: int, first_position: int) -> int:
-        """Load a snapshot of the state machine, and return the index after which log replay should start (0 for the
-        whole log).
+        """Load the snapshot `checkpoint`, and return the index after which log replay should start (0 for the whole
+        log).
 
-        The returned index may be lower than the snapshot's. The entries in between are then applied a second time.
+        Returning an index below the snapshot's replays entries that the snapshot already includes.
 
-        `checkpoint` is the snapshot, or None if there is no usable one. `first_index` and `first_position` locate the
-        first entry that retention has not deleted. If this call follows `stopped`, the machine must first drop all its
-        earlier state, including its derived files.
+        `checkpoint` is None if there is no usable snapshot. `first_index` and `first_position` locate the first entry
+        that retention has not deleted. If the machine was already running in this process, it must first drop all its
+        state, including the files that it built from the log.
         """
 
     def stopped(self) -> None:

@@ -113,7 +113,7 @@ class GroupMetrics:
         self.pre_votes_refused: dict[str, int] = {}
 
     def step_down(self, reason: str) -> None:
-        """Count a loss of leadership. `reason` is a value of `Cause`."""
+        """Count a loss of leadership under its `reason` (see `dledger.core.transitions.Cause`)."""
         self.steps_down[reason] = self.steps_down.get(reason, 0) + 1
 
     def refuse_pre_vote(self, reply: PreVoteReply) -> None:
@@ -144,8 +144,8 @@ class LagHistory:
             self._ends.append((now, last_index))
 
     def note_peers(self, now: float, written: Mapping[str, int]) -> None:
-        """Record which peers are caught up. `written` maps each peer to the last index that it has written. Call this
-        after `note`."""
+        """Record which peers are caught up at time `now`. `written` maps each peer to the last index that it has
+        written. First record the local log's last index with `note`."""
         # Under load, the newest entries are always in flight, so the previous sample is the one to reach.
         wanted = self._ends[-1 if self._ends[-1][0] < now or len(self._ends) == 1 else -2][1]
         self._caught_up_at = {
@@ -176,8 +176,8 @@ class Saturation:
         self._since = now
 
     def update(self, now: float) -> None:
-        """Recompute `share`, the fraction of time spent in the driver, if a second has passed. Call this a few times a
-        second."""
+        """Recompute `share`, the fraction of time spent running Raft. The value changes at most once a second, but call
+        this a few times a second."""
         elapsed = now - self._since
         if elapsed >= SATURATION_SECONDS:
             self.share = min(1.0, self.busy / elapsed)
@@ -193,8 +193,7 @@ class RoundTrips:
         """For each peer, the sequence number of the sampled message and the time it was first seen in flight."""
 
     def update(self, progress_of: Mapping[str, Progress], now: float) -> None:
-        """Record the round-trip time of each peer's sampled Append message once the peer has replied. For a peer
-        without a sampled message, start timing its latest one in flight.
+        """Time one Append message per peer: record the round trips that have completed, and start timing new ones.
 
         `progress_of` maps each peer to its replication progress.
         """

@@ -196,9 +196,14 @@ class Retention:
         leased: Callable[[], int | None],
         removed: Callable[[], None],
     ) -> None:
-        """`propose` logs a TRIM entry. `request_trim` asks the leader to trim up to a position. `applied` returns the
-        applied index. `leased` returns the first position that a peer or backup still needs. `removed` is called after
-        segments have been deleted."""
+        """Store the settings and the callbacks.
+
+        - `propose` appends a TRIM entry, which tells all members to delete the start of the log.
+        - `request_trim` asks the leader to trim up to a position.
+        - `applied` returns the applied index.
+        - `leased` returns the first position that a peer or backup still needs.
+        - `removed` is called after segments have been deleted.
+        """
         self._env = env
         self._config = config
         self._machine = machine
@@ -244,9 +249,9 @@ class Retention:
         self.counters = {"trims": 0, "trimmed_bytes": 0, "lost_to_trim": 0, "trimmed_alone": 0}
 
     def restored(self, trimmed_position: int) -> None:
-        """Initialize after log replay, which found the log trimmed up to `trimmed_position`.
+        """Initialize after log replay. `trimmed_position` is the position up to which the group has trimmed the log.
 
-        If this node had trimmed further on its own before the restart, it is again barred from becoming leader.
+        If this node has trimmed its own log beyond that position, it is marked as unfit to lead.
         """
         self._applied_trims = ((0, trimmed_position),)
         self.trimmed_position = trimmed_position
@@ -348,8 +353,8 @@ class Retention:
         self._wake_up.notify()
 
     def limit(self, position: int) -> int:
-        """Round `position` down to a segment boundary up to which the log may be trimmed, or return 0 if there is none.
-        The newest `KEPT_CLOSED` full segments may never be trimmed."""
+        """Return the highest segment boundary at or before `position` up to which the log may be trimmed, or 0 if there
+        is none. The two newest full segments are always kept."""
         allowed = [segment.base + self._segment_bytes for segment in self._candidates(self._store.closed_segments())]
         return max((end for end in allowed if end <= position), default=0)
 
@@ -470,10 +475,9 @@ class Retention:
         return times[::-1]
 
     async def _time_of(self, first_index: int, later_ms: int | None = None) -> int | None:
-        """Return the timestamp of the first message in or shortly after entry `first_index`. The result is cached.
+        """Return the timestamp of the first message at or after entry `first_index`. The result is cached.
 
-        That part of the log may hold no messages, for example only consumer acknowledgements. The result is then
-        `later_ms`, which the caller sets to the timestamp of a later message.
+        Searches only about 256 KiB of the log, and falls back to `later_ms` if it finds no message.
         """
         if first_index not in self._times:
             found_ms = later_ms
@@ -490,8 +494,8 @@ class Retention:
     async def _remove(self) -> None:
         """Delete the files of the segments that retention has trimmed.
 
-        A file stays until the decision to trim it is on stable storage, both checkpoints cover its entries, and no peer
-        or backup is reading it.
+        A file stays until the decision to trim it is on stable storage, and no peer or backup is reading it. It must
+        also be older than the last two checkpoints, because a restart may replay the log from either one.
         """
         store = self._store
         position = max(self.trimmed_at(store.durable_index), self._local_trim or 0)
@@ -523,7 +527,7 @@ class Retention:
         """Trim this node's oldest segments without waiting for the leader to decide it.
 
         This happens only if the disk is nearly full, and either there is no leader or the disk has no space to store
-        the leader's decision. Only segments that both checkpoints cover are trimmed.
+        the leader's decision. Segments that a restart might need to replay are kept.
         """
         now = self._env.clock.monotonic()
         if not self._disk.is_full:
@@ -591,8 +595,8 @@ def read_lone_trim(files: Files, folder: str, first_position: int) -> int | None
     """Return the position up to which this node trimmed its log on its own, without the leader. Returns None if no such
     trim is recorded on disk.
 
-    The result is at most `first_position`, the current start of the log. If the record is unreadable, the safe
-    assumption `first_position` is returned.
+    `first_position` is the current start of the log. It caps the result, and is also returned if the saved position is
+    unreadable.
     """
     path = f"{folder}/{LONE_TRIM_FILE}"
     if not files.exists(path):

@@ -250,7 +250,8 @@ def committed_manifest(store: LogStore, segment_bytes: int, committed: int) -> M
 
 @define
 class _Lease:
-    """Protects the segments from `position` on from deletion until the time `until`."""
+    """A temporary ban on deleting segments. It covers log position `position` and later, and expires at time
+    `until`."""
 
     position: int
     until: float
@@ -319,8 +320,8 @@ class FetchServer:
         self._wake_ups[peer].notify()
 
     def leased_position(self) -> int | None:
-        """Return the lowest log position that a fetching peer or a backup has protected from deletion, or None. Expired
-        protections are dropped."""
+        """Return the lowest log position that a peer or a backup still needs, or None. Also drops the expired
+        leases."""
         now = self._monotonic()
         for holder, lease in list(self._leases.items()):
             if lease.link is not None and lease.link.is_closed:
@@ -330,10 +331,10 @@ class FetchServer:
         return min([lease.position for lease in self._leases.values()], default=None)
 
     def lease(self, holder: str, position: int, seconds: float, link: Link | None = None) -> None:
-        """Protect the segments from `position` on from deletion for `seconds`. `holder` names the peer or backup that
-        needs them, and a new call replaces its previous protection.
+        """Grant a lease that keeps the segments at log position `position` and later from being deleted.
 
-        If `link` is given, the protection expires early after that connection closes.
+        The lease expires after `seconds`, or earlier if the connection `link` closes. `holder` names the peer or backup
+        that needs the segments. Each holder has one lease, which a new call replaces.
         """
         self._leases.pop(holder, None)
         while len(self._leases) >= LEASES_MAX:

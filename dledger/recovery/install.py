@@ -1,13 +1,14 @@
 """Fetches and installs whole segments from other replicas, for a node that is empty or too far behind.
 
 The node fetches a replica's checkpoint, and then its manifest, which lists the committed segments. This order ensures
-that the segments reach at least as far as the checkpoint. Committed data is identical on all replicas, so any of them
-may supply a chunk. Chunks are stored in `incoming/`, and segments that the local log already has are copied instead of
-fetched. An interrupted transfer resumes with its original manifest and checkpoint, as long as some peer still has the
-missing chunks.
+that the segments reach at least as far as the checkpoint.
 
-When the transfer is complete, the driver stops with `Reopen`. The node then verifies every frame, replaces the log with
-the segments, and starts again. Term and vote are kept.
+Segments are downloaded in chunks into `incoming/`. Committed data is identical on all replicas, so any replica may
+supply a chunk. Segments that the local log already has are copied instead. An interrupted transfer resumes with its
+original manifest and checkpoint, as long as some peer still has the missing chunks.
+
+When the transfer is complete, the node stops Raft by raising `Reopen`. It then verifies every entry, replaces the log
+with the segments, and restarts Raft. Term and vote are kept.
 """
 
 from __future__ import annotations
@@ -101,10 +102,11 @@ class Installer:
     ) -> None:
         """Prepare to fetch segments into `folder`.
 
-        `own` is this node's log, if it is readable. `failed_installs` is the number of consecutive earlier attempts
-        whose segments failed verification. After each such failure a different peer is tried, and after two the fetched
-        data is discarded. If the disk fills up, `needs_space(position)` is called to delete the local log before
-        `position`, where the peer's segments begin.
+        - `own` is this node's log, if it is readable.
+        - `failed_installs` counts the consecutive earlier downloads that failed verification. Each failure moves on to
+          the next peer. From the second failure on, the download starts from scratch.
+        - `needs_space(position)` is called if the disk fills up. It should delete the local log before `position`,
+          where the peer's segments begin.
         """
         self._env = env
         self._folder = folder
@@ -338,7 +340,7 @@ class SegmentCatchUp:
     def __init__(
         self, store: LogStore, make_installer: Callable[[], Installer], verified_index: Callable[[], int]
     ) -> None:
-        """`verified_index` returns the highest entry known to match the leader's log."""
+        """`verified_index()` returns the index up to which the local log `store` is known to match the leader's log."""
         self._store = store
         self._make_installer = make_installer
         self._verified_index = verified_index
@@ -370,8 +372,7 @@ class SegmentCatchUp:
                 return pulled
 
     def _is_needed(self) -> bool:
-        """Return whether segments must still be fetched. They must while there is a gap between the last local entry
-        known to match the leader's log and the first entry that the leader will send."""
+        """Return whether this node still lacks entries that the leader will not send through normal replication."""
         return self._verified_index() + 1 < self._needed
 
 
@@ -385,10 +386,10 @@ def is_useful(store: LogStore, pulled: FetchedLog) -> bool:
 
 
 async def finish_install(env: Env, folder: str, pulled: FetchedLog, meta: MetaFile) -> None:
-    """Verify the fetched segments and replace the log with them. Nothing may use the log meanwhile. A crash leaves
-    either the old log or the new one.
+    """Verify the fetched segments, and replace the log with them. The log must not be in use. A crash leaves either the
+    old log or the new one.
 
-    Raises LogDamaged, with the old log in place, if verification fails, and OSError or StoreFailed if the disk fails.
+    If verification fails, raises LogDamaged and keeps the old log. If the disk fails, raises OSError or StoreFailed.
     """
     incoming = await env.run_in_thread(IncomingLog.open, env.files, folder, pulled.manifest)
     try:
@@ -402,12 +403,12 @@ async def end_switch(env: Env, folder: str, meta: MetaFile) -> None:
     """Finish replacing the log with fetched segments, if a replacement has begun. Call this before every recovery.
     Raises OSError or StoreFailed if the disk fails.
 
-    The metadata file records up to which index the log is durable. If the new log is shorter, that index is lowered
-    first, so that recovery does not report the missing entries as damage. This is safe: either those entries were never
-    committed, or the node is already marked as recovering.
+    The new log may be shorter than the old one. That is safe, because either the dropped entries were never committed,
+    or the node is already marked as recovering.
     """
     new_end = await env.run_in_thread(_end_of_switch, env.files, folder)
     if new_end is not None and meta.durable_mark > new_end:
+        # Lower the durable index first, or recovery would report the dropped entries as damage.
         await meta.save_mark(new_end)
     await env.run_in_thread(complete_install, env.files, folder)
 

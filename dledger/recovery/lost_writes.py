@@ -34,15 +34,16 @@ _STAMP = struct.Struct("<QQ")
 class LostWriteDetector:
     """Checks at startup whether the log has lost acknowledged entries.
 
-    While the node runs, the detector records the last written entry outside the data volume. The next start compares
-    the log with that record.
+    While the node runs, the detector notes the last written entry in a marker, which is stored separately from the
+    log's disk volume. The next start compares the log with that marker.
     """
 
     def __init__(self, env: Env, folder: str, identity: Format, *, is_doubtful: bool) -> None:
-        """Collect the evidence that the previous process left behind. Blocks.
+        """Find out how far the previous process wrote the log, and whether the data directory is a copy. Blocks.
 
-        Create the detector before the log is read, because reading changes the page cache that it inspects.
-        `is_doubtful` means that the previous process may have acknowledged unsynced entries and did not stop cleanly.
+        Create the detector before reading the log. The detector checks whether the log is still in the page cache, and
+        a read would put it there. `is_doubtful` means that the previous process may have acknowledged unsynced entries
+        and did not stop cleanly.
         """
         self._files = env.files
         self._folder = folder
@@ -70,17 +71,19 @@ class LostWriteDetector:
             return True
 
     def begin(self, log: LogStore, *, is_async: bool) -> None:
-        """Start tracking this process's writes, discarding the evidence about the previous process. Call this only
-        after the result of `is_whole` is saved in the metadata file. `is_async` means that entries are acknowledged
-        before they are synced. Blocks."""
+        """Start tracking how far this process writes the log. Blocks.
+
+        This overwrites what the previous process recorded, so first call `is_whole` and save its result in the metadata
+        file. `is_async` means that entries are acknowledged before they are synced.
+        """
         self._claim, self._is_cold, self.is_copy = None, False, False
         self._is_async = is_async
         self.note(log, log.last_index)
         _renew_stamp(self._files, self._folder)
 
     def note(self, log: LogStore, index: int) -> None:
-        """Record outside the data volume that entry `index` is the last one written, so that the next start can detect
-        its loss. Call this before acknowledging entries, and before a truncation."""
+        """Record that the log ends at entry `index`, so that the next start can detect lost entries. Call this before
+        acknowledging entries, and before a truncation."""
         if self._memory is not None:
             if not self._is_async:
                 index = min(index, log.durable_index)
@@ -92,8 +95,8 @@ class LostWriteDetector:
         _renew_stamp(self._files, self._folder)
 
     def close(self) -> None:
-        """Close the record that identifies the last written entry. Its content stays, so that the next process can
-        check for lost writes."""
+        """Stop tracking writes. The recorded end of the log is kept, so that the next process can check for lost
+        entries."""
         if self._memory is not None:
             self._memory.close()
 

@@ -164,8 +164,11 @@ class RepairPhase:
         self._retry_now.set()
 
     async def run(self) -> RepairOutcome:
-        """Query the peers repeatedly until the log must be reopened or replaced. May be called again. Raises
-        StoreFailed or OSError if the repair cannot be written."""
+        """Repair the log with entries from the peers, retrying as long as necessary. Returns the caller's next step:
+        reopen the log, or replace it with a peer's.
+
+        May be called again. Raises StoreFailed or OSError if the repair cannot be written.
+        """
         clock = self._env.clock
         pause = ROUND_SECONDS_MIN
         alarm_at = clock.monotonic() + ALARM_SECONDS
@@ -203,11 +206,8 @@ class RepairPhase:
         }
 
     async def _find_last_entry(self, fault: FaultyRange) -> None:
-        """Look up the checksum and end position of the log's last entry, which is part of the damaged range `fault`.
-
-        They come from memory or from the segment's index file. If found, they are saved in `_ends` to verify a peer's
-        entries.
-        """
+        """Look up and remember the checksum and end position of the log's last entry, which lies in the damaged range
+        `fault`. If these values are available, they are later used to verify the entries that a peer supplies."""
         last = self._last_written
         if last is not None and last.index == fault.last_index:
             self._ends[fault.first_index] = evolve(fault, end=last.end, next_crc=last.head_crc)
@@ -217,8 +217,8 @@ class RepairPhase:
             self._ends[fault.first_index] = evolve(fault, end=row.end, next_crc=row.head_crc)
 
     async def _round(self) -> RepairOutcome | None:
-        """Try once to repair each damaged range. Returns whether to reopen or to replace the log, or None if the caller
-        should try again later."""
+        """Try once to repair each damaged range. Returns the caller's next step, or None if another attempt is
+        needed."""
         left: list[tuple[FaultyRange, _Found]] = []
         is_trimmed = is_everybody_asked = False
         now = self._env.clock.monotonic()
@@ -290,14 +290,14 @@ class RepairPhase:
         return found
 
     async def _classify_absence(self, peer: str, fault: FaultyRange) -> FetchStatus:
-        """Double-check a peer's claim that it does not have the damaged range `fault`, by asking it for the entry after
-        the range.
+        """Double-check a peer's claim that it lacks the damaged range `fault`, by asking it for the next entry.
 
-        Returns ABSENT if the claim holds, and UNSURE if the peer gives no definite response.
+        The claim can be false, because a peer also responds ABSENT if its entry before the range differs from this
+        node's. A peer that has the next entry must have the range too. The result is:
 
-        A peer that has the following entry must have the range too. In that case this node asked with a wrong checksum,
-        because its own entries before the range are wrong. The result is then UNSURE, or GONE if the peer has already
-        deleted the start of this node's log.
+        - ABSENT if the peer lacks the next entry too, or if no intact entry follows the range.
+        - GONE if the peer has the next entry, but its retention has deleted the first entry of this node's log.
+        - UNSURE otherwise.
         """
         if fault.last_index is None or fault.next_crc is None:
             return FetchStatus.ABSENT
@@ -368,8 +368,8 @@ class RepairPhase:
     async def _from_divergence(self, fault: FaultyRange, found: _Found) -> FaultyRange:
         """Return the range to truncate, given that the damaged range `fault` was never committed.
 
-        The peers in `found.absent` lack `fault`. If they all lack some entries just before it too, those entries were
-        not committed either, and the returned range includes them.
+        The range is extended backwards over any entries that are also missing on every peer that lacks `fault`. Those
+        entries were not committed either.
         """
         own = self._own
         if own is None or found.has_as_much is not None:
@@ -438,8 +438,8 @@ class RepairPhase:
         return fault.last_index is not None and acknowledged <= fault.last_index
 
     def _was_never_committed(self, found: _Found) -> bool:
-        """Return whether so many voters lack the damaged entries that no quorum can have stored them. False if the
-        voters are unknown."""
+        """Return whether the damaged entries are certainly uncommitted, because too few voters can have them to form a
+        quorum. False if the voters are unknown."""
         never = sum(1 for voter in self._voters if voter in found.absent and voter != self._node_id)
         return never > 0 and len(self._voters) - never < majority(len(self._voters))
 

@@ -44,8 +44,8 @@ def pack_base(base: BaseRecord) -> bytes:
 
 
 def unpack_base(data: bytes) -> BaseRecord | None:
-    """Decode the record of the last trimmed entry, or return None if it is damaged. Raises LogDamaged if its version is
-    too new."""
+    """Decode the file that identifies the last entry deleted by retention. Returns None if the data is damaged, and
+    raises LogDamaged if its version is too new."""
     if len(data) < _RECORD.size:
         return None
     magic, version, index, term, position, head_crc, crc = _RECORD.unpack_from(data)
@@ -57,13 +57,15 @@ def unpack_base(data: bytes) -> BaseRecord | None:
 
 
 def write_base(files: Files, folder: str, base: BaseRecord) -> None:
-    """Write both copies of the record of the last trimmed entry, each atomically. Blocks."""
+    """Save `base`, which identifies the last entry deleted by retention. It is stored in two files for redundancy, and
+    each is written atomically. Blocks."""
     for name in reversed(BASE_FILES):
         files.write_atomic(f"{folder}/{name}", pack_base(base))
 
 
 def read_base(files: Files, folder: str) -> BaseRecord | None:
-    """Return the record of the last trimmed entry, from the newest readable copy, or None."""
+    """Return the index, term, checksum and end position of the last entry deleted by retention. Returns None if they
+    were never saved or are unreadable."""
     found = BaseRecord()
     for name in BASE_FILES:
         try:

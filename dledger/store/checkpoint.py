@@ -101,10 +101,10 @@ def write_checkpoint(
     config_index: int = 0,
     trimmed_position: int = 0,
 ) -> None:
-    """Atomically write a new checkpoint, keeping the last readable one as the older file. Blocks.
+    """Atomically write a new checkpoint, and keep the previous readable one as a fallback. Blocks.
 
-    `blob` is the state machine's snapshot after entry `index`. `config` is the encoded membership at that point, from
-    CONFIG entry `config_index`. The log was trimmed up to `trimmed_position`.
+    `blob` is the state machine's snapshot after entry `index`. `config` is the encoded membership at that point, which
+    entry `config_index` set. The log was trimmed up to `trimmed_position`.
     """
     newest, older = (f"{folder}/{name}" for name in CHECKPOINT_FILES)
     if _read(files, newest) is not None:  # a damaged one must not push out the good one
@@ -122,8 +122,8 @@ def read_checkpoint(files: Files, folder: str, *, up_to: int | None = None) -> C
 
 
 def scan_checkpoints(files: Files, folder: str, *, last_index: int) -> CheckpointInventory:
-    """Read both checkpoint files at startup, and delete any checkpoint whose index is beyond `last_index`, the end of
-    the log. Blocks.
+    """Read the last two checkpoints at startup, and delete any whose index is beyond `last_index`, the end of the log.
+    Blocks.
 
     Such a checkpoint includes the effects of entries that the log has lost. It would be wrong once different entries
     are appended at those indexes.

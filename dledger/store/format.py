@@ -1,4 +1,5 @@
-"""The file that identifies the cluster, group and node of a data directory. It is written once, at formatting."""
+"""The file that says which cluster, group and node a data directory belongs to. It is written once, when the directory
+is initialized."""
 
 from __future__ import annotations
 

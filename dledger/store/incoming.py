@@ -224,7 +224,7 @@ class IncomingLog:
         self._progress_file.pwrite(bytes(count), first)
 
     def close(self) -> None:
-        """Close the files, keeping the received chunks for the next `open`."""
+        """Close the download's files. The data received so far stays on disk, so the download can be resumed."""
         if self._open_file is not None:
             self._open_file[1].close()
             self._open_file = None

@@ -366,10 +366,10 @@ class LogReader:
     async def _read_verified(
         self, segment: Segment, offset: int, span: int, nbytes: int, read: Callable[[], Awaitable[bytes]]
     ) -> bytes | None:
-        """Verify the checksums of the `span` bytes at `offset` in `segment`, then return the result of the callback
-        `read`.
+        """Verify the checksums of the `span` bytes at `offset` in `segment`, then call `read` and return its data.
 
-        A result shorter than `nbytes` counts as damage. Returns None if the segment is removed from the log meanwhile.
+        `read` should return `nbytes` from within that range; a short read counts as damage. Returns None if the segment
+        is removed from the log meanwhile.
         """
         segment.enter()
         try:
@@ -464,7 +464,7 @@ class LogReader:
         return self._by_base.get(segment.base) is not segment
 
     def _refuse_unreadable(self, segment: Segment, error: OSError) -> None:
-        """Raise EntryDamaged if an I/O error means that the segment is unreadable."""
+        """Raise EntryDamaged if `error` was caused by a bad disk page or a missing segment file."""
         if error.errno in UNREADABLE:
             raise self._record_damage(self._damage_of(segment, f"unreadable: {error}"), segment) from error
 

@@ -49,8 +49,8 @@ RECENT_ENTRIES_MAX = 4096
 def format_folder(env: Env, folder: str, identity: Format, *, recovering: bool = False) -> None:
     """Format an empty directory for this node. Blocks. Safe to repeat after a crash.
 
-    Set `recovering` if the node replaces a lost directory. Its vote then does not count until it has caught up, which
-    keeps it from helping to elect a leader that lacks committed entries (nats-server#2792).
+    Set `recovering` if the node has lost its previous data directory. The node's vote then does not count until it has
+    caught up. Otherwise it could help to elect a leader that lacks committed entries (nats-server#2792).
     """
     files = env.files
     for sub in (folder, f"{folder}/{LOG_FOLDER}", f"{folder}/{ROWS_FOLDER}"):
@@ -152,8 +152,8 @@ class LogStore(LogReader):
     ) -> tuple[LogStore, RecoveredLog]:
         """Open and recover the log in a thread. Raises LogDamaged, or OSError if the directory cannot be used.
 
-        Damaged entries raise no error. They are listed in `RecoveredLog.faults`, and such a log may be read but not
-        served.
+        Damaged entries raise no error, but are listed in `RecoveredLog.faults`. The node must repair them before it
+        serves clients.
         """
         options = options if options is not None else StoreOptions()
         shared = SharingFiles(env.files)
@@ -189,7 +189,7 @@ class LogStore(LogReader):
         self._recent_bytes += added
 
     def write(self) -> int:
-        """Write the entries that so far exist only in memory to the page cache, and return the last written index.
+        """Write the entries buffered in memory to the segment files, without syncing. Returns the last written index.
 
         Entries stay in memory if their segment file does not exist yet, or if the disk is full, which sets `disk_full`.
         Other errors raise StoreFailed (fatal). Does nothing while `write_in_thread` is running.
@@ -237,7 +237,8 @@ class LogStore(LogReader):
     async def write_in_thread(self) -> int:
         """Like `write`, but in a thread, so that a slow disk does not block the event loop.
 
-        Clears `is_slow` after a thousand fast writes in a row. `truncate` waits for this method to finish.
+        After many fast writes in a row, the disk is no longer marked as slow (`is_slow`). A truncation waits for this
+        method to finish.
         """
         async with self._writing:
             while self._unwritten:
@@ -372,8 +373,8 @@ class LogStore(LogReader):
                 self._is_spare_full = False
 
     async def sync_name(self) -> None:
-        """Sync the directory entry of the newest segment ahead of time, so that log syncs need not do it. Raises
-        StoreFailed (fatal)."""
+        """Make the newest segment file's name durable by syncing its directory. Doing this early takes the work off the
+        next `sync`. Raises StoreFailed (fatal)."""
         async with self._naming:
             if self._unnamed is None:
                 return
@@ -571,8 +572,8 @@ class LogStore(LogReader):
         return StoreFailed(f"trimming the log in {self._folder} failed: {error}")
 
     async def _write_base(self, base: BaseRecord) -> None:
-        """Save the record of the last trimmed entry. If the disk is full, delete the preallocated next segment to make
-        space."""
+        """Save `base`, which identifies the last entry deleted by retention. If the disk is full, delete the
+        preallocated next segment to make space."""
         files, folder = self._env.files, self._folder
         try:
             await self._env.run_in_thread(write_base, files, folder, base)

@@ -50,7 +50,7 @@ assert _SLOT.size == SLOT_BYTES
 
 @frozen(kw_only=True)
 class Meta:
-    """A node's persistent metadata, as stored in one slot of the metadata file."""
+    """A node's persistent metadata: its term, vote, last synced index and flags."""
 
     sequence: int = 0
     term: int = 0
@@ -110,9 +110,10 @@ def pack_slot(meta: Meta, identity: bytes) -> bytes:
 
 
 def unpack_slot(slot: bytes) -> tuple[Meta, bytes, int] | None:
-    """Decode one slot of the metadata file, or return None if the slot is torn, damaged or unwritten.
+    """Decode `slot`, one of the redundant copies of the metadata in the metadata file.
 
-    Returns the metadata, the hash that identifies the node that wrote it (see `identity_of`), and the format version.
+    Returns (metadata, hash of the owning node's identity, format version), or None if the copy is torn, damaged or was
+    never written.
     """
     if len(slot) != SLOT_BYTES:
         return None
@@ -137,13 +138,14 @@ def unpack_slot(slot: bytes) -> tuple[Meta, bytes, int] | None:
 
 
 def _pair(sequence: int) -> tuple[int, int]:
-    """Return the file offsets of the two slots to which save number `sequence` is written."""
+    """Return the two file offsets at which the metadata with this `sequence` number is stored. Consecutive saves
+    alternate between two pairs of offsets."""
     first = (sequence % 2) * SLOT_DISTANCE
     return first, first + 2 * SLOT_DISTANCE
 
 
 def _read_slot(file: File, number: int) -> bytes | None:
-    """Read a slot's bytes, or return None if its sector is unreadable."""
+    """Read copy `number` of the metadata from the metadata file, or return None if its disk sector is unreadable."""
     try:
         return file.pread(SLOT_BYTES, number * SLOT_DISTANCE)
     except OSError as error:
@@ -215,7 +217,7 @@ class MetaFile:
 
     @property
     def saved(self) -> Meta:
-        """The metadata on stable storage; before this process's first save, the metadata that was read."""
+        """The most recently saved metadata."""
         return self._saved
 
     @property

@@ -222,8 +222,7 @@ def _is_complete(segment: Segment, following: Segment | None, walk: Walk) -> boo
 
 
 def _classify_holes(walk: Walk) -> tuple[list[FaultyRange], LastEntry, bool]:
-    """Decide for each gap that the recovery scan found whether it is damage, or an incomplete write at which the log
-    ends.
+    """Classify each gap that recovery found in the log: it is either damage, or an incomplete write that ends the log.
 
     Returns (damaged ranges between intact entries, last intact entry, whether damage follows that entry).
     """
@@ -255,8 +254,8 @@ def _clean(segments: list[Segment], gap: int) -> None:
 
 
 def _truncate_tail(files: Files, folder: str, segments: list[Segment], last: LastEntry, *, has_faults: bool) -> int:
-    """Zero everything after entry `last`, and delete the later segments except for one empty, preallocated one. Returns
-    the number of bytes discarded."""
+    """Erase the log after entry `last`, and return the number of bytes discarded. The rest of that entry's segment is
+    zeroed. Later segments are deleted, except that the next one is kept if it is empty."""
     if not segments:
         return 0
     tail_number = max(0, *(number for number, segment in enumerate(segments) if segment.base < last.end), 0)

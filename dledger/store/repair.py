@@ -50,7 +50,7 @@ def write_repair(files: Files, folder: str, segment_bytes: int, fault: FaultyRan
 
 
 class _Repair:
-    """Writes repaired copies of the affected segments, one at a time, and renames them over the originals."""
+    """Writes a repaired copy of each damaged segment, and renames the copies over the originals."""
 
     def __init__(self, files: Files, folder: str, segment_bytes: int, fault: FaultyRange) -> None:
         assert fault.end is not None
@@ -87,7 +87,7 @@ class _Repair:
             self._file = None
 
     def _begin(self, base: int) -> None:
-        """Copy a segment, with zeros in place of the damage."""
+        """Copy the segment at log position `base` to a temporary file, leaving its damaged bytes as zeros."""
         path = self._path(base)
         new = self._file = self._files.open(f"{path}.repair", create=True)
         new.truncate(0)
@@ -188,12 +188,14 @@ async def drop_open_fault(env: Env, folder: str, segment_bytes: int, meta: MetaF
     """Truncate the log at the start of the damaged range `fault`, so that ordinary replication restores the entries.
     Run recovery again afterwards. Raises StoreFailed.
 
-    If the range reaches the end of the log, the node may have acknowledged the entries, so the caller must first
-    durably mark the node as recovering. Any other range must be known to be uncommitted.
+    The caller must make sure that dropping the entries is safe:
 
-    The metadata file and the index files are updated first, so that recovery after a crash does not report the
-    half-removed entries as damage.
+    - If no intact entry follows the damage, first durably mark the node as recovering, because it may have acknowledged
+      the entries.
+    - If intact entries follow, the damaged ones must be known to be uncommitted.
     """
+    # The metadata file and the index files are updated before the segments. Otherwise, after a crash, recovery would
+    # report the half-removed entries as damage.
     if meta.durable_mark >= fault.first_index:
         await meta.save_mark(fault.first_index - 1)
     try:
@@ -238,10 +240,9 @@ def _drop(files: Files, folder: str, segment_bytes: int, fault: FaultyRange) -> 
 
 
 def _drop_rows(files: Files, folder: str, base: int, from_index: int) -> None:
-    """Truncate the index file of the segment that starts at position `base`, removing the records of entry `from_index`
-    and later.
+    """Remove entry `from_index` and all later entries from the index file of the segment at log position `base`.
 
-    A repair can leave such records behind without their entries, and every start would then report damage.
+    If the index file still listed entries that the log no longer has, every start would report damage.
     """
     file = files.open(f"{folder}/{ROWS_FOLDER}/{segment_name(base)}")
     try:

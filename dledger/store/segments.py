@@ -37,8 +37,11 @@ def segment_bases(files: Files, folder: str) -> list[int]:
 
 
 def read_around(file: File, nbytes: int, offset: int) -> tuple[bytes, bool]:
-    """Like `pread`, but return zeros for unreadable pages, so that their entries fail validation. Returns the data and
-    whether all of it was readable. A deleted file yields no bytes."""
+    """Like `pread`, but substitute zeros for unreadable disk pages. Log entries on those pages then fail their
+    checksums.
+
+    Returns (data, whether all of it was readable). The data is empty if the file was deleted.
+    """
     try:
         return file.pread(nbytes, offset), True
     except OSError as error:
@@ -150,10 +153,10 @@ class Segment:
         return entries
 
     def _read_one(self, position: int, limit: int, error: BadFrame) -> bytes:
-        """Return the bytes of the single entry at log position `position`, without reading beyond position `limit`.
+        """Read exactly one entry at log position `position`, and return its bytes. Never reads beyond position `limit`.
 
-        `read_frames` calls this after it failed to parse the entry, since its buffer may just have been too short. If
-        the entry really is damaged, raises LogDamaged with that first parse error, `error`.
+        This retries an entry that failed to parse with `error`, possibly just because too few bytes had been read.
+        Raises LogDamaged, quoting `error`, if the entry fails again.
         """
         head, _ = read_around(self.file, HEADER_BYTES, position - self.base)
         length = HEADER_BYTES + int.from_bytes(head[40:44], "little") if len(head) == HEADER_BYTES else 0
@@ -167,7 +170,8 @@ class Segment:
         return data
 
     def nonzero_from(self, offset: int) -> int | None:
-        """Return the offset of the first chunk from `offset` on that is not all zeros, or None. Blocks.
+        """Search the segment in blocks, starting at `offset`, and return the offset of the first block with a nonzero
+        byte. Returns None if there is none. Does blocking I/O.
 
         Allocated but unwritten extents, which make up nearly all of a new segment, are not read.
         """
@@ -183,8 +187,7 @@ class Segment:
         return None
 
     def used_from(self, offset: int) -> int:
-        """Return how many bytes of data the segment holds from `offset` on, not counting runs of zeros before and after
-        the data. Blocks."""
+        """Estimate how many bytes of data follow `offset` in the segment. Zero-filled space does not count. Blocks."""
         used = 0
         start: int | None = offset
         while start is not None and (start := self.nonzero_from(start)) is not None:
@@ -194,7 +197,7 @@ class Segment:
         return used
 
     def zero(self, start: int, end: int) -> None:
-        """Overwrite the file offsets [start, end) with zeros, without a sync. Blocks.
+        """Overwrite the bytes [start, end) of the segment file with zeros, without a sync. Blocks.
 
         Pages are zeroed one at a time, from the last to the first. If the process is killed midway, the remaining data
         then looks like an incomplete write, not like damage.
@@ -281,8 +284,8 @@ def retire_all(segments: Iterable[Segment]) -> None:
 
 
 def create_segment(files: Files, folder: str, base: int, nbytes: int, *, warm: bool = False) -> Segment:
-    """Create a preallocated segment of `nbytes` at log position `base`, and sync its length and directory entries.
-    Blocks. For `warm`, see `begin_segment`."""
+    """Like `begin_segment`, but also sync the new segment and its directories, so that it survives a power loss.
+    Blocks."""
     segment = begin_segment(files, folder, base, nbytes, warm=warm)
     try:
         segment.file.sync_now()

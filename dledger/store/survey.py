@@ -30,8 +30,8 @@ class _Link:
 
 
 class Survey:
-    """Checks during recovery whether each segment ends with the entry that the next segment expects before it. The
-    results are computed lazily, since only a damaged log needs them."""
+    """Checks during recovery whether consecutive segments belong to the same log, by following the checksum chain from
+    one segment to the next. The results are computed lazily, since only a damaged log needs them."""
 
     def __init__(self, segments: Sequence[Segment], durable_mark: int) -> None:
         self._segments = segments
@@ -101,8 +101,8 @@ def _link_before(segment: Segment, standing: SegmentVerdict, *, is_strong: bool)
     """Return the index and checksum of the entry just before `segment`, as recorded in the segment's first entry.
     Returns None if that first entry cannot be trusted.
 
-    `standing` says whether `segment` matches the start of the next segment. `is_strong` says whether the start of the
-    next segment is itself verified.
+    `standing` is the result of checking `segment` against the next segment's first entry. `is_strong` means that the
+    entry used for that check was itself verified.
     """
     first = frame_at_start(segment)
     if first is None or standing.is_superseded:

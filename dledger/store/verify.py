@@ -1,5 +1,5 @@
-"""Verifies the checksums of older segments when they are first read, 1 MiB at a time. Recovery skips these segments to
-keep startup fast."""
+"""Verifies a segment's checksums lazily, 1 MiB at a time, when its data is first read. This lets recovery skip most
+segments, which keeps startup fast."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ CHUNK_BYTES = READ_AHEAD
 
 
 def chunks_of(offset: int, nbytes: int) -> tuple[int, int]:
-    """Return the numbers of the first and last chunk that a range within a segment touches."""
+    """Return the numbers of the first and last 1 MiB chunk of a segment that overlap the `nbytes` at `offset`."""
     return offset // CHUNK_BYTES, (offset + max(nbytes, 1) - 1) // CHUNK_BYTES
 
 

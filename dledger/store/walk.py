@@ -1,8 +1,8 @@
 """The recovery scan: one pass over the segments that finds the intact entries and the gaps (holes) between them.
 
-An entry that continues the last good entry is accepted. Anything else starts a gap. The gap ends at the next
-trustworthy entry: either the segment's index file confirms the entry, or the index file does not list it and the
-entries after it continue it.
+An entry is accepted if its index and checksum continue the last accepted entry. Anything else starts a gap. The gap
+ends at the next trustworthy entry. An entry is trustworthy if the segment's index file confirms it. An entry that the
+index file does not list is trustworthy if the following entries continue its checksum chain.
 
 Intact entries can contradict each other if some come from an older copy of a segment. `dledger.store.survey` then
 decides which ones belong to the log, and the gap is extended backwards over the unconfirmed entries.
@@ -68,8 +68,8 @@ class Completion:
 
 @frozen
 class SegmentVerdict:
-    """Says whether a segment and its index file end with the entry that the next segment expects before it (see
-    `dledger.store.survey`)."""
+    """The result of checking whether the next segment continues a segment's checksum chain. The segment and its index
+    file are checked separately (see `dledger.store.survey`)."""
 
     frames: bool = False
     """Whether the segment contains the entry that the next segment expects before it. If so, all the segment's intact
@@ -155,17 +155,18 @@ class Walk:
 
     @property
     def front_is_confirmed(self) -> bool:
-        """Whether the last entry before the current gap in the scan is known to belong to the log.
+        """Whether recovery has reached an entry that contradicts the preceding one, and the preceding one is known to
+        belong to the log.
 
-        The index file or the next segment must confirm that entry. Always False if the gap is caused by corrupt bytes
-        or a missing segment.
+        Only an index file or the next segment can confirm an entry. False if recovery has reached corrupt bytes or a
+        missing segment instead.
         """
         hole = self.hole
         return hole is not None and hole.contradicts and not hole.is_missing and hole.before == self._confirmed
 
     def close_hole(self, entry: Entry, *, proven: bool) -> bool:
-        """End the scan's current gap at the intact `entry`, and add the gap to `faults`. Returns False if the entry's
-        index, term or position does not fit.
+        """Record that the log resumes at the intact `entry` after a gap, and add the gap to `faults`. Returns False if
+        `entry` cannot follow the gap, judging by its index, term and position.
 
         `proven` means that `entry` is known to belong to the log. Earlier entries that contradict it then count as part
         of the gap.
@@ -247,10 +248,10 @@ class FrameReader:
         return entry
 
     def entries_behind(self, offset: int) -> Iterator[Entry]:
-        """Search the segment from `offset` on, and yield every intact entry that lies at the position recorded in its
-        header.
+        """Search the segment for intact entries, starting at `offset`, and yield each one.
 
-        The results may overlap, because a message body can itself look like an entry.
+        An entry counts only if its header states the position at which it was found. Even so, the results may overlap,
+        because a message body can itself look like an entry.
         """
         base, nbytes = self._segment.base, self._segment.nbytes
         while offset < nbytes:
@@ -315,11 +316,10 @@ class SegmentRows:
                 break
 
     def about(self, entry: Entry, packed: bytes) -> Row | bool | None:
-        """Compare `entry` with its record in the segment's index file. `packed` is the encoded record computed from
-        `entry`.
+        """Check `entry` against the segment's index file. `packed` is the encoded index record that `entry` should
+        have.
 
-        Returns True if the records match, the file's record if they differ, and None if the file has no record for the
-        entry.
+        Returns True if the file agrees, None if it does not list the entry, and otherwise the conflicting record.
         """
         offset = (entry.index - self.first_index) * ROW_BYTES
         if offset < 0 or not self.first_index:
@@ -355,8 +355,8 @@ class SegmentRows:
 def walk_segment(segment: Segment, standing: SegmentVerdict, walk: Walk) -> None:
     """Verify every entry of a segment during recovery, and sync the segment.
 
-    The valid entries, the gaps and the rebuilt index records are added to the scan state `walk`. `standing` says
-    whether this segment matches the start of the next one.
+    The findings are added to `walk`: valid entries, invalid ranges, and the data to rebuild the segment's index file.
+    `standing` says whether the next segment continues this one's checksum chain.
     """
     reader = FrameReader(segment)
     rows = SegmentRows(segment)
@@ -414,10 +414,10 @@ def walk_segment(segment: Segment, standing: SegmentVerdict, walk: Walk) -> None
 
 
 def _open_hole(segment: Segment, offset: int, entry: Entry | None, walk: Walk) -> bool:
-    """Record in the scan state `walk` that a gap starts at `offset`, where the expected entry was not found, and return
-    True.
+    """Handle the absence of the expected entry at `offset` during recovery, and return whether a gap in the log starts
+    there.
 
-    If the rest of the segment is all zeros, its data simply ends there. No gap is recorded, and the result is False.
+    A gap is recorded in `walk`. If the rest of the segment is all zeros, there is no gap: the data simply ends.
     """
     if entry is not None:
         walk.open_hole("entries of another log or an older copy follow", contradicts=True)

@@ -253,8 +253,10 @@ class Link:
 
 
 class PeerEvents(Protocol):
-    """The receiver of peer messages and connection events, normally the Raft driver. The `on_` methods only queue an
-    event. The caller then calls `iterate_now` to have the queued events processed."""
+    """Receives peer messages and connection events. Normally implemented by the Raft driver.
+
+    The `on_` methods only queue an event. Call `iterate_now` afterwards to process the queue.
+    """
 
     def on_message(self, peer: str, message: Message) -> None: ...
 
@@ -270,7 +272,7 @@ class PeerEvents(Protocol):
 
 
 class Fetching(Protocol):
-    """The receiver of peers' requests for log data, and of their responses to this node's requests."""
+    """Receives the messages that transfer log data between nodes: both requests and responses."""
 
     def on_fetch(self, link: Link, fetch: Fetch) -> None: ...
 
@@ -314,7 +316,7 @@ class LinkReader:
         """Decode the received bytes `data`, and deliver the complete messages in them.
 
         Returns False if a large message has begun or is likely to follow. The caller should then read that message into
-        a buffer of its own.
+        a dedicated buffer.
         """
         link = self._link
         appends = link.reader.read_appends(data)
@@ -366,7 +368,8 @@ _DECODE_OF_VERSION_2: dict[int, Callable[[Received], Any]] = {
 
 
 def _decode(link: Link, received: Received) -> Any:
-    """Decode a received message, or return None for kinds that need no decoding. Raises WireError."""
+    """Decode a received message. Returns None for other kinds than Raft, fetch and trim messages, such as pings and
+    application messages. Raises WireError."""
     kind = received.kind
     if kind < KIND_APP:
         return decode_raft(received)

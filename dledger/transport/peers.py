@@ -165,13 +165,14 @@ class Peers:
             link.send(message, self._place_of)
 
     def send_fetch(self, peer: str, fetch: Fetch) -> bool:
-        """Send a fetch request. Returns False if the peer is not connected or uses protocol version 1."""
+        """Ask a peer for part of its log. Returns False if the peer is not connected or its protocol version is too
+        old."""
         link = self._dialled.get(peer)
         return link is not None and link.send_fetch(fetch)
 
     def send_trim_wanted(self, peer: str, position: int) -> bool:
-        """Ask the leader to trim the log up to `position`. Returns False if it is not connected or uses protocol
-        version 1."""
+        """Ask `peer`, the leader, to trim the log up to `position`. Returns False if the peer is not connected or its
+        protocol version is too old."""
         link = self._dialled.get(peer)
         return link is not None and link.send_trim_wanted(position)
 
@@ -198,9 +199,10 @@ class Peers:
 
     async def probe(self, node: str, address: Address) -> None:
         """Check that `node` accepts connections at `address`, before that address is written to the Raft log. Takes a
-        few seconds at most.
+        few seconds at most. Cancel-safe.
 
-        Raises Refused if something else responds, and OSError or trio.TooSlowError if nothing does. Cancel-safe.
+        Raises Refused if another node or program listens there, or if the handshake is rejected. Raises OSError or
+        trio.TooSlowError if there is no response.
         """
         with self._env.clock.fail_after(DIAL_SECONDS_MAX + HANDSHAKE_SECONDS_MAX):
             stream = await self._env.net.dial(*address, timeout=DIAL_SECONDS_MAX)
@@ -503,7 +505,8 @@ class Peers:
                 nursery.cancel_scope.cancel()
 
     async def _watch(self) -> None:
-        """Ping dialled connections, and close connections that have gone silent, as after a peer's power loss."""
+        """Close the connections that have gone silent, for example because the peer lost power. Pings idle outgoing
+        connections to check that they are alive."""
         while True:
             await self._env.clock.sleep(PING_AFTER_SECONDS)
             now = self._monotonic()

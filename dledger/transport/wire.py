@@ -130,8 +130,8 @@ class WireError(Exception):
 
 
 class Hello(msgspec.Struct, frozen=True, array_like=True):
-    """The handshake message with the sender's identity and the node that it expects (`to`). `version` is the sender's
-    oldest protocol version."""
+    """The handshake message. It identifies the sender, and names the intended recipient in `to`. `version` is the
+    oldest protocol version that the sender supports."""
 
     version: int
     cluster: str
@@ -148,7 +148,8 @@ class Hello(msgspec.Struct, frozen=True, array_like=True):
 
 
 class FetchKind(IntEnum):
-    """The kinds of fetch request, each with its own meaning of the fields `first`, `last` and `number`."""
+    """The kinds of request for a peer's log data. The kind determines the meaning of `Fetch.first`, `Fetch.last` and
+    `Fetch.number`."""
 
     ENTRIES = 1
     """Fetch the entries with indexes `first` to `last`. `number` is the checksum (`head_crc`) of the requester's entry
