@@ -130,8 +130,9 @@ def failure_of(error: LedgerError) -> Failure:
 
 
 def failure_before_logging(failure: Failure) -> Failure:
-    """Convert the failure to auto-create a topic into a failure of the request that needed the topic.
+    """Return the failure to report for a request whose topic could not be auto-created.
 
-    The result is never "outcome unknown", because the request itself was not appended to the log.
+    `failure` is why the creation failed. The result is never "outcome unknown", because the request itself was not
+    appended to the log.
     """
     return failure if failure in (BUSY, DISK_FULL) else NOT_LEADER

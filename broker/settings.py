@@ -1,7 +1,7 @@
 """The broker properties that GET_BROKER_CONFIG shows, and the subset that UPDATE_BROKER_CONFIG can change.
 
-A change to a known key either takes effect and survives a restart, or is rejected with a reason. As in RocketMQ,
-unknown keys are ignored and blacklisted keys are forbidden.
+An update either takes effect and survives a restart, or is rejected with a reason. As in RocketMQ, an update of an
+unknown property is ignored, and an update of a blacklisted one is rejected.
 """
 
 from __future__ import annotations
@@ -196,7 +196,7 @@ class BrokerSettings:
 
 
 def read_overrides(data: bytes) -> dict[str, str]:
-    """Decode the content of OVERRIDES_FILE. Raises ValueError."""
+    """Decode the JSON file that stores the settings changed at run time. Raises ValueError."""
     try:
         return msgspec.json.decode(data, type=dict[str, str])
     except msgspec.DecodeError as error:

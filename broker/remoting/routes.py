@@ -1,8 +1,8 @@
-"""The route table: the handler of each request code, and the conditions under which it runs.
+"""The request dispatch table: the handler of each request code, and the conditions under which it runs.
 
-Each route makes four choices: which node serves the request, whether the leader confirms its leadership first, whether
-the node's log is needed, and whether the request may be retried. There are no defaults, so that none can be forgotten.
-A code without a route gets REQUEST_CODE_NOT_SUPPORTED.
+A row of the table is a `Route` (unrelated to topic routes). It says which node serves the request, whether the leader
+confirms its leadership first, whether the node's log is needed, and whether the request may be retried. There are no
+defaults, so that no condition can be forgotten. A code without a row gets REQUEST_CODE_NOT_SUPPORTED.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ It decodes the frame itself, and writes the response to the connection.
 
 
 class Node(Enum):
-    """The node that serves a request. Other nodes forward the request to the leader."""
+    """Says which nodes may serve a request. A node that may not serve it forwards it to the leader."""
 
     LEADER = "leader"
     """Only the leader serves the request, and only after it has applied the first log entry of its term."""
@@ -76,7 +76,7 @@ class Lead(Enum):
 
 
 class Log(Enum):
-    """Whether a request reads the replicated state, such as topics and offsets.
+    """Says whether a request needs the state that is built from the log, such as topics and offsets.
 
     That state is unavailable while the node repairs its log or installs a snapshot from the leader.
     """
@@ -110,9 +110,9 @@ class Route(NamedTuple):
 
 
 class HotRoute(NamedTuple):
-    """A route for sends and pulls, whose handlers get undecoded frames.
+    """Like `Route`, but for sends and pulls, whose handlers get undecoded frames.
 
-    `lead` and `log` are documentation only here: the handlers enforce these conditions themselves.
+    The fields `lead` and `log` are only informative, because these handlers check leadership and the log themselves.
     """
 
     handler: HotHandler
@@ -139,7 +139,7 @@ CHANGES: Final = Effect.CHANGES
 
 
 def routes_of(broker: BrokerContext, send: SendProcessor, pull: PullProcessor) -> Routes:
-    """Build the route table for all request codes that this broker supports."""
+    """Build the dispatch table, which maps each supported request code to its handler."""
     return {
         **_messages(send, pull, SendBackProcessor(broker.state, broker.send_backs)),
         **_transactions(TransactionProcessor(broker)),

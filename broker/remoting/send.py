@@ -77,7 +77,7 @@ _Waiter = tuple[Client, int, int, int, int, str]
 
 
 def request_of(header: SendHeader, body: bytes) -> SendRequest:
-    """Convert a decoded send to the service's request."""
+    """Build a protocol-independent `SendRequest` from a send's header and body."""
     return SendRequest(
         header.topic,
         body,
@@ -98,7 +98,7 @@ def request_of(header: SendHeader, body: bytes) -> SendRequest:
 
 
 class SendResponses:
-    """Encodes the responses to sends. All of them carry MSG_REGION and TRACE_ON."""
+    """Encodes the responses to sends. Each includes the broker's region id and whether message tracing is on."""
 
     def __init__(self, state: BrokerState) -> None:
         config = state.config
@@ -130,7 +130,7 @@ class SendResponses:
         )
 
     def failed(self, opaque: int, failure: Failure) -> bytes:
-        """Encode the response to a failed send. The Java client needs extFields even here."""
+        """Encode the response to a failed send. It includes the `extFields` header, which the Java client requires."""
         return encode_response(opaque, RESPONSE_CODES[failure.code], self.fields, remark=failure.message)
 
     def write_all(self, waiters: list[_Waiter], failure: Failure | None) -> None:
@@ -414,9 +414,9 @@ class SendProcessor:
         return take
 
     def _remember_topic(self, name: str) -> None:
-        """Enable the fast paths for a topic, if the send service allows them for it.
+        """Enable the send fast paths for a topic, if the topic is eligible.
 
-        Topics whose names are too long for RocketMQ's V1 record format stay on the slow path.
+        A topic is not eligible if its name is too long for RocketMQ's V1 record format.
         """
         config = self._service.cacheable_topic(name) if self.has_fast_path else None
         if config is not None and len(name.encode()) <= MAX_V1_TOPIC_BYTES:

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 
 def stale_offset_response(state: BrokerState, request: Command) -> bytes | None:
-    """Return a response to QUERY_CONSUMER_OFFSET from this node's own table, or None if it has no such offset."""
+    """Build a QUERY_CONSUMER_OFFSET response from this node's possibly stale offset, or return None if it has none."""
     ext = request.ext
     try:
         group, topic = require(ext, "consumerGroup", str), require(ext, "topic", str)
@@ -40,8 +40,8 @@ def stale_offset_response(state: BrokerState, request: Command) -> bytes | None:
 def respond_with_stale_offset(broker: BrokerContext, request: Command, conn: Client) -> None:
     """Respond to a consumer offset query with this node's copy of the offset, which may be stale.
 
-    If this node has no such offset, the client gets no response from it. A request that another node forwarded is then
-    handed back to that node.
+    If this node has no copy, it does not respond to the client. If a follower forwarded the query, this node tells the
+    follower to try another leader.
     """
     response = stale_offset_response(broker.state, request)
     if response is not None:

@@ -32,7 +32,7 @@ Test = Callable[[Any, Any], bool]
 
 
 class Kind(Enum):
-    """The type of a subexpression's value, unless that is null.
+    """The type of a subexpression's non-null values.
 
     The type is known at compile time, because message properties are always strings.
     """

@@ -180,7 +180,7 @@ class Checkpoints:
         return {name: value for name, value in found.items() if value}
 
     def _load(self, contents: dict[str, Any]) -> None:
-        """Restore the in-memory tables from `contents`; {} empties them. Raises CheckpointUnusable."""
+        """Restore the tables from a decoded checkpoint, or clear them if it is empty. Raises CheckpointUnusable."""
         try:
             self._tables.restore(contents)
         except (LookupError, TypeError, ValueError, msgspec.MsgspecError) as error:
@@ -287,7 +287,7 @@ class Checkpoints:
         await indexes.queues.drop_files(shrunk)
 
     def _mark_taken(self, position: int) -> None:
-        """Record a checkpoint at log position `position`, and restart the checkpoint interval."""
+        """Note that the latest checkpoint is at log `position`, and restart the timer for the next one."""
         self._at = self._monotonic()
         self._position = position
         self._wanted = False

@@ -56,10 +56,10 @@ def check_upgraded(config: SubscriptionGroupConfig, group: RaftGroup) -> str | N
 
 
 def validate_retry_topic(name: str) -> str | None:
-    """Return an error message if a consumer group's name is too long to form its retry topic's name, else None.
+    """Return an error message if the retry topic name of consumer group `name` would be too long, else None.
 
-    Such a group can consume, but cannot ask for redeliveries. A message stored under so long a topic name would crash
-    older Quorate releases on every start.
+    Such a group can consume, but cannot ask for redeliveries. The limit exists because older Quorate releases crash at
+    startup if a stored message has a longer topic name.
     """
     limit = STORED_TOPIC_LIMIT - len(retry_topic(""))
     if len(name) <= limit:

@@ -238,7 +238,7 @@ class BrokerState:
         self._fail(staged, TRUNCATED)
 
     def orphan(self, staged: Staged) -> None:
-        """Tell the requests that wait for the log entry `staged` that their outcome is unknown (OUTCOME_UNKNOWN).
+        """Fail the requests that are waiting for an uncommitted log entry with the error "outcome unknown".
 
         The entry's pending changes are kept, because the entry may still be committed.
         """
@@ -326,10 +326,10 @@ class BrokerState:
         """Load the tables from a checkpoint, and return the entry index from which to replay the log.
 
         The index files are truncated to their state at the checkpoint. If they are incomplete, they are rebuilt from
-        the log. This method may be called again after `stopped`.
+        the log. This method may be called again after the Raft group has stopped.
 
-        Raises LogDamaged if entries are missing between the checkpoint and the log, and InvariantBroken if the two
-        contradict each other.
+        Raises LogDamaged if entries are missing between the checkpoint and the log, and InvariantBroken if the
+        checkpoint contradicts the log.
         """
         self._reset()
         self.store_files.opened()
@@ -338,7 +338,7 @@ class BrokerState:
         return replay_from
 
     def change_permission(self, permission: int) -> None:
-        """Set the broker's permission bits, and invalidate cached decisions about all topics."""
+        """Set the broker's read and write permissions, and invalidate all cached topic data, which depends on them."""
         self.broker_permission = permission
         self._all_topics_outdated()
 
@@ -365,7 +365,7 @@ class BrokerState:
         self.indexes.trim(first_position)
 
     def trim_floor(self) -> int:
-        """Return the oldest position that retention must keep."""
+        """Return the log position of the oldest message that retention must keep."""
         return retention_floor(self.tables, self.queues, self.due_times)
 
     def reappend_before(self, position: int) -> None:

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 class Maintenance:
     """A background task that commits buffered consumer offsets, flushes index files and takes checkpoints.
 
-    By default it handles offsets every 200 ms and files every second. Run it for as long as the Raft group runs.
+    By default it commits offsets every 200 ms and flushes every second. It must run whenever the Raft group runs.
     """
 
     def __init__(self, state: BrokerState) -> None:

@@ -58,9 +58,9 @@ class FormerOffsets:
         self.queues.update(rows)
 
     def settle(self, group: str, topic: str, queue_id: int) -> None:
-        """Forget that the group had an offset in this queue before the topic was deleted.
+        """Forget the group's progress in a queue of a deleted topic.
 
-        Called once the group has an offset in the same queue of the recreated topic.
+        Call this once the topic has been recreated and the group has a new offset in that queue.
         """
         queues = self.queues.get((group, topic))
         if queues is not None:
@@ -100,10 +100,10 @@ class OffsetTable:
         return offset if offset >= 0 else None
 
     def has_begun(self, group: str, topic: str, queue_id: int) -> bool:
-        """Return whether the group has a committed offset in this queue, counting the placeholder `BEGUN`.
+        """Return whether the group has started on this queue, according to the committed state.
 
-        The placeholder means that the group has asked where to start in a recreated topic, but has consumed nothing
-        yet.
+        A group has started if it has an offset. In a recreated topic, it is enough that the group has asked for its
+        starting offset (see `begin`).
         """
         return queue_id in self._committed.get((group, topic), ())
 
@@ -180,7 +180,8 @@ class OffsetTable:
             self._delta[key] = offset
 
     def begin(self, group: str, topic: str, queue_id: int) -> None:
-        """Record that a group has asked where to start in this queue, by buffering the placeholder offset `BEGUN`."""
+        """Record that a consumer group has asked for its starting offset in this queue, but has consumed nothing
+        yet."""
         self._delta.setdefault((group, topic, queue_id), BEGUN)
 
     def drop_unlogged(self, group: str, topic: str, queue_id: int) -> None:
@@ -257,7 +258,7 @@ class OffsetTable:
             raise InvariantBroken(f"offset of {key!r} is applied or discarded without having been staged")
 
     def move(self, group: str, topic: str, queue_id: int, offset: int) -> None:
-        """Set a committed offset without a log operation of its own. Call this only while applying a log entry."""
+        """Set a consumer offset directly in the committed state. Call this only while applying a log entry."""
         self._committed.setdefault((group, topic), {})[queue_id] = offset
         if self.former.queues:
             self.former.settle(group, topic, queue_id)

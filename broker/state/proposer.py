@@ -25,8 +25,10 @@ if TYPE_CHECKING:
 class Proposer:
     """Builds log entries on the leader and proposes them to the Raft group.
 
-    `discard` is called to undo the pending changes of an entry that the Raft group rejects. `when_registered(callback)`
-    must call `callback` once the name servers know all current topics.
+    The constructor takes two functions:
+
+    - `discard` undoes the pending changes of an entry that the Raft group rejects.
+    - `when_registered(callback)` calls `callback` once the name servers know all current topics.
     """
 
     def __init__(
@@ -83,8 +85,9 @@ class Proposer:
         """Append one message to the log entry that the leader is filling.
 
         Returns (the entry's uncommitted changes, the message's log position, its queue offset). Raises NotLeader,
-        Overloaded or TooLarge without appending. For speed, the fast paths for sends have their own copies of this
-        logic.
+        Overloaded or TooLarge without appending.
+
+        The send fast paths inline this method for speed, so keep them consistent with it.
         """
         size = record_size(
             len(body),

@@ -24,9 +24,9 @@ class MessageReader:
         return data if data is not None and _is_record(data, physical_offset) else None
 
     def is_cold(self, physical_offset: int) -> bool:
-        """Return whether the message at this position needs a disk read (`read_message_cold`).
+        """Return whether the message at this position must be read from disk, with `read_message_cold`.
 
-        This is true if its bytes are not in memory, or have not been verified since the node started.
+        That is the case if it is not in memory, or if its integrity has not been checked since the node started.
         """
         group = self._group
         if not group.first_position <= physical_offset <= group.committed_position - 8:

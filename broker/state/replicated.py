@@ -179,9 +179,9 @@ class ReplicatedTables:
             raise apply_error(self._log_dir, index, error) from error
 
     def apply_covered(self, staged: Staged, term: int) -> None:
-        """Replay only those operations of a log entry that affect ConsumeQueues.
+        """Replay a log entry's operations on the ConsumeQueues only, while rebuilding lost queue files.
 
-        Used while lost queue files are rebuilt. The restored checkpoint already includes the entry's other operations.
+        The other tables are left alone, because they were restored from a checkpoint that already includes this entry.
         """
         for name, *arguments in staged.ops:
             self._queue_operations[name].apply(term, *arguments)
@@ -199,7 +199,7 @@ class ReplicatedTables:
         return {name: table.snapshot() for name, table in self._tables.items()}
 
     def lazy_snapshot(self) -> dict[str, Any]:
-        """Like `snapshot`, but the consumer offsets are an iterator, so the result can be encoded only once."""
+        """Return a snapshot of every table. It holds an iterator over the consumer offsets, so use it only once."""
         return {
             name: self.offsets.lazy_snapshot() if table is self.offsets else table.snapshot()
             for name, table in self._tables.items()
@@ -234,7 +234,10 @@ def _to_plain(config: msgspec.Struct) -> Any:
 
 
 def read_skipped(files: Files, log_dir: str) -> dict[int, int]:
-    """Return the entries to skip as {index: term}. Raises StartupError if SKIPPED_FILE is malformed."""
+    """Return the log entries that an operator marked with `quorate raft skip-entry`, as {index: term}.
+
+    Raises StartupError if the file that lists them is malformed.
+    """
     path = f"{log_dir}/{SKIPPED_FILE}"
     if not files.exists(path):
         return {}

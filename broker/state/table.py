@@ -32,7 +32,7 @@ class InvariantBroken(Exception):
 
 
 def nothing(*_arguments: Any) -> None:
-    """Do nothing. The default for each step of an `Operation`."""
+    """Do nothing. This is the default for the callbacks of an `Operation`."""
 
 
 @frozen
@@ -77,7 +77,7 @@ class ReplicatedTable(Protocol):
 
 
 class LazyRows(NamedTuple):
-    """A list for a checkpoint, given as its length and an iterator, so that items are built only during encoding."""
+    """A list whose items are generated only when it is encoded into a checkpoint."""
 
     length: int
     rows: Iterator[Any]
@@ -183,7 +183,7 @@ class ConfigTable(PendingTable[str, C]):
         return sorted(self.committed)
 
     def invalidate(self, name: str) -> None:
-        """Notify the `on_outdated` listeners that cached views of this configuration are stale."""
+        """Tell the `on_outdated` listeners to drop anything that they have cached about the configuration `name`."""
         for listener in self.on_outdated:
             listener(name)
 
@@ -223,7 +223,10 @@ class ConfigTable(PendingTable[str, C]):
         self.invalidate(name)
 
     def notify_changed(self, name: str) -> None:
-        """Call the `on_changed` listeners, after all tables have applied a change of this configuration."""
+        """Tell the `on_changed` listeners that the configuration `name` has changed.
+
+        Call this after all tables have applied the change.
+        """
         for listener in self.on_changed:
             listener([name])
 

@@ -290,9 +290,10 @@ class QueueTable:
             self.is_full = True
 
     def flush(self) -> None:
-        """Write buffered queue data to the files, without fsync. If many queues are dirty, small buffers are skipped.
+        """Write the queues' buffered index entries to their files, without fsync.
 
-        A full disk sets `is_full`. Other errors raise OSError.
+        If many queues have buffered entries, those with only a few are skipped. A full disk sets `is_full`. Other
+        errors raise OSError.
         """
         self.is_full = False
         if len(self._dirty) > FLUSHED_AT_ONCE:
@@ -322,8 +323,8 @@ class QueueTable:
     def bounds(self) -> list[tuple[str, int, int, int, int]]:
         """Return (topic, queue id, min offset, max offset, last log position) of every queue, for a checkpoint.
 
-        Call this after `flush`. Startup compares the last log position with the queue's files. A mismatch reveals files
-        that were written after the topic was deleted and recreated.
+        Call this after `flush`. The log position lets a restarting node detect queue files that belong to a newer topic
+        of the same name.
         """
         return [
             (queue.topic, queue.queue_id, queue.min_offset, queue.max_offset, queue.last_position) for queue in self
@@ -339,8 +340,11 @@ class QueueTable:
     def restore(self, bounds: list[list[Any]], tails: list[list[Any]] | None = None, settled_to: int = 0) -> None:
         """Load the queues from a checkpoint, and delete the files of topics that the checkpoint does not list.
 
-        Call this before using the table. `bounds` and `tails` are what the methods of those names returned for the
-        checkpoint. `settled_to` is the log position up to which the minimum offsets in `bounds` account for retention.
+        Call this before using the table. The arguments come from the checkpoint:
+
+        - `bounds` holds each queue's offset range.
+        - `tails` holds the index entries that had not been written to files.
+        - `settled_to` is a log position. The offset ranges already exclude all messages before it.
 
         Raises QueueFilesShort, before deleting anything, if the files hold fewer entries than the checkpoint says.
         """
@@ -435,7 +439,7 @@ class QueueTable:
     # ----------------------------------------------------------------------------------------------------- trimming
 
     def trim(self, first_position: int) -> None:
-        """Hide the messages before this log position in all queues."""
+        """Treat the messages before log position `first_position` as deleted, in all queues."""
         self.trimmed_to = max(self.trimmed_to, first_position)
 
     def _settle(self, queue: QueueState) -> None:
@@ -486,7 +490,7 @@ class QueueTable:
     def collect_shrunk(self) -> list[tuple[QueueState, int]]:
         """Return (queue, minimum offset) for each queue whose minimum offset has risen since the last call.
 
-        Once the checkpoint is saved, pass the result to `drop_files` to delete the files that are no longer needed.
+        Call this when taking a checkpoint. After saving it, pass the result to `drop_files` to delete obsolete files.
         """
         shrunk, self._shrunk = self._shrunk, {}
         return [(queue, queue.min_offset) for queue in shrunk]
@@ -515,7 +519,7 @@ class QueueTable:
         self.files.drop_all()
 
     def forget_all(self) -> None:
-        """Reset the in-memory state and keep the files."""
+        """Drop all queues from memory, without deleting their files."""
         self.files.forget()
         self.ahead.clear()
         for queues in (*self.pending.values(), *self._topics.values()):

@@ -65,8 +65,7 @@ class KeyDict(dict[int, int]):
     def enter(self, rows: array[int]) -> None:
         """Insert keys and their log positions. `rows` is a flat array: key, position, key, position, ...
 
-        If a key is already in use, a free key is found by probing. That key is inserted instead, and written back to
-        `rows`.
+        A key that is already in the table is first replaced in `rows` by an unused key, found by probing.
         """
         new = dict(zip(rows[::2], rows[1::2], strict=True))
         if 2 * len(new) == len(rows) and self.keys().isdisjoint(new):
@@ -131,9 +130,9 @@ class SavedGeneration:
 
 @frozen
 class UnsavedKeys:
-    """Deduplication keys that are not on disk yet.
+    """Deduplication keys that have yet to be appended to a file.
 
-    They are to be written to the file named `start_index`, after the first `from_row` keys in that file.
+    `start_index` identifies the file, and `from_row` is the number of keys that precede them in it.
     """
 
     start_index: int
@@ -144,8 +143,8 @@ class UnsavedKeys:
 class DedupWindow:
     """Remembers the keys of recent messages, to detect retried sends.
 
-    New keys go into the newer of two hash tables ("generations"). When that table is full or covers `window_ms`, the
-    older table is dropped and an empty one is started. `max_keys` limits both tables together.
+    New keys go into the newer of two hash tables ("generations"). When that table is full or `window_ms` old, the older
+    table is dropped and an empty one is started. `max_keys` limits both tables together.
     """
 
     __slots__ = (
@@ -205,7 +204,7 @@ class DedupWindow:
         """
 
     def note_time(self, now_s: float, committed_position: int) -> None:
-        """Record the log's committed position at the monotonic time `now_s`, so that message ages can be estimated.
+        """Record how far the log is committed at monotonic time `now_s`. These samples give the ages of messages.
 
         Call this on startup and then once a second.
         """
@@ -228,18 +227,17 @@ class DedupWindow:
         return age_ms <= self.window_ms and (self._noted[-1][0] - noted_s) * 1000 < self.window_ms
 
     def note_waited(self, since_s: float, positions: Sequence[int]) -> None:
-        """Record that the producers of some sends may have timed out, if the sends waited over 2.5 s to be appended.
+        """Mark sends as late (see `was_late`) if they waited over 2.5 s to be appended to the log.
 
         `since_s` is the monotonic time at which they began to wait, and `positions` holds their log positions.
-        `was_late` then returns True for sends up to the last of these positions.
         """
         if positions and self.now_s() - since_s > IN_TIME_S:
             self.late_before = positions[-1] + 1
 
     def was_late(self, position: int) -> bool:
-        """Return whether the producer of the message at log `position` may have missed its success response.
+        """Return whether the producer of the message at log `position` may not know that its send succeeded.
 
-        That is the case if the response took longer than IN_TIME_S, or if it was the error "outcome unknown".
+        That is the case if the response took over 2.5 s (clients time out after 3 s), or was "outcome unknown".
         """
         for start, is_late in reversed(self._late):
             if start <= position:
@@ -263,19 +261,19 @@ class DedupWindow:
             key = next_key(key)
 
     def free_key(self, key: int) -> int:
-        """Return an unused key to replace one that collides."""
+        """Return an unused deduplication key to use instead of `key` after a hash collision."""
         return free_key(self.current, key)
 
     def enter(self, rows: array[int]) -> array[int]:
         """Add the keys of uncommitted messages. `rows` alternates deduplication keys and log positions.
 
-        Returns `rows`, in which each colliding key has been replaced by a free one.
+        If a key is already in use, it is replaced in `rows` by an unused key. Returns `rows`.
         """
         self.current.enter(rows)
         return rows
 
     def forget(self, key: int, start: int) -> None:
-        """Remove `key` if its message is at or after log position `start`, where the log has been truncated."""
+        """Remove `key` if its message was lost when the log was truncated at position `start`."""
         for generation in (self.current, self.previous):
             position = generation.get(key)
             if position is not None and position >= start:
@@ -285,8 +283,7 @@ class DedupWindow:
     def entry_applied(
         self, index: int, last_store_ms: int, rows: Sequence[int], start: int, begun_s: float = 0.0
     ) -> None:
-        """Record the deduplication keys of a committed log entry. Start a new hash table if the current one is old or
-        full.
+        """Record the deduplication keys of a committed log entry, and expire old keys.
 
         `rows` alternates keys and log positions. `start` is the entry's log position. `begun_s` is the monotonic time
         at which this node received the entry's first send.
@@ -322,10 +319,10 @@ class DedupWindow:
             self._unsaved = [self._unsaved[1], array("Q")]
 
     def forget_old(self, now_ms: int, now_s: float, last_store_ms: int) -> None:
-        """Drop all deduplication keys once the newest message is older than `window_ms`, to free memory when idle.
+        """Free all keys if no message was stored for the length of the deduplication window.
 
         Call this only when no log entry is waiting to be applied. The wall clock (`now_ms`) can jump ahead, so the
-        monotonic clock (`now_s`) must also show that no message was stored for `window_ms`.
+        monotonic clock (`now_s`) must confirm that this much time has passed.
         """
         if last_store_ms != self._newest_ms:
             self._newest_ms, self._newest_since_s = last_store_ms, now_s
@@ -376,7 +373,7 @@ class DedupWindow:
 class DedupFiles:
     """Stores the keys of recent sends on disk, so that deduplication survives a restart.
 
-    Each hash table has one file, `<data_dir>/dedup/<index of the table's first log entry>`.
+    Each file holds the keys of a range of log entries, and is named `<data_dir>/dedup/<index of the first entry>`.
     """
 
     def __init__(self, files: Files, data_dir: str) -> None:
@@ -435,7 +432,7 @@ class DedupFiles:
             file.close()
 
     def unused(self, saved: list[SavedGeneration]) -> list[str]:
-        """Return the paths of the files that a saved checkpoint no longer lists."""
+        """Return the paths of the deduplication files that are not in `saved`, the latest checkpoint's list."""
         wanted = {f"{one.start_index:020d}" for one in saved}
         return [f"{self.folder}/{name}" for name in self._files.listdir(self.folder) if name not in wanted]
 

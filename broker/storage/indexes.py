@@ -20,7 +20,7 @@ class Indexes:
     dedup_files: DedupFiles
 
     def forget(self) -> None:
-        """Reset the in-memory state and keep the files."""
+        """Drop the ConsumeQueues and the deduplication keys from memory, without deleting their files."""
         self.dedup.clear()
         self.queues.forget_all()
 
@@ -31,6 +31,6 @@ class Indexes:
         self.dedup_files.remove_all()
 
     def trim(self, first_position: int) -> None:
-        """Hide the messages before this log position. Queues update their minimum offsets lazily."""
+        """Treat the messages before log position `first_position` as deleted, in the queues and the key index."""
         self.queues.trim(first_position)
         self.keys.trim(first_position)

@@ -285,7 +285,7 @@ class KeyIndex:
         return len(self._segments) > STEP_SEGMENTS
 
     async def lookup_in_steps(self, topic: str, key: str, max_num: int, begin_ms: int, end_ms: int) -> list[int]:
-        """Do the same as `lookup`, letting other tasks run in between. Cancel-safe."""
+        """Like `lookup`, but periodically lets other tasks run during the search. Cancel-safe."""
         found: list[int] = []
         for number, _ in enumerate(self._search_all(found, topic, key, max_num, begin_ms, end_ms)):
             if number % STEP_SEGMENTS == 0:
@@ -295,8 +295,10 @@ class KeyIndex:
     def _search_all(
         self, found: list[int], topic: str, key: str, max_num: int, begin_ms: int, end_ms: int
     ) -> Iterator[None]:
-        """Append matches to `found`, newest first. This generator yields after each segment, so that callers can
-        pause."""
+        """Append the log positions of the messages with this key to `found`, newest first.
+
+        This generator yields after each index segment, so that the caller can let other tasks run.
+        """
         limit = max(0, min(max_num, MAX_LOOKUP))
         hash_ = index_key(topic.encode(), key.encode())
         begin_s = min(max(0, begin_ms) // 1000, LAST_SECOND)
@@ -316,7 +318,8 @@ class KeyIndex:
     def _search(self, segment: KeySegment, hash_: int, begin_s: int, end_s: int, limit: int) -> list[int]:
         """Search one segment file. Raises KeysLost if the file is unreadable, truncated or missing.
 
-        A damaged file is deleted, so that the next startup rebuilds the index if the node exits before repairing it.
+        A damaged file is also deleted. If the node exits before repairing it, the next startup then notices the missing
+        file and rebuilds the index.
         """
         try:
             file = self._files.open(segment.path)
@@ -336,9 +339,9 @@ class KeyIndex:
         raise KeysLost(segment.path)
 
     def replace(self, segment: KeySegment, rows: Rows) -> None:
-        """Replace an unreadable segment with `rows`, the index entries rebuilt from the log. Raises OSError.
+        """Replace an unreadable segment with `rows`, its index entries as rebuilt from the log. Raises OSError.
 
-        `rows` may include entries that belong to the neighboring segments.
+        It is harmless if `rows` also repeats some entries of the neighboring segments.
         """
         self.lost.remove(segment)
         if segment not in self._segments:
@@ -356,9 +359,9 @@ class KeyIndex:
     # ------------------------------------------------------------------------------------------- checkpoint, restart
 
     def snapshot(self) -> dict[str, Any]:
-        """Return the state of the key index for a checkpoint: the list of segment files, and the entries not in a file.
+        """Return the key index's state for a checkpoint: its list of files, and the index entries not yet in a file.
 
-        Call `persist` first, so that few entries are left in memory.
+        Call `persist` first, to keep the result small.
         """
         rows = [*self._sealed, self._active]
         return {
@@ -438,5 +441,5 @@ class KeyIndex:
         return dropped
 
     def requeue_dropped(self, dropped: list[str]) -> None:
-        """Undo `collect_dropped` after a failed checkpoint, so that the next checkpoint deletes the files."""
+        """Schedule the obsolete segment files in `dropped` for deletion again, after a checkpoint has failed."""
         self._dropped = dropped + self._dropped

@@ -260,9 +260,9 @@ class QueueFiles:
         return has_trimmed
 
     def warm_up(self, queues: Sequence[QueueState], first_position: int) -> None:
-        """Load into the page cache the parts of the queue files that the next trim will search. Runs in a thread.
+        """Prefetch parts of the queue files into the page cache. Runs in a thread.
 
-        `first_position` is the log position up to which messages will be trimmed.
+        It reads the parts needed to find each queue's first message at or after log position `first_position`.
         """
         for queue in queues:
             with suppress(OSError):  # the event loop handles the error when it reads the same units
@@ -297,14 +297,17 @@ class QueueFiles:
             self._files.remove_tree(path)  # a full disk has no space for the trash directory
 
     def _place_in_trash(self) -> str:
-        """Return an unused path in the trash."""
+        """Return an unused path in the trash directory, whose contents are deleted in the background."""
         self._trash_count += 1
         while self._files.exists(f"{self.trash}/{self._trash_count}"):
             self._trash_count += 1
         return f"{self.trash}/{self._trash_count}"
 
     def throw_away_files(self, paths: Sequence[str]) -> None:
-        """Move files from anywhere in the data directory to the trash. Raises OSError."""
+        """Move files to the trash directory, whose contents are deleted in the background. Raises OSError.
+
+        The files may be anywhere in the data directory.
+        """
         if not paths:
             return
         folder = self._place_in_trash()
@@ -319,7 +322,10 @@ class QueueFiles:
                 self._files.unlink(path)
 
     def list_folders(self) -> list[str]:
-        """Return the names of the topic directories. The list includes the `DOUBT` marker directory if that exists."""
+        """Return the names of the topic directories.
+
+        The list also includes `DOUBT`, a marker directory, if a damaged queue file has been found.
+        """
         return self._files.listdir(self.folder)
 
     def shorten_folder(self, topic: str) -> None:
@@ -330,10 +336,10 @@ class QueueFiles:
         self._files.rename(f"{self.folder}/{topic}", f"{self.folder}/{folder_name(topic)}")
 
     def truncate_topic(self, folder: str, queues: dict[int, QueueState]) -> list[QueueState]:
-        """Make a topic's directory `folder` match the checkpoint, whose queues of that topic are given in `queues`.
+        """Roll a topic's directory back to a checkpoint. `queues` holds the topic's queues as of that checkpoint.
 
         The files of these queues are truncated, and the directories of all other queues are deleted. Returns the queues
-        that have obsolete files, which hold only offsets below the queue's minimum offset.
+        that have a file entirely below their minimum offset, which can be deleted.
         """
         shrunk = []
         for name in self._files.listdir(f"{self.folder}/{folder}"):

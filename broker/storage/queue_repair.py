@@ -142,7 +142,7 @@ class LostFiles:
         return UnitsLost(path)
 
     async def repair(self, unit: FindUnit, log: Log) -> None:
-        """Rebuild the damaged queue files from the log, skipping those whose part of the log cannot be read now.
+        """Rebuild the damaged queue files from the log. A file is skipped if its messages cannot be read right now.
 
         `unit(queue, offset)` looks up an existing index entry. Raises OSError. Raises InvariantBroken if the log lacks
         a message, in which case the next startup rebuilds all queues.

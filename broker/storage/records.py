@@ -158,7 +158,7 @@ def properties_start(data: bytes, start: int) -> int:
 
 
 def numbers_of(units: bytes) -> array[int]:
-    """Decode 20-byte ConsumeQueue entries into one flat array of 32-bit integers, `UNIT_NUMBERS` per entry."""
+    """Decode 20-byte ConsumeQueue entries into one flat array of 32-bit integers, five per entry."""
     numbers = array("I", units)
     if sys.byteorder == "little":
         numbers.byteswap()
@@ -177,8 +177,7 @@ Ranges = list[tuple[int, int]]
 def ranges_of(units: bytes) -> Ranges:
     """Return the (log position, size) ranges of the messages that the ConsumeQueue entries in `units` point to.
 
-    Adjacent ranges are merged, but only if the first two messages are adjacent, as they are in a batch. Otherwise
-    merging is not attempted, to save time.
+    Adjacent ranges are merged. To save time, merging is skipped unless the first two messages are adjacent.
     """
     ranges: Ranges = list(UNIT_RANGE.iter_unpack(units))
     first, size = ranges[0]

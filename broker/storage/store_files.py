@@ -19,7 +19,10 @@ class StoreFiles:
         self._open = False
 
     def opened(self) -> None:
-        """Record whether the last exit was abnormal, and create the marker. Idempotent. Raises OSError."""
+        """Create the `abort` file, and set `abnormal_exit` if the last run left one behind.
+
+        Idempotent. Raises OSError.
+        """
         if self._open:
             return
         self._open = True
@@ -32,7 +35,7 @@ class StoreFiles:
                 raise
 
     def closed(self) -> None:
-        """Remove the marker after a clean shutdown. Raises OSError."""
+        """Remove the `abort` file, to record a clean shutdown. Raises OSError."""
         self._open = False
         if self._files.exists(self._path):
             self._files.unlink(self._path)

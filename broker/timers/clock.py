@@ -4,11 +4,11 @@ The clock starts at the first leader's wall time, and then advances with the cur
 leader broadcasts the time every second. So the next leader continues from the same time, even if its wall clock
 differs.
 
-A new leader that has just restarted gets the time from its followers. If no node knows the time, the leader starts from
-its wall clock. It subtracts how far the group clock was behind the wall clock, which the log records.
+A new leader that has just restarted gets the time from its followers. If no node knows the time, the leader computes it
+from its wall clock and the difference between the two clocks that the log last recorded.
 
-A broadcast time is slightly old when it arrives, and this error would add up over many elections. So a node prefers its
-own estimate, or its wall clock, if that is only slightly ahead of the received time.
+Network latency makes each received time slightly old, and this error would add up over many elections. So a node
+ignores a received time that is only slightly behind its own group clock or wall clock, and uses that clock instead.
 """
 
 from __future__ import annotations
@@ -85,14 +85,12 @@ class GroupClock:
         return int(self._clock.monotonic() * 1000 + self._ahead_ms)
 
     def lead(self, term: int, passed_ms: Callable[[], int], lag_ms: int = 0) -> None:
-        """Start keeping the Raft group's shared time, because this node has become the leader of `term`.
+        """Take over the Raft group's shared clock, because this node has become the leader of `term`.
 
-        If this node does not know the shared time, it starts from its wall clock minus `lag_ms`. That is how far the
-        shared time was behind the wall clock according to the log. `passed_ms()` returns a lower bound for the starting
-        time.
+        If this node does not know the shared time, it uses its wall clock minus `lag_ms`, but at least `passed_ms()`.
 
-        If the previous leader's last broadcast was behind this node's clock, this node goes back to that leader's time.
-        Otherwise the timer messages that the previous leader accepted would be delivered early.
+        If this node's time was ahead of the previous leader's, it sets its time back to match. Otherwise it would
+        deliver existing timer messages early.
         """
         if term <= self._term:
             return
@@ -106,7 +104,7 @@ class GroupClock:
         self._term = term
 
     def encode(self) -> bytes:
-        """Encode the current time for another node's `from_leader` or `from_follower`."""
+        """Encode the Raft group's shared time as a message to another node."""
         return _MESSAGE.pack(TIME, _VERSION, self._term, self.now_ms())
 
     def from_leader(self, payload: bytes | memoryview) -> None:
@@ -123,11 +121,11 @@ class GroupClock:
         self._term, self._ahead_ms = term, self._without_latency(received_ms, self._ahead_ms)
 
     def _without_latency(self, received_ms: float, known_ms: float | None) -> float:
-        """Return the offset between the shared time and this node's monotonic clock, correcting for network latency.
+        """Estimate the Raft group's shared time, correcting for the latency of a message that reported it.
 
-        `received_ms` is the offset implied by the message just received, which latency makes slightly too small.
-        `known_ms` is this node's earlier offset, and the wall clock implies a third one. The result is the largest of
-        the three that exceeds `received_ms` by less than BEHIND_MS.
+        The arguments and the result are offsets from this node's monotonic clock. `received_ms` comes from the message,
+        so it is slightly too small. This node's earlier estimate (`known_ms`) or its wall clock is used instead if it
+        is ahead by less than 20 ms (`BEHIND_MS`).
         """
         wall_ms = self._clock.wall_ms() - self._clock.monotonic() * 1000
         return max(ms for ms in (received_ms, known_ms, wall_ms) if ms is not None and ms - received_ms < BEHIND_MS)

@@ -45,7 +45,7 @@ within `elapsed` seconds of real time.
 
 @frozen
 class Arrivals:
-    """The messages of one delay level that this node first saw in the same periodic scan of the delay queues."""
+    """Delayed messages that this node first saw at the same time, while polling the queue of one delay level."""
 
     end_offset: int
     """Queue offset after the last of these messages."""
@@ -60,7 +60,7 @@ class Arrivals:
     """
 
     def waited_s(self, store_ms: int) -> float:
-        """Return a lower bound on how long a message stored at `store_ms` had waited when the scan found it."""
+        """Return a lower bound on the age in seconds of a message stored at `store_ms`, when this node first saw it."""
         waited = (self.wall_ms - store_ms - 1) / 1000  # both times are rounded down to milliseconds
         if self.within_s is None:
             return max(0.0, waited)
@@ -90,9 +90,9 @@ class DelayTimes:
         self._newest_since_s = 0.0
 
     def forget(self) -> None:
-        """Discard all recorded arrival times, because the node has reloaded its state from a checkpoint.
+        """Forget when each delayed message reached this node, because the node has reloaded a checkpoint.
 
-        The messages that are already in the log then have their delay counted from their store time.
+        The delays of the messages already in the log then count from their store times.
         """
         for level in self._levels:
             level.rows.clear()
@@ -108,7 +108,7 @@ class DelayTimes:
         *,
         is_own: bool,
     ) -> None:
-        """Record the arrival time of the delayed messages that are new since the last call.
+        """Record that this node first saw the delayed messages added since the last call at time `now_s`.
 
         `end_offsets` holds the end offset of each delay level's queue. `next_offsets` holds the offset of each level's
         next message to deliver. `store_ms` is the newest store time in the log. `is_own` is true if this node stored
@@ -180,7 +180,10 @@ class DelayService:
         state.on_role.append(self._role_changed)
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Scan all levels every `timer_poll_ms`, or sooner if a message is due. Runs until cancelled."""
+        """Poll the queue of every delay level and, on the leader, deliver the due messages. Runs until cancelled.
+
+        It polls every `timer_poll_ms`, or sooner if a message is due.
+        """
         clock = self._state.env.clock
         task_status.started()
         while True:
@@ -204,7 +207,7 @@ class DelayService:
     def _role_changed(self, _role: Role, _term: int, _leader: str | None, is_ready: bool) -> None:
         """Scan the delay queues when this node becomes the leader.
 
-        Any message that a later scan finds must then have been stored by this node, so its arrival time is known.
+        This separates the messages of earlier leaders from those that this node will store, whose age it knows.
         """
         if is_ready and self._led_term is None:
             self._scan()

@@ -143,7 +143,7 @@ class DueTimes:
             self.clock.from_follower(payload)
 
     def _last_ms(self) -> int:
-        """Return the newest time of the Raft group's shared clock that the log records. The clock has passed it."""
+        """Return a lower bound for the Raft group's shared clock: its latest value that appears in the log."""
         last_ms = max(self._timers.delivered[0], self._timers.clock[0])
         try:
             units = self._queues.units(TIMER_TOPIC, 0, self._queues.max_offset(TIMER_TOPIC, 0) - 1, 1)
@@ -221,7 +221,10 @@ class DueTimes:
         )
 
     def _delay_ms(self, pairs: dict[bytes, bytes]) -> int | None:
-        """Return the requested delay from now in milliseconds, or None if the timer property is not a number."""
+        """Return the delay in milliseconds that the message properties `pairs` request, counted from now.
+
+        Returns 0 if they request no delay or delivery time, and None if the requested value is not a number.
+        """
         found = _timer_property(pairs)
         if found is None:
             return 0
@@ -284,9 +287,10 @@ class DueTimes:
 
 
 def _timer_property(pairs: dict[bytes, bytes]) -> tuple[bytes, bytes, int] | None:
-    """Return (name, value, factor) of the timer property in `pairs` that sets the due time, or None.
+    """Find the message property that sets the due time, such as TIMER_DELAY_SEC.
 
-    The factor converts a delay to milliseconds. It is 0 if the value is an absolute time.
+    Returns (name, value, milliseconds per unit of the value), or None if there is no such property. The last item is 0
+    if the value is an absolute time.
     """
     for name, factor in _PROPERTIES:
         if name in pairs:

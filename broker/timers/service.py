@@ -8,8 +8,8 @@ The leader delivers in batches. One log entry both copies the messages to their 
 (`table.py`), so a crash neither duplicates nor loses a delivery.
 
 The progress is the due time and log position of the last delivered message. Messages due earlier are never examined
-again. So the leader records progress only after loading all earlier messages into the wheel, and gives new messages a
-later due time.
+again. So the leader records progress only after loading all earlier messages into the wheel. It also ensures that every
+new message is due after the last delivered one.
 
 Before retention would delete undelivered messages, the leader copies all of them to the end of the log, keeping their
 order. The code calls this a "rotation". `BrokerState.reappends` limits how often it happens.
@@ -169,7 +169,7 @@ class TimerService:
         self._reloaded_to = None
 
     async def _follow(self) -> None:
-        """Load newly committed timer messages into the wheel."""
+        """Load newly committed timer messages into the in-memory timing wheel."""
         state, wheel = self._state, self._wheel
         if self._runs != state.runs:
             self._forget()
@@ -202,9 +202,9 @@ class TimerService:
         return self._state.queues.units(TIMER_TOPIC, 0, offset, most)
 
     def _reload(self, now_ms: int) -> None:
-        """Load one chunk of the timer messages that the wheel dropped earlier to stay within its memory limit.
+        """Reload one chunk of the timer messages that were evicted from the timing wheel to save memory.
 
-        A reload starts only when those messages are due soon, or when the wheel has room again.
+        Reloading starts only when those messages are due soon, or when the wheel has room again.
         """
         wheel = self._wheel
         if self._reloaded_to is None:
@@ -223,9 +223,9 @@ class TimerService:
             wheel.end_reload()
 
     def _find_begin(self) -> None:
-        """Advance `_begin`, the offset of the oldest needed timer message, past messages that are already delivered.
+        """Advance `_begin`, an offset in the timer queue, towards the first undelivered message.
 
-        Each call does a limited amount of work, so it may stop early.
+        Each call does a limited amount of work, so it may stop short of that message.
         """
         self._begin = max(self._begin, self._timers.begin[0], self._state.queues.min_offset(TIMER_TOPIC, 0))
         for _ in range(_SKIPPED_AT_ONCE):
@@ -237,7 +237,7 @@ class TimerService:
     # --------------------------------------------------------------------------------------------------- on the leader
 
     def _track_leadership(self) -> None:
-        """Reset the delivery state when this node gains or loses leadership."""
+        """If the leadership of this node has changed, put the messages it was about to deliver back into the wheel."""
         state = self._state
         term = state.term if state.is_ready_leader else 0
         if term != self._term:
@@ -259,9 +259,9 @@ class TimerService:
         )
 
     async def _act(self) -> float:
-        """Do the leader's next step: deliver due messages, or copy undelivered ones to the end of the log.
+        """Deliver a batch of due timer messages, or re-append undelivered ones so that retention can delete old data.
 
-        Returns the monotonic time at which to call this again.
+        Runs on the leader. Returns the monotonic time at which to call this again.
         """
         now_s = self._state.env.clock.monotonic()
         now_ms = self._due_times.now_ms() - CLOCK_MARGIN_MS
@@ -304,7 +304,10 @@ class TimerService:
         return self._timers.is_pending
 
     def _note_staged(self, now_ms: int) -> None:
-        """Advance the time up to which every due message is known to be in the timer wheel (`_complete_ms`)."""
+        """Advance `_complete_ms`, the latest due time that the leader may deliver.
+
+        It advances to a given time only once all messages appended by then have been loaded into the timer wheel.
+        """
         queue = self._state.queues.pending.get(TIMER_TOPIC.encode(), {}).get(0)
         end = queue.next_offset if queue is not None else 0
         if self._read_to >= end:
@@ -324,7 +327,7 @@ class TimerService:
     async def _read(self, units: Sequence[Unit]) -> dict[int, bytes | None]:
         """Read timer messages from the log, and return them as {log position: record, or None if unreadable}.
 
-        `units` holds (log position, size, due time) for each. Messages in the page cache are read without waiting.
+        `units` holds each message's (log position, size, due time). Other tasks run only if a disk read is needed.
         """
         group = self._state.group
         found = {position: group.read_cached(position, size) for position, size, _due_ms in units}
@@ -403,8 +406,8 @@ class TimerService:
     def _must_rotate(self) -> bool:
         """Return whether the undelivered timer messages must be copied to the end of the log.
 
-        Copying is needed when retention wants to delete them, or when the timer queue consists mostly of delivered
-        messages.
+        They must be copied if retention is waiting to delete their part of the log, or if most messages in the timer
+        queue are already delivered.
         """
         if self._begin < self._rotate_to:
             return True
@@ -417,7 +420,8 @@ class TimerService:
         return self._begin < self._rotate_to
 
     async def _reappend(self, now_ms: int) -> None:
-        """Re-append the oldest undelivered messages to the end of the log, up to 256 KiB."""
+        """Copy up to 256 KiB of the oldest undelivered messages to the end of the log, so that they survive
+        retention."""
         begin = self._begin
         units: list[Unit] = []
         total = 0

@@ -59,7 +59,7 @@ class TimerTable:
 
     @property
     def begin(self) -> tuple[int, int]:
-        """Start of the timer queue as (queue offset, log position). Earlier messages are no longer needed."""
+        """The (queue offset, log position) before which all timer messages have been delivered or re-appended."""
         return self._progress.get(_BEGIN) or (0, 0)
 
     @property
@@ -69,7 +69,7 @@ class TimerTable:
 
     @property
     def is_pending(self) -> bool:
-        """Whether an uncommitted log entry changes `delivered`, `begin` or `clock`."""
+        """Whether the delivery progress, the timer queue's start or the shared clock has an uncommitted change."""
         return any(map(self._progress.is_pending, (_DELIVERED, _BEGIN, _CLOCK)))
 
     @property
@@ -77,7 +77,7 @@ class TimerTable:
         return len(self._recalled.committed)
 
     def is_recalled(self, topic: bytes, properties: bytes) -> bool:
-        """Return whether this message was recalled, even if the recall is not committed yet."""
+        """Return whether a timer message was recalled (cancelled), even if the recall is not committed yet."""
         if not self._recalled.committed and not any(self._recalled.pending_keys()):
             return False
         unique = (find_property(properties, b"UNIQ_KEY\x01") or b"").decode("utf-8", "replace")

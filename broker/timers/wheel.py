@@ -60,7 +60,7 @@ class _Level:
     def _close_gap(self) -> None:
         """Delete the messages that `take` has already returned from the earliest bucket.
 
-        Call this before adding an even earlier bucket, because `first` always refers to the earliest one.
+        Call this before adding an even earlier bucket, because only the earliest bucket has a read position.
         """
         if self.first:
             del self.buckets[self.numbers[0]][: self.first]
@@ -93,10 +93,10 @@ class _Level:
         self.first = 0
 
     def evict(self, count: int, from_ms: int) -> int | None:
-        """Evict the latest buckets until at most `count` messages remain.
+        """Evict the buckets that are due last, until at most `count` messages remain.
 
-        The first bucket, and buckets that start before `from_ms`, are never evicted. Returns the start time of the
-        earliest evicted bucket, or None if nothing was evicted.
+        The bucket that is due first, and buckets that start before `from_ms`, are never evicted. Returns the start time
+        of the earliest evicted bucket, or None if nothing was evicted.
         """
         numbers = sorted(self.numbers)
         begins_ms = None
@@ -166,7 +166,10 @@ class TimerWheel:
         self.complete_to = self._loaded_to
 
     def prepare(self, now_ms: int, most: int) -> bool:
-        """Move up to `most` messages that are due soon into finer buckets. Return whether to call again."""
+        """Move up to `most` messages that are due soon to the wheel's next finer level.
+
+        Returns whether there may be more to move.
+        """
         for number, ahead_ms in enumerate(AHEAD_MS):
             level, following = self._levels[number], self._levels[number + 1]
             wanted_ms = now_ms + ahead_ms
@@ -204,7 +207,7 @@ class TimerWheel:
             self._levels[2].put_back(unit[2], UNIT.pack(*unit))
 
     def next_due_ms(self) -> int:
-        """Return the earliest due time in the millisecond buckets, or NEVER_MS if they are empty."""
+        """Return the earliest due time of the messages that `prepare` has made ready, or NEVER_MS if there are none."""
         numbers = self._levels[2].numbers
         return numbers[0] if numbers else NEVER_MS
 

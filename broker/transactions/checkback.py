@@ -67,9 +67,9 @@ class TransactionAges:
         self._has_scanned = False
 
     def forget(self) -> None:
-        """Discard all arrival times, because the node has reloaded its state from a checkpoint.
+        """Forget when each half message reached this node, because the node has reloaded a checkpoint.
 
-        The next `scan` treats all half messages as if they had been in the log at startup.
+        The ages of the half messages already in the log then count from their store times.
         """
         self._rows.clear()
         self._has_scanned = False
@@ -102,7 +102,7 @@ class TransactionAges:
         return end
 
     def age_s(self, transaction: int, store_ms: int, now_s: float) -> float:
-        """Return the seconds since the transaction's half message arrived, or 0 if no scan has found it yet."""
+        """Return the age in seconds of the transaction's half message, or 0 if this node has not seen it yet."""
         at = bisect_right(self._rows, transaction, key=_end_of)
         if at == len(self._rows):
             return 0.0
@@ -250,7 +250,7 @@ class CheckBackScheduler:
         """Write check-back counts to the log, and return whether the log entry was committed.
 
         `checks` holds (transaction id, check-back count). `far` holds (transaction id, half message) for old half
-        messages, which the same entry copies to the end of the log.
+        messages. The entry also stores copies of those messages, so that retention can delete the originals.
         """
         state = self._state
         ops: list[tuple[str, list[tuple[int, int]]]] = [("half_checked", checks)] if checks else []

@@ -91,10 +91,9 @@ class TransactionResolver:
         return state.transactions.copy_of(transaction) < state.queues.min_offset(HALF_TOPIC, 0)
 
     async def read(self, transaction: int) -> Record | None:
-        """Return a transaction's half message, or None if it cannot be read right now.
+        """Return the newest copy of a transaction's half message, or None if it cannot be read right now.
 
-        If the message was copied within the log, the newest copy is read. Other tasks run only if a disk read is
-        needed.
+        Other tasks run only if a disk read is needed.
         """
         state = self._state
         physical = self.position_of(transaction)
@@ -106,9 +105,9 @@ class TransactionResolver:
         return decode_record(data) if data is not None else None
 
     def settle(self, transaction: int, half: Record | None, decision: Decision, done: Done) -> None:
-        """Commit, roll back or give up a transaction. If it already has a decision, that earlier decision stands.
+        """End a transaction with `decision`, unless it already has a decision.
 
-        `done` is called once the decision that stands is committed to the Raft log.
+        `done` is called once the transaction's first decision is committed to the Raft log.
         """
         table = self._state.transactions
         end = self._ends.get(transaction) or self._logged.get(transaction)
@@ -170,9 +169,10 @@ class TransactionResolver:
             self._log()
 
     def _message(self, end: _Resolution) -> Reappend | None:
-        """Return the message to append to the log when a transaction is committed or given up.
+        """Return the message to append to the log when a transaction ends.
 
-        Returns None for a rollback, or if the destination topic does not exist.
+        A commit sends the message to its real topic. After too many check-backs, it goes to TRANS_CHECK_MAX_TIME_TOPIC
+        instead. Returns None for a rollback, or if the destination topic does not exist.
         """
         half = end.half
         if half is None or end.decision is Decision.ROLL_BACK:

@@ -3,8 +3,8 @@
 A half message is an ordinary record in queue 0 of RMQ_SYS_TRANS_HALF_TOPIC, and its queue offset is the transaction's
 id. One log entry both closes the transaction and stores the committed message, so a commit is atomic and happens once.
 
-The table does not store the newest transactions individually. Every id from `TransactionTable.frontier` on counts as
-open.
+Beginning a transaction does not change the table. Instead, the table keeps a boundary id (`frontier`), and all ids at
+or above it count as open. Open transactions below the boundary are listed individually.
 """
 
 from __future__ import annotations
@@ -75,7 +75,7 @@ class TransactionTable:
     def transaction_of(self, copy: int) -> int:
         """Return the id of the transaction whose half message is at queue offset `copy`.
 
-        The id equals that offset, unless the half message was copied there to escape retention.
+        The id is the half message's original offset. It differs from `copy` if the message has been re-appended.
         """
         return next((transaction for transaction, newest in self.moved.items() if newest == copy), copy)
 
@@ -99,7 +99,7 @@ class TransactionTable:
         return len(self.checks) + max(0, end - self.frontier)
 
     def oldest_copy(self) -> int:
-        """Return the queue offset of the oldest half message that is still needed."""
+        """Return the queue offset of the oldest half message that an open transaction needs."""
         first = next((transaction for transaction in self.checks if transaction not in self.moved), self.frontier)
         return min(first, min(self.moved.values(), default=first))
 
@@ -141,9 +141,9 @@ class TransactionTable:
         self.moved.pop(transaction, None)
 
     def _track(self, transaction: int) -> None:
-        """Give every transaction up to this id its own check-back count in `checks`, starting at 0.
+        """List all new transactions up to this id in `checks`, each with a check-back count of 0.
 
-        Transactions from `frontier` on have no count yet, so `frontier` moves past this id.
+        New transactions are those with an id of at least `frontier`, which this method then advances.
         """
         if transaction >= self.frontier:
             self.checks.update(dict.fromkeys(range(self.frontier, transaction + 1), 0))

@@ -28,14 +28,15 @@ class Locations:
         return self._count
 
     def removed(self, message: int) -> None:
-        """Record that retention deleted the message, so that it may now appear at a second location.
+        """Record that retention deleted the message, which allows it to appear at a second location.
 
-        The broker can no longer recognize a late retry of its send as a duplicate.
+        After the deletion, the broker cannot detect that a retried send of this message is a duplicate.
         """
         self._places[message] = _REMOVED
 
     def second(self, event: Received | Stored) -> str | None:
-        """Record where a message was seen. If it was seen elsewhere before, return a description of that violation."""
+        """Record a message's topic, queue and offset. If they differ from before, return a description of the
+        violation."""
         place = self._topics.pack(event.topic, event.queue, event.offset)
         first = self._places[event.message]
         if first == EMPTY:

@@ -89,7 +89,7 @@ class AcknowledgedIsDurable(PlainMessageChecker):
 
 
 class NothingElseIsVisible(PlainMessageChecker):
-    """Checks that no message is visible that was never sent, or whose send definitely failed."""
+    """Checks that every visible message comes from a send that succeeded or may have succeeded."""
 
     name: ClassVar[str] = "phantoms"
 
