@@ -113,7 +113,7 @@ class BrokerContext:
     def ensure_trace_topic(self) -> None:
         """Create the topic to which clients send message traces, unless it exists or tracing is disabled.
 
-        The first trace cannot be relied on to create the topic, because automatic topic creation may be off.
+        The broker creates this topic itself because automatic topic creation may be off.
         """
         if self.config.trace_topic and self.state.topics.get_pending(TRACE_TOPIC) is None:
             config = TopicConfig(topic_name=TRACE_TOPIC, read_queue_nums=1, write_queue_nums=1, perm=PERM_READ_WRITE)

@@ -113,9 +113,11 @@ class BrokerNode:
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Run the node until `stop` is called.
 
-        `task_status` is notified once the client and Raft ports are open and the log has been recovered, or a repair of
-        the log has begun. Raises StartupError if the node cannot start, and NodeStopped if it must not continue.
-        Cancelling this task is like killing the process: the next start replays the log.
+        `task_status` is notified once the client and Raft ports are open and the log has been recovered. If the log is
+        damaged, the notification does not wait for the repair to finish.
+
+        Raises StartupError if the node cannot start, and NodeStopped if it must not continue. Cancelling this task is
+        like killing the process: the next start replays the log.
         """
         with ExitStack() as held:
             self._lock_directory(held)
@@ -271,7 +273,10 @@ class BrokerNode:
         )
 
     def _metrics_service(self, host: str, port: int) -> Callable[..., Awaitable[None]]:
-        """Return the task that serves metrics. Call this before the node runs: its imports block the event loop."""
+        """Return the async function that serves metrics over HTTP.
+
+        Call this method before the node starts, because it imports modules, which blocks the event loop.
+        """
         from broker.monitoring.metrics import metrics_page_in_steps
         from quorate.runtime.http import serve_metrics
 

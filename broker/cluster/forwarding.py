@@ -185,7 +185,7 @@ class ForwardedConnection:
         self._forwarder.send_bounce(self._peer_id, self._id)
 
     def flush(self) -> None:
-        """Do nothing. Responses travel on the connection to the follower, which is flushed separately."""
+        """Do nothing, because `write` has already passed the response to the Raft transport."""
 
     def close(self, reason: str = "") -> None:
         self.closed_reason = reason
@@ -302,7 +302,10 @@ class Forwarder:
         return _Pending(caller, payload, operation, at, self._arrivals)
 
     def _send(self, pending: _Pending, operation: Operation) -> bool:
-        """Send the operation to the leader, or reject it as overload. Return False if no leader is reachable."""
+        """Send the operation to the leader. Return False if no leader is reachable.
+
+        If too many requests are already in flight, fail the operation instead and return True.
+        """
         group = self._group
         leader = group.leader_id
         if leader is None or leader == group.node_id:
@@ -424,7 +427,10 @@ class Forwarder:
         self._held_bytes -= self._held.popleft().nbytes
 
     def _give_up(self, pending: _Pending) -> None:
-        """Fail an operation that found no leader in time, or return it to the node that forwarded it here."""
+        """Stop waiting for a leader, and fail the request.
+
+        A request that another node forwarded here is returned to that node instead.
+        """
         operation = pending.operation
         if operation is None:
             assert isinstance(pending.caller, ForwardedConnection)

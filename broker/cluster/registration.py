@@ -120,9 +120,9 @@ class Registration:
         self.wake()
 
     def _notify_waiting(self, address: str, waiting: list[_Waiting]) -> None:
-        """Record that the name server at `address` no longer delays the `when_registered` callbacks in `waiting`.
+        """Stop waiting for the name server at `address`, after an attempt to register with it.
 
-        A callback runs once it has no name server left to wait for.
+        `waiting` holds callbacks from `when_registered`. Each one runs once it has no name server left to wait for.
         """
         for one in waiting:
             one.addresses.pop(address, None)
@@ -256,9 +256,9 @@ class Registration:
         return known if known is not None and known.connection is connection else _NamesrvView(connection)
 
     async def _is_unchanged(self, address: str, broker_id: int) -> bool:
-        """Ask an Apache name server whether its registration of this broker is still current.
+        """Return whether the Apache name server at `address` confirms that this broker's registration is up to date.
 
-        Returns False without asking if a full registration is due anyway. Raises RemotingError.
+        Returns False without sending a request if the broker must register again anyway. Raises RemotingError.
         """
         known = self._known_by(address)
         version = self._data_version()

@@ -48,7 +48,7 @@ Invoke = Callable[[str, Command, float], Awaitable[Command]]
 
 
 def ages_in(request: Command, count: int) -> list[int]:
-    """Return the milliseconds since creation for each of the `count` topics that another Raft group announces.
+    """Return the age in milliseconds of each of the `count` topics that `request` announces.
 
     Returns zeros if the request's `ages` field is missing or invalid.
     """
@@ -66,7 +66,7 @@ class _Created:
 
 
 class ClusterTopics:
-    """Announces auto-created topics to other broker groups while this node is the leader.
+    """Announces auto-created topics to the other Raft groups while this node is the leader.
 
     Also remembers recently deleted topics, so that a late announcement does not recreate them.
     """
@@ -102,10 +102,11 @@ class ClusterTopics:
             del self._deleted[oldest]
 
     def is_outdated(self, name: str, age_ms: int) -> bool:
-        """Return whether to ignore another Raft group's announcement of a topic, because this group has deleted it.
+        """Return whether another Raft group's request to create the topic `name` would undo a deletion in this group.
 
-        This is the case if the topic was deleted within the last `age_ms`, that is, after the other group created it.
-        It is also the case just after any deletion, because an operator may still be deleting the topic group by group.
+        `age_ms` is the time since the other group created the topic. A deletion counts if it happened after that
+        creation. It also counts if it happened in the last few seconds, because an operator may be deleting the topic
+        from one group after another.
         """
         deleted_s = self._deleted.get(name)
         return deleted_s is not None and deleted_s > self._clock.monotonic() - max(JUST_DELETED_S, age_ms / 1000)
@@ -142,7 +143,7 @@ class ClusterTopics:
         return {name: created for name, created in self._created.items() if created.until > now}
 
     async def _announce(self, route_of: RouteOf, invoke: Invoke) -> bool:
-        """Announce all pending topics. Return whether every broker group has received them."""
+        """Announce recently auto-created topics to the other Raft groups. Return whether all have been notified."""
         self._refresh()
         if not self._unexpired():
             return True

@@ -42,8 +42,8 @@ class Member:
 class ConsumerGroup:
     """The members of one consumer group and the subscriptions that they share.
 
-    If members disagree, the most recently changed subscription applies to all of them. A subscription's version is a
-    timestamp from the client's own clock, so versions from different clients cannot be compared.
+    If members disagree, the change that reached this node last applies to all of them. Subscription versions cannot
+    decide this, because each client takes them from its own clock.
     """
 
     name: str
@@ -81,7 +81,7 @@ class ConsumerGroup:
         return before
 
     def find(self, client_id: str) -> Member | None:
-        """Return the client's most recently connected membership, or None."""
+        """Return the member with this client id, or None. If the client has several connections, the newest wins."""
         found = None
         for member in self.members.values():
             if member.client_id == client_id:

@@ -89,7 +89,7 @@ class PropertyScan:
 
     @property
     def next_offset(self) -> int:
-        """The queue offset at which the next scan continues."""
+        """The queue offset of the first message that has not been checked against the filter yet."""
         return self._begin + self._done
 
     def next_range(self) -> tuple[int, int] | None:
@@ -111,9 +111,9 @@ class PropertyScan:
         return first, end - first
 
     def run(self, read: Callable[[int, int], bytes | None]) -> bool:
-        """Run the scan, calling `read(position, size)` for the log's bytes.
+        """Apply the filter to the remaining messages, calling `read(position, size)` to read them from the log.
 
-        Return True if the scan is complete, or False if it stopped early because `read` returned None.
+        Return True when finished, or False as soon as `read` returns None.
         """
         while (part := self.next_range()) is not None:
             data = read(*part)
@@ -143,5 +143,5 @@ class PropertyScan:
 
 
 def units_scanned(wanted: Filter) -> int:
-    """Return the maximum number of messages that one scan evaluates with this filter."""
+    """Return how many messages one request may check against the SQL92 filter `wanted`. Larger filters get fewer."""
     return max(1, min(UNITS_SCANNED_MAX, TERMS_SCANNED_MAX // wanted.size))

@@ -37,7 +37,7 @@ class ClientInfo(NamedTuple):
 
 
 class ConsumerInfo(NamedTuple):
-    """One consumer group in a heartbeat."""
+    """The part of a client's heartbeat that describes its membership in one consumer group."""
 
     group: str
     settings: tuple[str, str, str]
@@ -80,7 +80,10 @@ class GroupService:
         return config
 
     def ensure(self, name: str) -> SubscriptionGroupConfig | None:
-        """Return a consumer group's settings or None, auto-creating the group and its retry topic if allowed."""
+        """Return a consumer group's settings, auto-creating the group and its retry topic if allowed.
+
+        Returns None if the group does not exist and cannot be created.
+        """
         if validate_group(name) is not None:
             return None
         config = self.find_or_create(name)

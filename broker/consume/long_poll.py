@@ -100,7 +100,10 @@ class LongPollTable:
         self._put_back(key, keep)
 
     def wake_notified(self) -> None:
-        """Resume the pulls that `notify` marked. A pull keeps waiting if its SQL92 filter rejects all new messages."""
+        """Resume the waiting pulls for which `notify` has reported new messages.
+
+        A pull keeps waiting if its SQL92 filter rejects all of the new messages.
+        """
         if self._notified:
             notified, self._notified = self._notified, []
             for parked in notified:
@@ -118,7 +121,7 @@ class LongPollTable:
                 self._release(parked)
 
     def wake_topic(self, topic: str) -> None:
-        """Resume the pulls of a topic, after it was deleted or offsets in it were reset."""
+        """Resume all pulls that wait on `topic`. Call this after deleting the topic or resetting its offsets."""
         for key in [key for key in self._queues if key[0] == topic]:
             for parked in self._queues.pop(key):
                 self._release(parked)

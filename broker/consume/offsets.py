@@ -48,7 +48,7 @@ class ResetRequest:
 
 
 class Reset(NamedTuple):
-    """The result of a reset."""
+    """The result of resetting a consumer group's offsets in one topic."""
 
     offsets: dict[int, int]
     """The new offset of each queue."""
@@ -60,10 +60,10 @@ class Reset(NamedTuple):
 
 
 class PendingResets:
-    """Remembers offset resets until the running consumer's next pull, which is then redirected to the new offset.
+    """Holds the offset resets that running consumers have not seen yet.
 
-    The table exists only in the leader's memory. If the leader changes before that pull, the consumer continues from
-    its old offset.
+    The next pull from a reset queue is redirected to the new offset. Pending resets exist only in the leader's memory,
+    so if the leader changes before that pull, the consumer continues from its old offset.
     """
 
     def __init__(self) -> None:
@@ -75,7 +75,7 @@ class PendingResets:
         return bool(self._offsets)
 
     def put(self, group: str, topic: str, queue_id: int, offset: int) -> bool:
-        """Record a reset. Return False if the table is full."""
+        """Record the group's new offset in this queue. Return False if too many resets are pending."""
         key = (group, topic, queue_id)
         if len(self._offsets) >= RESETS_MAX and key not in self._offsets:
             return False
@@ -138,7 +138,7 @@ class OffsetService:
                     del self.pulled[key]
 
     def evict(self) -> None:
-        """Clear the record of each group's latest pull offsets if it has grown too large. Call this periodically."""
+        """Clear `pulled`, the table of the groups' latest pull offsets, if it is too large. Call this periodically."""
         if len(self.pulled) > PULLED_MAX:
             self.pulled.clear()
 
@@ -197,11 +197,12 @@ class OffsetService:
         is_held: bool = False,
         zero_if_new: bool = True,
     ) -> None:
-        """Look up a group's committed offset in a queue. A buffered offset for the queue is committed first.
+        """Look up a group's committed offset in a queue, after writing any pending update of it to the log.
 
-        A group without an offset gets OFFSET_NOT_FOUND, or 0 if `zero_if_new` is set and the queue is new
-        (`is_new_queue`). Set `is_held` if the caller is already consuming the queue and will not seek to the result.
-        Otherwise the caller is assumed to continue from the result.
+        A group without an offset gets OFFSET_NOT_FOUND, or 0 if `zero_if_new` is set and `is_new_queue` is true.
+
+        Set `is_held` if the caller will keep consuming from its current offset, whatever the result. The broker must
+        then still redirect the caller if the topic was deleted and recreated.
         """
         offsets = self._state.offsets
 
@@ -233,9 +234,11 @@ class OffsetService:
     def resume_offset(self, group: str, topic: str, queue_id: int, low: int, high: int) -> int:
         """Return the offset at which a consumer should continue after it has pulled beyond the end of the queue.
 
-        `low` and `high` are the queue's minimum and maximum offset. The group's committed offset is preferred if it
-        lies between them, as it does when a power failure has lost the end of the log. Otherwise the result is `low` if
-        the topic was deleted and recreated, and `high` if not, as in RocketMQ.
+        `low` and `high` are the queue's minimum and maximum offset. The result is the first of these that applies:
+
+        - The group's committed offset, if it is in that range. This covers a log that lost its end in a power failure.
+        - `low`, if the topic was deleted and recreated.
+        - `high`, as in RocketMQ.
         """
         offsets = self._state.offsets
         committed = offsets.query(group, topic, queue_id)
@@ -256,11 +259,11 @@ class OffsetService:
     def _with_store_times(
         self, caller: Caller, attempt: Callable[[dict[int, int]], None], done: Callback[_Result]
     ) -> None:
-        """Run `attempt`, a search by time, and read the message store times that it needs from disk.
+        """Run `attempt`, which searches a queue by timestamp, without blocking on the disk.
 
-        `attempt` receives a dict from log position to store time. It raises NotCached when it needs a time that is
-        missing. That time is then read in the background, and `attempt` is called again. `done` is used here only to
-        report a failure.
+        `attempt` receives a dict from log position to message store time, and raises NotCached if it needs another
+        store time from disk. A background job then adds that time to the dict and calls `attempt` again. `done` is
+        called only to report a failure.
         """
         try:
             attempt({})
@@ -339,10 +342,10 @@ class OffsetService:
         return config
 
     def _reset_target(self, request: ResetRequest, queue_id: int, found: dict[int, int], known: dict[int, int]) -> int:
-        """Return the offset to which a reset by time moves one queue.
+        """Return the new offset of one queue, for a request to reset offsets to a timestamp.
 
-        `found` caches this function's search results by queue id. `known` maps log positions to the store times already
-        read from disk. Raises NotCached if another store time must be read.
+        Raises NotCached if a message's store time must be read from disk. The caller then adds that time to `known` (by
+        log position) and calls again. `found` keeps the offset found for each queue id between such calls.
         """
         if request.timestamp_ms == -1:
             offset = self._queues.max_offset(request.topic, queue_id)

@@ -377,8 +377,8 @@ class PullService:
     ) -> tuple[bytes, int, int]:
         """Select the messages for a pull by tag hash. `codes` holds the accepted hashes, or is None for all.
 
-        `units` holds the first ConsumeQueue entries to scan, and more are read as needed. Returns (selected entries,
-        total size of their messages, next offset to pull).
+        `units` holds ConsumeQueue entries from the pull's offset on. Further entries are read as needed. Returns
+        (selected entries, total size of their messages, next offset to pull).
         """
         request = pull.request
         next_offset = request.offset

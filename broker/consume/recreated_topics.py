@@ -6,11 +6,13 @@ offset after the recreation needs no redirect.
 
 A consumer group is assumed to have an old offset in these cases:
 
-- The group had committed an offset in the deleted topic. The log records this (`broker/state/offsets.py`).
-- The group uses push consumers and has not queried its offset since the recreation. A newly started push consumer
-  always queries its offset before its first pull, and the log records that query.
+- The group had committed an offset in the deleted topic (see `broker/state/offsets.py`).
+- The group uses push consumers and has not queried its offset since the recreation. A newly started push consumer would
+  have done so before its first pull.
 - The group pulled from this node before the deletion. This covers groups that store their own offsets, such as
   broadcasting groups.
+
+The first two cases are tracked in the Raft log, and the third only in memory.
 
 A follower that is cut off from the leader does not learn of the deletion. A consumer that reaches only that follower
 gets the old messages, and may later skip the same number of new messages.
@@ -37,7 +39,7 @@ Key = tuple[str, str, int]
 class RecreatedTopics:
     """Tracks which consumers still use an offset from before their topic was deleted and recreated.
 
-    This node's part of the state is kept in memory, so a restart may cause duplicate deliveries.
+    Some of this information is kept only in memory, so consumers may receive duplicates after a broker restart.
     """
 
     def __init__(self, state: BrokerState, clients: ClientTable, pull_offsets: dict[Key, int]) -> None:
@@ -132,7 +134,7 @@ class RecreatedTopics:
         return config is not None and 0 <= queue_id < config.read_queue_nums
 
     def move(self, group: str, topic: str, queue_id: int, caller: Caller, offset: int) -> None:
-        """Record that the consumer has been redirected to `offset` in the recreated queue, so it is redirected once."""
+        """Record that the consumer was redirected to `offset` in a recreated topic, to prevent a second redirect."""
         key = group, topic, queue_id
         if self._offsets.is_former(*key) or self._has_never_asked(key):
             # Logging the offset also informs the next leader.
@@ -142,7 +144,7 @@ class RecreatedTopics:
     def is_stale(self, group: str, topic: str, queue_id: int, offset: int) -> bool:
         """Return whether the `offset` that a consumer commits belongs to a deleted topic of the same name.
 
-        This is always assumed if the topic was recreated and `offset` is beyond the end of the queue.
+        In a recreated topic, any offset beyond the end of the queue counts as stale.
         """
         is_beyond = self._offsets.was_recreated(topic) and offset > self._state.queues.max_offset(topic, queue_id)
         return is_beyond or self._is_former((group, topic, queue_id), "")

@@ -1,6 +1,6 @@
 """A broker's Prometheus metrics. They use the names of RocketMQ 5 and Apache DLedger where those exist.
 
-The page is built on request from counters that the node keeps anyway, so it adds no cost to the hot paths.
+The metrics are computed at each scrape from counters that the node keeps anyway, so they add no cost to the hot paths.
 """
 
 from __future__ import annotations
@@ -130,7 +130,7 @@ def _broker_families(broker: BrokerContext, labels: Mapping[str, str]) -> Iterat
 def _lags(broker: BrokerContext) -> Iterator[Lag]:
     """Yield the consumer lags. Only the leader reports them, so that a sum over all nodes counts each lag once.
 
-    Groups and topics may change during the iteration.
+    It is safe to change groups and topics while this generator is suspended.
     """
     groups = broker.state.offsets.topics_by_group() if broker.group.is_ready_leader else {}
     for connected in broker.clients.consumer_groups():

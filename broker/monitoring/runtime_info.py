@@ -85,8 +85,8 @@ def _storage(broker: BrokerContext) -> dict[str, str]:
 def _earliest_ms(broker: BrokerContext) -> int:
     """Return the store time of the oldest message, or -1 if there is none.
 
-    Only a sample of the topics is checked, because each check may open a file. After retention has deleted old
-    messages, the queues take a while to update their minimum offsets. Meanwhile the previous result is returned.
+    Only a sample of the topics is checked, because each check may open a file. While retention is still updating the
+    queues' minimum offsets, the result of the previous call is returned.
     """
     queues = broker.state.queues
     if queues.all_settled_to < queues.trimmed_to and broker.earliest_ms >= 0:

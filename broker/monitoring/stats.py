@@ -103,8 +103,10 @@ class RateMeter:
         self._samples.append((now, self.total))
 
     def rate(self, seconds: int) -> float:
-        """Return the rate per second over the last `seconds`. As in RocketMQ, it is 0 until samples cover that
-        period."""
+        """Return the rate per second over the last `seconds`.
+
+        As in RocketMQ, the rate is 0 until the meter has been running for that long.
+        """
         samples = self._samples
         if len(samples) <= seconds:
             return 0.0
@@ -180,7 +182,7 @@ class BrokerStats:
         return self._group_get_nums.get(key) or self._new_item(self._group_get_nums, key)
 
     def count_found(self, pulls: int, messages: int) -> None:
-        """Add pulls that returned messages to the broker's totals."""
+        """Count `pulls` successful pulls, which together returned `messages` messages, in the broker-wide totals."""
         self.get_total.total += pulls
         self.get_found.total += pulls
         self.transferred.total += messages

@@ -52,8 +52,8 @@ class AckService:
     def ack(self, caller: Caller, receipt: Receipt, done: Done) -> None:
         """Acknowledge one popped message.
 
-        The acknowledgement is written to the log even if this node does not know the message. This node may have lost
-        leadership without noticing, and the new leader may have delivered the message.
+        The acknowledgement is proposed even if this node has no record of the pop, because a newer leader may have
+        served that pop without this node's knowledge.
         """
         key, offset, is_ordered = receipt
         failure = self._validate(caller, key, offset)
@@ -109,8 +109,8 @@ class AckService:
 
         If `suspend` is set and `invisible_ms` is 0, the redelivery does not count against the message's retry limit.
 
-        The caller must first confirm that this node is still the leader, because a rejection is based on local state
-        alone.
+        The caller must first confirm that this node is still the leader. A deposed leader could wrongly report that the
+        message is not in flight.
         """
         key, offset, is_ordered = receipt
         logged_ms = RELEASED_MS if suspend and invisible_ms == 0 else invisible_ms

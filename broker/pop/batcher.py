@@ -94,15 +94,15 @@ class PopBatcher:
     def in_flight(self, key: BatchKey) -> int:
         """Return the bitmap of the messages in a popped batch that are still unacknowledged.
 
-        An acknowledgement counts even if it is not committed yet.
+        A message is left out even if its acknowledgement is not committed yet.
         """
         return self._table.in_flight_bits(key) & ~self._closing.get(key, 0)
 
     def renewed_pop_ms(self, key: BatchKey, offset: int) -> int | None:
-        """Detect a retried request to change the invisible time of the message at `offset`.
+        """Return the message's new pop time if its invisible time was changed in the last few seconds, else None.
 
-        Such a change gives the message a new receipt with a new pop time. Return that pop time if the change was made
-        in the last few seconds, else None.
+        Each change gives the message a new receipt with a new pop time. A client that retries the change with its old
+        receipt (`key` and `offset`) must get the same new receipt.
         """
         where = *key[:3], offset
         staged_soon = (own for own, count in self._opening.items() if count == 1 and own[:4] == where)
@@ -121,11 +121,9 @@ class PopBatcher:
         )
 
     def pop_ms(self, queues: Sequence[tuple[QueueKey, int]]) -> int:
-        """Return the timestamp, in milliseconds, for a new pop.
+        """Return the wall time in milliseconds for a new pop, increased if needed to keep each `BatchKey` unique.
 
-        `queues` holds (queue, first offset) for each queue that the pop takes messages from. Together with the
-        timestamp, each pair forms a `BatchKey`. The result is the wall time, increased if necessary to make those keys
-        unique.
+        `queues` holds (queue, first offset) for each queue that the pop takes messages from.
         """
         now = self._state.env.clock.wall_ms()
         while any(self._is_known(BatchKey(*queue, start, now)) for queue, start in queues):
@@ -197,10 +195,9 @@ class PopBatcher:
         return kept
 
     def _rewind_offsets(self, requests: list[_Request]) -> None:
-        """Move consumer offsets back after the pops in `requests` have failed, so that their messages are popped again.
+        """Move consumer offsets back to the messages of the failed pops in `requests`, so that they are popped again.
 
-        Meanwhile a later pop with a filter may have advanced the group's uncommitted offset past those messages.
-        Without the rewind they would never be delivered.
+        While those pops were pending, another pop with a filter may have moved the group's offset past their messages.
         """
         offsets = self._state.offsets
         for request in requests:

@@ -99,7 +99,7 @@ class PopWaits:
                 self._schedule(key)
 
     def wake_at(self, opens_at: float, group: str, topic: str, queue_id: int) -> None:
-        """Retry the group's pops that wait for this queue at the monotonic time `opens_at`."""
+        """Set a timer that retries the group's waiting pops for this queue. `opens_at` is its monotonic due time."""
         key = group, topic, queue_id
         self._timers[key] = min(opens_at, self._timers.get(key, opens_at))
 

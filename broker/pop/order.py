@@ -48,7 +48,7 @@ class Window:
 
     @property
     def visible_at(self) -> float:
-        """The time at which all unacknowledged messages are visible again."""
+        """The time at which the last invisible time among the unacknowledged messages expires."""
         return max((message.visible_at for message in self.messages if not message.is_acknowledged), default=0.0)
 
     @property

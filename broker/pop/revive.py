@@ -3,7 +3,7 @@
 An expired message is copied to its POP retry topic, or to the dead-letter topic once it exceeds the retry limit. One
 log entry both stores the copy and marks the original as finished, so a crash neither loses nor duplicates it.
 
-`RetryMigration` moves the retries that nobody pops to the retry topic that pull consumers read.
+If a group stops reading its POP retry topic, `RetryMigration` moves the messages to the group's pull retry topic.
 """
 
 from __future__ import annotations
@@ -55,10 +55,10 @@ ENTRIES_PER_SCAN: Final = 16
 
 @define
 class _Redelivery:
-    """A popped message that expired and must be redelivered.
+    """A popped message whose invisible time has expired, ready for redelivery.
 
-    `message` is the copy to store. `key` identifies the original's pop, and `bit` is the original's bit in the bitmap
-    of that pop's messages.
+    `key` identifies the popped batch, and `bit` selects the message in that batch's bitmap. `message` is the copy to
+    store in the retry or dead-letter topic.
     """
 
     key: BatchKey
@@ -67,7 +67,10 @@ class _Redelivery:
 
 
 class PopReviver:
-    """Redelivers popped messages that were not acknowledged in time. Also fires the timers of long-polling pops."""
+    """Redelivers popped messages that were not acknowledged in time.
+
+    Its polling loop also calls `PopWaits.fire_timers`, which retries waiting pops.
+    """
 
     def __init__(self, broker: BrokerContext) -> None:
         self._broker = broker
@@ -76,7 +79,7 @@ class PopReviver:
         self._batcher = broker.pop_batcher
 
     async def run(self) -> None:
-        """Run until cancelled."""
+        """Redeliver expired messages and run `RetryMigration`, until cancelled."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(RetryMigration(self._broker).run)
             await self._watch_deadlines()
@@ -191,7 +194,7 @@ class RetryMigration:
         """For each POP retry queue with unread messages: (the group's offset, the time of the last observed pop)."""
 
     async def run(self) -> None:
-        """Scan until cancelled."""
+        """Periodically move messages from stalled POP retry queues to the pull retry topics, until cancelled."""
         clock = self._broker.env.clock
         while True:
             await clock.sleep(SCAN_INTERVAL_S)
@@ -212,7 +215,7 @@ class RetryMigration:
     def _backlogs(self) -> Iterator[tuple[QueueKey, bool]]:
         """Yield (queue, whether its group is in POP mode) for each POP retry queue that has unread messages.
 
-        Groups that do not subscribe to `%RETRY%<group>` are skipped, because they would not see the moved messages.
+        A group is skipped unless it subscribes to its pull retry topic, to which these messages would be moved.
         """
         state = self._state
         for group in self._broker.clients.consumer_groups():
@@ -270,7 +273,10 @@ class RetryMigration:
         return True
 
     def _copy_of(self, group: str, topic: str, data: bytes) -> Reappend | None:
-        """Return a copy of the message for the pull retry topic, or None if it belongs to another group."""
+        """Return a copy of the message `data` from the POP retry topic `topic`, for the group's pull retry topic.
+
+        Returns None if the message is another group's retry. That is possible because retry topic names can collide.
+        """
         record = decode_record(data)
         pairs = properties_dict(record.properties)
         if b"RETRY_TOPIC" in pairs and holds_pull_retries(self._state, topic):

@@ -37,7 +37,7 @@ class MessageFilter:
 class Selection:
     """The messages that a pop has selected from one queue.
 
-    The list may be empty if the filter matched none of the messages that were scanned.
+    `messages` is empty if the pop's filter rejected every message that was checked.
     """
 
     group: str
@@ -68,7 +68,7 @@ class Selection:
 
 
 class DiskNeeded(Exception):
-    """An SQL92 filter must inspect messages that are not in memory. `Selector.search_cold` continues the scan."""
+    """Raised when an SQL92 filter needs messages that are not in memory. Pass it to `Selector.search_cold`."""
 
     def __init__(self, scan: PropertyScan, selection: Selection, begun_at: int | None) -> None:
         super().__init__(f"messages of {selection.topic} {selection.queue_id} must be read from the disk")
@@ -192,10 +192,12 @@ class Selector:
         self._add_matches(selection, scan)
 
     async def search_cold(self, needed: DiskNeeded) -> Selection | None:
-        """Continue an SQL92 filter scan that raised DiskNeeded, by reading from disk.
+        """Finish a selection that raised DiskNeeded, by reading the messages from disk.
 
-        Return the selected messages, or None if the pop must start over. The caller must first add the queue to
-        `PopBatcher.held`, so that other pops skip it during the read. This method removes the queue from that set.
+        Return the selected messages, or None if the pop must start over.
+
+        The caller must first add the queue to `PopBatcher.held`, which makes other pops skip it. This method removes
+        the queue from `held` after the read.
         """
         selection, scan, queue = needed.selection, needed.scan, needed.queue
         try:
@@ -220,7 +222,11 @@ class Selector:
 
 
 class OrderedSelector:
-    """Selects messages for ordered pops. A queue is blocked until its delivered messages are acknowledged or expire."""
+    """Selects messages for ordered pops.
+
+    After a pop, the queue delivers nothing more until the popped messages are acknowledged or their invisible time
+    expires.
+    """
 
     def __init__(self, state: BrokerState, waits: PopWaits, selector: Selector) -> None:
         self._order = state.tables.pop_order
@@ -263,10 +269,10 @@ class OrderedSelector:
         return selection if selection is None else self.reconcile(selection, attempt_id)
 
     def reconcile(self, selection: Selection, attempt_id: str) -> Selection | None:
-        """Update `selection` with what is known from the queue's previous ordered pop.
+        """Remove already acknowledged messages from `selection`, and set the redelivery counts of the rest.
 
-        Messages that are already acknowledged are dropped, and the others get their redelivery counts. Return None if
-        all messages were dropped.
+        Both are looked up in the queue's previous ordered pop. Return `selection`, or None if every message was
+        removed.
         """
         if not selection.messages:
             return selection
@@ -287,8 +293,8 @@ class OrderedSelector:
     def operation(self, selection: Selection, pop_ms: int, invisible_ms: int, attempt_id: str) -> tuple[Any, ...]:
         """Return the log operation that records an ordered pop.
 
-        The operation replaces the record of the queue's previous pop. It therefore also lists that pop's later messages
-        that this pop did not take, so that the group does not skip them.
+        A queue remembers only its latest ordered pop. If the previous pop had messages beyond those in `selection`, the
+        operation lists them too, so that the group does not skip them.
         """
         key = selection.queue
         window: Window | None = self._order.get(key)

@@ -218,7 +218,10 @@ class PopService:
         return bool(selections)
 
     def _select(self, pop: _Pop, messages_max: int) -> list[Selection]:
-        """Select from the topic's queues and the group's retry topics until a limit is reached. Raises DiskNeeded."""
+        """Select up to `messages_max` messages from the topic's queues and the group's retry topics.
+
+        Raises DiskNeeded if an SQL92 filter must read from disk.
+        """
         request, topics = pop.request, self._state.topics
         new = [(request.topic, request.queue_id)]
         if request.queue_id == ANY_QUEUE:
@@ -290,7 +293,10 @@ class PopService:
         batcher.log((), (), release, ordered=ops)
 
     def _log_retry_limit(self, group: str, limit: int | None) -> None:
-        """Write the group's redelivery limit to the log if it has changed. After a failure, the next pop retries."""
+        """Write the group's redelivery limit to the log if it has changed.
+
+        A failed write is ignored, because the group's next pop calls this again.
+        """
         state = self._state
         if (
             state.tables.pop_retry_limits.get_pending(group) != limit
@@ -423,7 +429,8 @@ class PopService:
     def set_mode(self, caller: Caller, group: str, topic: str, share_queues: int | None, done: Done) -> None:
         """Switch a consumer group to POP mode for a topic, or to pull mode if `share_queues` is None.
 
-        Each client pops from its own queues and from those of `share_queues` other clients. 0 or less means all queues.
+        In POP mode, the queues are divided among the clients, and each client also pops from the queues of
+        `share_queues` other clients. If `share_queues` is 0 or less, every client pops from all queues.
         """
         state = self._state
         modes = state.tables.request_modes

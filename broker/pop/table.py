@@ -74,9 +74,9 @@ def bit_of(key: BatchKey, offset: int) -> int:
 
 
 def _take(staged: dict[K, deque[int]], key: K, end: Callable[[deque[int]], int]) -> None:
-    """Remove the oldest or the newest item from `staged[key]`, a queue of changes that are not committed yet.
+    """Remove one uncommitted change from the deque `staged[key]`.
 
-    Pass `deque.popleft` as `end` to remove the oldest, or `deque.pop` to remove the newest.
+    Pass `deque.popleft` as `end` to remove the oldest change, or `deque.pop` to remove the newest.
     """
     changes = staged.get(key)
     if changes is None:
@@ -124,11 +124,11 @@ class PopTable:
         return bits
 
     def is_known(self, key: BatchKey) -> bool:
-        """Return whether a batch with this key exists, committed or not."""
+        """Return whether a batch of popped messages has this key, even if its pop is not committed yet."""
         return key in self._opening or self.get(key) is not None
 
     def next_offset(self, where: QueueKey) -> int | None:
-        """Return the group's next offset once its uncommitted pops are applied, or None if it has no such pops.
+        """Return the offset at which the group continues after its latest uncommitted pop, or None if there is none.
 
         `where` is (group, topic, queue id).
         """

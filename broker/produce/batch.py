@@ -59,7 +59,7 @@ class BatchSender:
         self._rng = state.env.rng("broker.send_batch")
 
     def send(self, send: IncomingSend, config: TopicConfig) -> None:
-        """Append all messages to the same entry, so that they are stored together or not at all."""
+        """Append a client batch to the log as part of a single entry, so that it is stored atomically."""
         state = self._state
         request = send.request
         topic = config.topic_name.encode()

@@ -5,10 +5,10 @@ clients also keep the key when an application deliberately sends the same messag
 
 A send with an equal key counts as a new message in these cases:
 
-- The client has certainly received the first response, so it had no reason to retry. This requires that the current
-  leader responded in time on the same connection. If a follower forwarded the send, the two sends must also be less
-  than 2 s apart, because the follower reports a timeout after 2.5 s.
-- A consumer is resending a message that it received. This shows in the properties that are added on delivery.
+- The client has certainly received the first response (see `AcknowledgedSends`), so it had no reason to retry. If a
+  follower forwarded the send, the two sends must also be less than 2 s apart. A later send could be a retry, because a
+  follower reports a timeout to the client after 2.5 s.
+- A consumer is resending a message that it received. Such a message has properties that are added on delivery.
 - The send is one-way. Clients never retry one-way sends.
 """
 
@@ -48,8 +48,8 @@ CLIENT_RETRY_MS: Final = 3_000
 class AcknowledgedSends:
     """Determines whether a client has certainly received the response to an earlier send.
 
-    Receipt is certain if the current leader responded in time on the connection that the client still uses. The
-    connection is recognized by the client address in the stored message, so no state is needed per message.
+    This is assumed if the current leader responded before the client could time out, and the client still uses the same
+    connection. The stored message contains the client's address, which identifies that connection.
     """
 
     def __init__(self, state: BrokerState) -> None:
@@ -65,7 +65,7 @@ class AcknowledgedSends:
         state.on_role.append(self._role_changed)
 
     def note_repeated(self, original: Record, client: bytes, born_ms: int) -> None:
-        """Record that a retry from `client` got the result of the stored message `original`.
+        """Record that `client` retried sending the stored message `original`, and got a success response.
 
         `client` is an encoded address, and `born_ms` is the retry's client-side timestamp.
         """
@@ -76,11 +76,10 @@ class AcknowledgedSends:
         repeated[original.physical_offset] = client, born_ms
 
     def last_born_ms(self, original: Record, client: bytes, born_ms: int) -> int | None:
-        """Check whether `client` has certainly received a response for the stored message `original`.
+        """Return the client-side timestamp of the latest acknowledged attempt by `client` to send `original`.
 
-        If so, return the born timestamp of the send that got the response. That send is either the original or its
-        latest retry. Otherwise return None. `client` is an encoded address. `born_ms` is the born timestamp of the send
-        that is being checked now.
+        Returns None unless the client has certainly received that acknowledgement. `client` is an encoded address.
+        `born_ms` is the client-side timestamp of the incoming send, which may be a duplicate of `original`.
         """
         position = original.physical_offset
         repeated = self._repeated.get(position)
@@ -123,12 +122,13 @@ class Duplicates:
         key: int,
         earlier: int,
     ) -> bool:
-        """Handle the send if it may be a retry of an earlier send. Return False if it must be stored as a new message.
+        """Deduplicate a send. Return False if it is a new message, which the caller must store.
 
-        A retry gets the original's result. If the original is not committed yet, the retry waits for it.
+        A retry gets the result of the first attempt, once that attempt is committed.
 
-        `keys` holds (UNIQ_KEY, body CRC) for each message of the send. `key` is the hash under which recent sends are
-        looked up. `earlier` is the log position of a recent message with the same hash.
+        - `keys` holds (UNIQ_KEY, body CRC) for each message of the send.
+        - `key` is the send's hash in the table of recent sends.
+        - `earlier` is the log position of a recent message with the same hash.
         """
         for position in sorted({earlier, *self._dedup.others(key, earlier)}, reverse=True):
             if position > send.newest:
@@ -147,10 +147,10 @@ class Duplicates:
         return False
 
     def _originals(self, topic: bytes, keys: Sequence[tuple[bytes, int]], position: int) -> list[Record] | None:
-        """Return the stored messages at log `position` if they can be the first attempt of a send, else None.
+        """Return the messages stored at log `position` if they match an incoming send, else None.
 
-        They must be in `topic`, be recent enough for deduplication, and match `keys`, which holds (UNIQ_KEY, body CRC)
-        for each message of the send.
+        To match, they must be in `topic`, be within the deduplication window, and have the given `keys`. `keys` holds
+        (UNIQ_KEY, body CRC) for each message of the send.
         """
         state = self._state
         records = state.reader.read_records(position, len(keys))
@@ -165,15 +165,15 @@ class Duplicates:
 
     @staticmethod
     def _has_same_sender(send: IncomingSend, original: Record) -> bool:
-        """Return False if `send` comes from a consumer that received the message `original` and is resending it.
+        """Return whether `send` comes from the producer of `original`, and not from a consumer that resends it.
 
-        Such a send is not a retry. It is recognized by the properties that are added to a message on delivery.
+        A consumer's resend is recognized by the properties that are added to a message on delivery.
         """
         before = original.properties[: original.properties.rfind(_BY_BROKER)]
         return all(find_property(send.request.properties, mark) == find_property(before, mark) for mark in _MARKS)
 
     def _was_acknowledged(self, send: IncomingSend, original: Record) -> bool:
-        """Return whether the client got the response for `original`. If so, `send` is a new message, not a retry."""
+        """Return whether the client knew that the message `original` was stored. If so, `send` is not a retry."""
         client = host_to_bytes(*send.caller.peer)
         born_ms = self._acknowledged.last_born_ms(original, client, send.request.born_timestamp)
         if born_ms is None:
@@ -218,10 +218,10 @@ class Duplicates:
         )
 
     def _wait_for_original(self, send: IncomingSend, topic: bytes, position: int, count: int) -> bool:
-        """Make a send wait for the uncommitted message at `position`, which may be the send's first attempt.
+        """Postpone a possible retry until the earlier message at log `position` is committed, then process it again.
 
-        Once that message is committed, the send is processed again. Return False, without waiting, if that message
-        cannot be the first attempt. `count` is the number of messages in the send.
+        Return False, without postponing, if the earlier message turns out to belong to a different send. `count` is the
+        number of messages in `send`.
         """
         state = self._state
         if not state.in_flight.holds(position):

@@ -101,10 +101,9 @@ class ParkedSends:
         return config
 
     def _release(self, name: str, since_s: float, failure: Failure | None) -> None:
-        """Append a batch of the sends that wait for topic `name`. The next batch follows once this batch is committed.
+        """Process the sends that wait for topic `name`, one batch at a time. Each batch waits for the last to commit.
 
-        `since_s` is the monotonic time at which the wait began. If `failure` is set, all waiting sends fail with it
-        instead.
+        If `failure` is set, fail all of the sends instead. `since_s` is the monotonic time at which they began to wait.
         """
         state = self._state
         parked = self._parked[name]

@@ -1,6 +1,7 @@
-"""Appends copies of stored messages to the log, in the same entry as the table changes that belong to them.
+"""Appends copies of stored messages to the log.
 
-Copies are needed when a delayed message is due, a transaction commits, or a message is redelivered.
+Copies are needed when a delayed message is due, a transaction commits, or a message is redelivered. The same log entry
+can also update replicated tables, for example to remove the message's timer, so that both changes are atomic.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ class Reappend(NamedTuple):
     """The number that is added to the message's reconsumeTimes."""
 
     def size(self, state: BrokerState) -> int:
-        """Return the size of the copy's record."""
+        """Return the number of bytes that the copied message will take in the log."""
         return record_size(
             len(self.record.body),
             len(self.topic),
@@ -59,9 +60,9 @@ def is_fenced(state: BrokerState, waiting: Record) -> bool:
 
 
 def due_message(state: BrokerState, data: bytes | memoryview) -> Reappend | None:
-    """Describe the copy that delivers a delayed message to its destination topic, or return None if that was deleted.
+    """Return the `Reappend` that copies a due delayed message to its destination topic.
 
-    `data` is the delayed message as it is stored in the log.
+    `data` is the delayed message as it is stored in the log. Returns None if the destination topic was deleted.
     """
     record = decode_record(data)
     topic = find_property(record.properties, b"REAL_TOPIC\x01")

@@ -1,8 +1,8 @@
 """Limits how often pending timer and half messages are copied to the end of the log.
 
-These messages are copied so that retention can delete their old segments. If they alone exceed the retention size,
-retention would soon reach the copies too, and the copying would never end. A copy is therefore copied again only after
-enough other data has been written. An idle Raft group stops copying.
+These messages are copied so that retention can delete the old segments that hold them. If the pending messages exceed
+the retention size, the copies would soon have to be copied too, without end. A message is therefore copied again only
+after enough other data has been written. An idle Raft group stops copying.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ WARN_EVERY_S: Final = 600.0
 
 
 class ReappendLimiter:
-    """Stops retention from endlessly copying the same pending messages to the end of the log.
+    """Stops retention from endlessly copying the same timer and half messages to the end of the log.
 
     Copying proceeds in rounds, and each message is copied at most once per round. A new round begins only after enough
-    other data has been written to the log. All services must share one instance, or one service's copies would count as
-    other data for the rest.
+    new data has been written to the log. All services must share one instance, so that no copy is mistaken for new
+    data.
     """
 
     def __init__(self, clock: Clock, log: Logger) -> None:
@@ -36,7 +36,10 @@ class ReappendLimiter:
         self._warn_at = 0.0
 
     def allow(self, position: int, end: int) -> bool:
-        """Return whether the message at `position` may now be copied. `end` is the log's end position."""
+        """Return whether the message at log `position` may be copied now, so that its segment can be deleted.
+
+        `end` is the end position of the log.
+        """
         if position < self._round_start:
             return True
         if (end - self._round_start - self._round_bytes) * AMPLIFICATION_MAX >= self._round_bytes:
@@ -54,5 +57,5 @@ class ReappendLimiter:
         return False
 
     def count(self, nbytes: int) -> None:
-        """Record that copies have added `nbytes` to the log."""
+        """Record that `nbytes` of old messages were copied to the end of the log."""
         self._round_bytes += nbytes

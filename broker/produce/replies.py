@@ -93,7 +93,7 @@ class ReplyResult:
 
 @define(eq=False)
 class _PeerQuery:
-    """A reply that was relayed to the other nodes, and the outcomes that they have reported so far."""
+    """Tracks the attempts of the other nodes to deliver one reply to its requester."""
 
     waiting: set[str] = Factory(set)
     outcome: bytes = ABSENT
@@ -162,7 +162,7 @@ class Requesters:
 
 
 class ReplyRelay:
-    """Delivers replies to requesters that are connected to any node of the Raft group. `run` must be running."""
+    """Delivers replies to requesters that are connected to any node of the Raft group. Start `run` before use."""
 
     def __init__(self, state: BrokerState, requesters: Requesters, decode: Callable[[bytes], ReplyPush]) -> None:
         self._clock = state.env.clock
@@ -222,7 +222,10 @@ class ReplyRelay:
     # ----------------------------------------------------------------------------------------------- peer messages
 
     def receive(self, peer_id: str, payload: bytes | memoryview) -> None:
-        """Handle a peer message: a reply for a client of this node, or the outcome of a relayed reply."""
+        """Handle a request-reply message from another node.
+
+        That node either asks this one to deliver a reply to a client, or reports the result of such a delivery.
+        """
         if len(payload) < _HEAD.size:
             return
         kind, version, request_id = _HEAD.unpack_from(payload)
@@ -290,8 +293,10 @@ class ReplyRelay:
             self.keep(*key, kept.push, kept.until - self._clock.monotonic())
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Run background pushes, and deliver undelivered replies when clients reconnect, until cancelled.
-        Cancel-safe."""
+        """Deliver replies in the background until cancelled. Cancel-safe.
+
+        This includes the replies that `keep` holds until their requester reconnects.
+        """
         async with trio.open_nursery() as nursery:
             self.jobs.attach(nursery)
             task_status.started()
@@ -359,7 +364,7 @@ class ReplyService:
         return None
 
     async def _push(self, request: SendRequest, push: ReplyPush) -> str | None:
-        """Push the reply. Return the reason why the requester did not get it, or None if it did."""
+        """Deliver the reply to its requester. Return an error message if that fails, else None."""
         pairs = properties_dict(request.properties)
         client_id = pairs.get(b"REPLY_TO_CLIENT", b"").decode()
         if not client_id:

@@ -42,7 +42,7 @@ class SendRequest:
 
 @define
 class SendResult:
-    """The location of the stored messages of one send."""
+    """The result of a successful send, which says where its messages are stored."""
 
     store_host: bytes
     """The encoded address of the leader that stored the messages. With a log position, it forms a message id."""

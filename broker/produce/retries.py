@@ -150,7 +150,7 @@ class SendBackService:
                 self._recent.forget_group(name)
 
     def send_back(self, caller: Caller, request: SendBack, done: Done) -> None:
-        """Store a delayed copy of the message in the retry topic, or a dead letter if its retries are exhausted."""
+        """Schedule a failed message for redelivery, or make it a dead letter if its retries are exhausted."""
         self._send_back(caller, request, done, None)
 
     def _send_back(self, caller: Caller, request: SendBack, done: Done, from_disk: bytes | None) -> None:
@@ -200,7 +200,7 @@ class SendBackService:
         return group
 
     def _redeliver(self, request: SendBack, group: SubscriptionGroupConfig, record: Record, done: Done) -> None:
-        """Create the retry or dead-letter topic if necessary, and store the copy there."""
+        """Copy the failed message `record` for the group's retry or dead-letter topic, creating the topic if needed."""
         state, name = self._state, request.group
         if state.tables.fences.is_fenced(record.topic, record.properties, request.position):
             done(None)  # its topic was deleted
@@ -248,9 +248,10 @@ class SendBackService:
     def _target(
         self, record: Record, group: str, queue_id: int, delay_level: int, delay_ms: int | None, *, dead: bool
     ) -> Target:
-        """Return where to store the copy of `record`: the dead-letter topic if `dead` is set, else a delay queue.
+        """Return where to store a failed message: the dead-letter topic if `dead` is set, else a delay queue.
 
-        A delayed copy goes to the group's retry topic when it is due. `delay_ms` takes precedence over `delay_level`.
+        From the delay queue, the message goes to the group's retry topic when it is due. `delay_ms` takes precedence
+        over `delay_level`.
         """
         topic = (dlq_topic(group) if dead else retry_topic(group)).encode()
         pairs = pairs_of_retry(record)

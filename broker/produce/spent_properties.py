@@ -24,10 +24,10 @@ _GROUP_TOPICS: Final = (RETRY_TOPIC_PREFIX.encode(), DLQ_TOPIC_PREFIX.encode())
 
 
 def with_spent_delay(properties: bytes, *, is_retry: bool) -> bytes:
-    """Mark the delay of a message that is now due as used, so that resending the message does not delay it again.
+    """Return the properties of a due message, changed so that resending the message does not delay it again.
 
-    The mark is a leading zero in each delay property. Only timer messages and consumer retries (`is_retry`) are marked.
-    A delay level that a producer has set applies again on a resend, as in RocketMQ.
+    Each delay value gets a leading zero, which tells the broker to ignore it. This applies only to timer messages and
+    consumer retries (`is_retry`). A delay level that a producer has set takes effect again on a resend, as in RocketMQ.
     """
     if not is_retry and _DUE not in properties:
         return properties
@@ -76,8 +76,8 @@ def pairs_of_send(properties: bytes) -> dict[bytes, bytes]:
 def pairs_of_retry(record: Record) -> dict[bytes, bytes]:
     """Return the properties for redelivering a message that a consumer failed to process.
 
-    Clients display the RETRY_TOPIC property as the message's topic. If `record` is in an ordinary topic, that property
-    is left over from an earlier retry, and is dropped.
+    The RETRY_TOPIC property, which clients display as the message's topic, is kept only if `record` is in a retry or
+    dead-letter topic. In any other topic, the property is out of date.
     """
     pairs = properties_dict(record.properties)
     if not record.topic.startswith(_GROUP_TOPICS):

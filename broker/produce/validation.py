@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 
 class SendValidator:
-    """Finds the reason to reject a send, if there is one. `max_properties` limits the size of a client's properties."""
+    """Validates sends. `max_properties` is the maximum size, in bytes, of the message properties in a send."""
 
     def __init__(self, state: BrokerState, max_properties: int) -> None:
         self._state = state

@@ -128,7 +128,7 @@ class AdminProcessor:
         return self._put_topics(request, conn, [config])
 
     def create_static_topic(self, request: Command, conn: Client) -> bytes | None:
-        """Handle UPDATE_AND_CREATE_STATIC_TOPIC by creating an ordinary topic with this broker's queues."""
+        """Handle UPDATE_AND_CREATE_STATIC_TOPIC by creating an ordinary topic. Remapping queues is not supported."""
         hosted = decode_body(request.body, TopicQueueMappingDetail).hosted_queues
         if any(item.gen or item.logic_offset for items in hosted.values() for item in items):
             remark = "queues of a static topic cannot be remapped: create a new topic on the groups that should host it"

@@ -46,7 +46,7 @@ class AssignmentProcessor:
         """Caches routes, oldest first. Maps a topic to (the time of the lookup, the topic's readable queues)."""
 
     def query(self, request: Command, conn: Client) -> bytes | None:
-        """Handle QUERY_ASSIGNMENT."""
+        """Handle QUERY_ASSIGNMENT: tell a consumer which of a topic's queues to read."""
         wanted = decode_body(request.body, QueryAssignmentRequestBody)
         if wanted.strategy_name not in STRATEGIES:
             remark = f"unknown strategy {wanted.strategy_name!r}: this broker has {', '.join(STRATEGIES)}"
@@ -105,7 +105,10 @@ class AssignmentProcessor:
 def shared_queues(
     wanted: QueryAssignmentRequestBody, queues: list[MessageQueue], members: list[str], share: int
 ) -> list[MessageQueue]:
-    """Return the queues that a POP client reads: its own, plus those of the `share` members that follow it by id.
+    """Return the queues that a POP client reads.
+
+    The queues are divided among `members`, sorted by client id. The client reads its own part and the parts of the next
+    `share` members.
 
     If `share` is 0 or less, or covers all members, the client reads all queues. The result then has one entry per
     broker, with the wildcard queue id ANY_QUEUE.

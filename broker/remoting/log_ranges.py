@@ -106,7 +106,7 @@ class MessagesInLog:
         return self._pieces
 
     def _first(self, nbytes: int) -> Ranges:
-        """Return the log ranges that hold the next `nbytes` bytes to send, up to the next response header."""
+        """Return the log ranges of the current response's unsent messages, limited to `nbytes` bytes."""
         found: Ranges = []
         for piece in self._left():
             if isinstance(piece, bytes):

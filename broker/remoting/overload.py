@@ -60,11 +60,10 @@ class Overload:
         self._before, _, self._behind = text.partition(b'"opaque":0')
 
     def is_on(self) -> bool:
-        """Return whether sends should be rejected without being decoded.
+        """Return whether to keep rejecting sends without decoding them. Call this only after the log reports overload.
 
-        Call this only after the log has reported overload. The first call starts a period of a few milliseconds in
-        which the result is True. The first call after that period returns False, and resets the state for the next
-        overload.
+        The first call starts a timer of a few milliseconds. The result is True until the timer expires. Returning False
+        resets the timer for the next overload.
         """
         now = self._monotonic()
         if not self._until:

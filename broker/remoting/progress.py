@@ -85,7 +85,7 @@ class ProgressProcessor:
         return min(offset, first_in_flight.get(queue_id, offset))
 
     def _add_topic(self, body: ConsumeStats, group: str, topic: str) -> Iterator[None]:
-        """Add a group's offsets in one topic to `body`, yielding after each queue."""
+        """Add a group's offsets in one topic to `body`. Yields after each queue, so that other tasks can run."""
         config = self._state.topics.get(topic)
         if config is None:
             return
@@ -132,7 +132,11 @@ class ProgressProcessor:
             body.consume_stats_list.append({group: rows})
 
     def consume_time_span(self, request: Command, conn: Client) -> bytes | None:
-        """Handle QUERY_CONSUME_TIME_SPAN: the store times of each queue's first, last and last consumed message."""
+        """Handle QUERY_CONSUME_TIME_SPAN.
+
+        For each queue, return the store times of the oldest message, the newest message, and the message that the group
+        consumed last.
+        """
         topic = require(request.ext, "topic", str)
         group = require(request.ext, "group", str)
         config = self._state.topics.get(topic)

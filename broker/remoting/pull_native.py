@@ -1,8 +1,8 @@
 """The fast path for pulls: the C extension serves repeated pulls directly from the memory-mapped log.
 
 A consumer's successive pulls from one queue differ only in three header fields: request id (opaque), queue offset and
-commit offset. Once a pull without a filter has been validated, the rest of its header is cached on the connection. The
-C extension serves later pulls with a cached header without decoding or validating them.
+commit offset. Once a pull without a filter has been validated, its other header fields are cached on the connection. If
+a later pull matches them, the C extension serves it without decoding or validating it.
 
 The cache is invalidated when topics, groups, settings or clients change, or when offsets are reset.
 """
@@ -78,9 +78,9 @@ class NativePulls:
         """
 
     def _current_epoch(self) -> object:
-        """Return an object that stands for the current topics, groups, settings and clients.
+        """Return a version token for the cache of validated pulls. Compare tokens by identity.
 
-        A new object is returned after any change that requires cached pulls to be validated again.
+        The token changes whenever cached pulls must be validated again, for example after a topic has changed.
         """
         topics, groups, settings, clients, resets, queues = self._tables
         # Versions are compared by identity, because restored tables have new queues.
@@ -139,9 +139,9 @@ class NativePulls:
     def _view_around(self, start: int, end: int) -> tuple[memoryview, int, int, int] | None:
         """Return a memory-mapped view that covers the log positions [start, end), or None if unavailable.
 
-        The result is (view, log position of the view's first byte, first readable position, end of the readable
-        positions). If possible, all committed bytes of the segment are readable, so that later responses can reuse the
-        view.
+        The result is (view, log position of the view's first byte, low, high). The caller may read only the log
+        positions [low, high). If possible, that range is the whole committed part of the segment, so that later
+        responses can reuse the view.
         """
         group, segment_bytes = self._broker.group, self._broker.config.group.segment_bytes
         first = start - start % segment_bytes
@@ -168,7 +168,7 @@ class NativePulls:
                 conn.write(cast("Buffer", part))
 
     def remember(self, frame: Frame, header: PullHeader, conn: DirectClient, messages_max: int) -> None:
-        """Cache a pull that the service has validated and that has no filter."""
+        """Cache a validated pull that has no filter, so that the C extension can serve repeats of it."""
         state = self._broker.state
         group, topic, queue_id = queue_key = header.consumer_group, header.topic, header.queue_id
         # A new group is not logged yet, and pulls of a recreated topic must be checked every time.
@@ -193,7 +193,7 @@ class NativePulls:
 
 
 def is_key_of(found: tuple[bytes, int, int, int], frame: Frame) -> bool:
-    """Return whether the C extension has parsed the header of the pull `frame` correctly, by decoding it in Python.
+    """Decode the header of the pull `frame` in Python, and return whether the C extension got the same result.
 
     `found` is the C extension's result: (cache key, request id, queue offset, commit offset).
     """

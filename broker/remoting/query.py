@@ -87,7 +87,7 @@ class QueryProcessor:
         return encode_response(request, ResponseCode.SUCCESS, body=record)
 
     def query_message(self, request: Command, conn: Client) -> bytes | None:
-        """Handle QUERY_MESSAGE: return a topic's messages with a key, sorted by offset."""
+        """Handle QUERY_MESSAGE: look up a topic's messages by key, and return them sorted by offset."""
         ext = request.ext
         topic = require(ext, "topic", str)
         key = require(ext, "key", str)
