@@ -3,8 +3,7 @@
 Message timestamps come from the wall clock, which can be set to any time. Three rules protect against that:
 
 - If the clock jumps ahead while this process runs, the jump is subtracted until the clock is set back.
-- A segment is at least as old as the time since this node first saw it closed, even if its timestamps lie in the
-  future.
+- If a full segment has timestamps in the future, its age counts from the moment when this node first saw it full.
 - If even the newest messages appear expired at startup, the clock may be wrong, so nothing is deleted by age for an
   hour.
 """
@@ -37,7 +36,8 @@ class LogAges:
         self._doubtful_until = 0.0
 
     def now_ms(self) -> int:
-        """Return the wall clock, minus the forward jumps seen so far."""
+        """Return the wall-clock time in milliseconds. If the clock has been set ahead while this process runs, that
+        jump is subtracted."""
         wall_ms, monotonic = self._clock.wall_ms(), self._clock.monotonic()
         jump_ms = round(wall_ms - self._wall_ms - (monotonic - self._monotonic) * 1000) if self._wall_ms else 0
         self._wall_ms, self._monotonic = wall_ms, monotonic
@@ -47,7 +47,7 @@ class LogAges:
         return wall_ms - self._ahead_ms
 
     def closed_ms(self, base: int, stored_ms: int | None) -> int | None:
-        """Return the time at which a log segment was closed, in milliseconds comparable with `now_ms()`.
+        """Return the time at which a log segment became full. Subtract it from `now_ms()` to get the segment's age.
 
         `base` is the log position at which the segment starts. `stored_ms` is the store timestamp of the first message
         after the segment. Returns None if `stored_ms` is None.

@@ -47,9 +47,10 @@ class Usage:
 
 
 class Hysteresis:
-    """A flag that turns False on the first bad sample, and True again after `seconds` of uninterrupted good samples.
+    """Decides whether a repeatedly checked condition, such as disk health, is stable.
 
-    A sample that is neither good nor bad leaves the flag unchanged and restarts the wait.
+    `is_stable` turns False at the first bad result, and True again after `seconds` of only good results. A result that
+    is neither good nor bad leaves `is_stable` unchanged and restarts those `seconds`.
     """
 
     __slots__ = ("_good_since", "_seconds", "is_stable")
@@ -60,7 +61,10 @@ class Hysteresis:
         self.is_stable = is_stable
 
     def update(self, now: float, *, is_good: bool, is_bad: bool) -> bool:
-        """Record a sample and return the flag. Call it often, since changes between two calls go unnoticed."""
+        """Record whether the monitored condition is now good, bad or neither, and return whether it is stable.
+
+        Call this often, since changes between two calls go unnoticed.
+        """
         if is_bad:
             self.is_stable = False
         if not is_good or is_bad:
@@ -112,10 +116,10 @@ class DiskMonitor:
         return None
 
     def health_change(self, *, is_unfit: bool) -> bool | None:
-        """Return the disk's new health (True if healthy), or None if the health has not changed since the last call.
+        """Check the disk. Return True if it has become healthy, False if it has become unhealthy, and None if nothing
+        has changed since the last call.
 
-        Pass `is_unfit=True` to make the disk count as unhealthy in any case, which keeps this node from being the
-        leader.
+        `is_unfit=True` makes even a working disk count as unhealthy, which keeps this node from being the leader.
         """
         stalled = self.stalled
         is_ok = stalled is None and not self.is_full and not is_unfit

@@ -1,5 +1,7 @@
-"""A workload of delayed messages, scheduled by delay, timestamp or delay level. Some are recalled before they are
-due."""
+"""A workload of delayed messages, some of which are recalled (cancelled) before they are due.
+
+Each delay is given as a duration, as a timestamp, or as one of RocketMQ's predefined delay levels.
+"""
 
 from __future__ import annotations
 

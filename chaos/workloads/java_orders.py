@@ -170,10 +170,8 @@ class JavaOrders(Orders):
                 self._is_ready.set()
 
     def seen(self) -> Verdict:
-        """Return a summary of the Java client's successful and failed sends, for the test report.
-
-        The summary is a `Verdict` that is always "valid", so it never fails a test.
-        """
+        """Return a summary of the Java client's successful and failed sends, for the test report. The summary is for
+        information only, and never fails a test."""
         errors = ", ".join(f"{count:,} {error}" for error, count in self._errors.most_common())
         sentence = f"Apache's client {self._version} reported {self._acknowledged:,} sends as done, and "
         # Explain the long outages that this client causes.

@@ -66,7 +66,8 @@ class Offsets(Workload):
                 await self.context.clock.sleep(PAUSE_S)
 
     async def _read(self, reader: PullConsumer, queue: MessageQueue, offset: int, name: str, rng: Random) -> int:
-        """Pull a few messages starting at `offset`, then commit and return the offset of the next unread message."""
+        """Pull a few messages starting at `offset`, and commit the consumer's progress. Return the next offset to
+        read."""
         history = self.context.history
         found = await reader.pull(queue, offset, max_messages=rng.randint(1, PAGES_MAX), suspend=PAUSE_S)
         if not found.messages:

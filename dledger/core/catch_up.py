@@ -18,12 +18,13 @@ def bytes_behind(log: LogView, index: int, position_end: int) -> int | None:
 
 
 def first_to_send(log: LogView, commit_index: int, position_end: int, config: RaftConfig) -> int:
-    """Return the index of the first entry that the leader will replicate to a follower that is far behind.
+    """Return the index at which normal replication resumes for a follower that is far behind.
 
-    The follower fetches all earlier entries as whole segment files, so those entries must be committed and lie in
-    closed segments. The index is chosen so that the follower then lags by about half of `config.segments_behind_bytes`,
-    and does not need another fetch at once. Uncommitted entries are never skipped, because the leader may need this
-    follower to commit them.
+    The follower fetches all earlier entries as whole segment files, so those entries must lie in closed segments. They
+    must also be committed, because the leader may need this follower's acknowledgement to commit an entry.
+
+    A lag of `config.segments_behind_bytes` can trigger such a fetch. The index aims to leave half of that lag, so that
+    the follower does not need a second fetch at once.
     """
     closed_end = position_end - position_end % config.segment_bytes
     wanted = min(closed_end, position_end - config.segments_behind_bytes // 2)

@@ -1,18 +1,25 @@
 """A node's current configuration, and the rules for changing it (Raft 6, dissertation 4).
 
-The current configuration is that of the last CONFIG entry in the log, committed or not; a truncation restores the
-previous one. Each entry changes one member, so the old and new quorums overlap. Changes by two different leaders could
-break that overlap (raft-dev, 2015), so a leader proposes a change only after its no-op and all earlier changes are
-committed. A new node joins as a non-voting learner, and is promoted when it has nearly caught up. A change that would
-leave too few live voters for a quorum is rejected, because it could not be undone.
+The current configuration is that of the last CONFIG entry in the log, committed or not. Truncating that entry restores
+the previous configuration.
 
-A node processes requests without consulting its configuration, which may be outdated (dissertation 4.1). The requester
-decides whose replies count. So a learner votes if asked, as in etcd, but candidates ask only voters.
+Each entry changes one member, so the old and new quorums overlap. Changes by two different leaders could break that
+overlap (raft-dev, 2015). A leader therefore proposes a change only after it has committed all earlier changes and the
+no-op entry that starts its term. It rejects a change that would leave too few live voters for a quorum, because such a
+change could not be undone.
 
-A non-voter campaigns only while its removal is uncommitted, because the group may still need its log (dissertation
-4.2.2). Its own vote does not count then. A leader that removes itself leads until the removal is committed, and then
-names a successor. A removed peer gets Appends until its removal is committed. If it was offline then, it learns of its
-removal from the replies to its pre-votes. Its requests never depose a live leader (dissertation 4.2.3).
+A new node joins as a non-voting learner, and is promoted when it has nearly caught up.
+
+A node replies to requests without consulting its configuration, which may be outdated (dissertation 4.1). The sender of
+a request decides whose replies count. So a learner votes if asked, as in etcd, but candidates ask only voters.
+
+Removing a node follows these rules:
+
+- Until the removal is committed, the node still receives entries. It may also campaign, because the group may need its
+  log (dissertation 4.2.2), but its own vote does not count. No other non-voter campaigns.
+- A leader that removes itself leads until the removal is committed, and then names a successor.
+- A node that was removed while offline learns of its removal from the replies to its pre-votes.
+- A removed node's requests never depose a live leader (dissertation 4.2.3).
 """
 
 from __future__ import annotations
@@ -100,7 +107,7 @@ class Configuration:
         return True
 
     def settle(self, commit_index: int) -> None:
-        """Record that the current CONFIG entry is committed."""
+        """Record that the latest membership change is committed."""
         self.history.settle(commit_index)
         self.open_index = 0
 

@@ -80,8 +80,8 @@ class Ballot:
 class ElectionTimer:
     """The Raft election timer. It holds the deadline at which this node starts its next election.
 
-    The random part of each timeout is multiplied by the attribute `share` (at most 1). A node with a higher leadership
-    priority has a smaller `share`, and so campaigns sooner (see `transfer.jitter_share`).
+    The attribute `share` (at most 1) scales the random part of each timeout. Nodes that are preferred as leader get a
+    smaller `share`, so they campaign sooner (see `transfer.jitter_share`).
     """
 
     __slots__ = ("_config", "_has_held_back", "_rng", "_timeout", "_vote_seconds", "deadline", "share")
@@ -140,8 +140,8 @@ class ElectionTimer:
         self._vote_seconds = min(2 * self._vote_seconds, self._config.election_timeout_max)
 
     def yield_round(self, now: float) -> None:
-        """Schedule this node's next campaign after a short delay, because it has withdrawn in favor of another
-        candidate."""
+        """Schedule a new campaign after a short delay. Called when this node has abandoned its pre-vote to let another
+        candidate win."""
         self.fire_within(now, YIELD_SECONDS_MAX, YIELD_SECONDS_MIN)
         self._has_held_back = True
 

@@ -39,8 +39,8 @@ class Receive(msgspec.Struct, frozen=True):
 class Written(msgspec.Struct, frozen=True):
     """Reports that the log has been written to the page cache up to entry `index`. `term` is the term of that entry.
 
-    The caller must not report entries that were truncated after their write began. As a safeguard, the Raft core
-    compares `term` with its own log.
+    If an entry is truncated while it is being written, the caller must not report it. As a safeguard, the Raft core
+    checks `term` against its own log.
     """
 
     now: float
@@ -49,7 +49,8 @@ class Written(msgspec.Struct, frozen=True):
 
 
 class Durable(msgspec.Struct, frozen=True):
-    """Every entry up to `index`, whose term is `term`, is on stable storage. This implies `Written`."""
+    """Reports that the log is on stable storage up to entry `index`. `term` is the term of that entry. No separate
+    `Written` event is needed for these entries."""
 
     now: float
     index: int

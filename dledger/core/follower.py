@@ -48,8 +48,8 @@ class FollowerState:
     def accept(self, message: Append, verified: int, is_due: bool) -> None:
         """Record an AppendEntries message that passed the consistency check.
 
-        `verified` is the index up to which this node's log now matches the leader's. If `is_due` is True, the reply to
-        the leader does not wait for the disk. Otherwise the reply is sent once the entries are written.
+        `verified` is the index up to which this node's log now matches the leader's. The reply to the leader normally
+        waits until the new entries are stored. Pass `is_due=True` if there is nothing to wait for, as with a heartbeat.
         """
         self._seq = message.seq
         self._is_match = True
@@ -74,9 +74,8 @@ class FollowerState:
         """Return one reply to the leader that covers all AppendEntries messages so far, or None if there is nothing new
         to report.
 
-        If `sync` is True (flush = "sync"), entries are reported once they are on stable storage. Otherwise they are
-        reported once they are in the page cache. `is_fit` is passed on to the leader, and says whether this node's disk
-        is healthy enough to take over leadership.
+        Entries are acknowledged once they are in the page cache or, if `sync` is True, on stable storage. `is_fit`
+        tells the leader whether this node has a healthy disk with free space, and so could become the next leader.
         """
         if not self._seq:
             return None

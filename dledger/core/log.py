@@ -25,8 +25,11 @@ class LogView(Protocol):
 
     @property
     def last_term(self) -> int:
-        """The term of the last entry stored in the log. Elections must compare this term, or a node with an outdated
-        log could win (dledger#52)."""
+        """The term of the last entry in the log.
+
+        Elections must compare logs by this value, not by the nodes' current terms. Otherwise a node with an outdated
+        log could win (dledger#52).
+        """
 
     @property
     def position_end(self) -> int:

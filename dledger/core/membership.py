@@ -189,8 +189,8 @@ def _addresses(value: object) -> dict[str, Address]:
 class ConfigHistory:
     """The recent membership configurations of a Raft group: the last few committed ones and all uncommitted ones.
 
-    `known` lists the configurations found at startup in the log or a checkpoint, as (log index, members). `bootstrap`
-    is the configuration that preceded them. Raises LocalError if the indexes in `known` do not ascend.
+    The history starts with the configuration `bootstrap`, followed by those in `known`, which are (log index, members)
+    pairs. Raises LocalError if their indexes do not ascend.
     """
 
     __slots__ = ("_configs",)
@@ -211,11 +211,12 @@ class ConfigHistory:
         return self._configs[-1][1]
 
     def above(self, index: int) -> list[tuple[int, Members]]:
-        """Return the configurations after entry `index`, oldest first."""
+        """Return the configurations whose log index is greater than `index`, oldest first."""
         return [config for config in self._configs if config[0] > index]
 
     def at(self, index: int) -> Members:
-        """Return the configuration as of entry `index`, or the oldest one that is still known."""
+        """Return the members as of log entry `index`. If the history does not go back that far, return its oldest
+        configuration."""
         return next((members for at, members in reversed(self._configs) if at <= index), self._configs[0][1])
 
     def latest(self, index: int) -> tuple[int, Members] | None:

@@ -43,7 +43,8 @@ class PreVoteReply(msgspec.Struct, frozen=True):
 
 
 class Vote(msgspec.Struct, frozen=True):
-    """RequestVote (Raft 5.2, 5.4.1). `last_index` and `last_term` always describe the last stored entry."""
+    """Raft's RequestVote message (Raft 5.2, 5.4.1). `last_index` and `last_term` identify the last entry in the
+    candidate's log."""
 
     term: int
     last_index: int

@@ -13,8 +13,8 @@ class Progress:
     - `next_index` is the next entry to send. It advances with each send, and moves back on a rejection.
     - `written` is the index up to which the follower has the leader's entries in its page cache.
     - `durable` is the index up to which the follower has them on stable storage.
-    - `stale_seq` is the highest message sequence number whose reply is ignored. Those messages were sent before a
-      rejection or on an old connection (copycat#29).
+    - `stale_seq` is a message sequence number. The leader ignores replies to messages up to this number, because it
+      sent them before a rejection or on an old connection (copycat#29).
     """
 
     __slots__ = (
@@ -75,11 +75,10 @@ class Progress:
         self.prev_crc = 0
 
     def change(self, cause: PeerCause) -> None:
-        """Move the peer to its next replication state (PROBE, REPLICATE or SEGMENTS), which `PEER_TRANSITIONS` gives
-        for `cause`.
+        """Change the peer's replication state, as the table `PEER_TRANSITIONS` specifies for `cause`.
 
-        For every cause except MATCHED, the leader also forgets its in-flight messages to the peer and will ignore their
-        replies.
+        Unless the cause is that the logs now match, the leader also forgets its in-flight messages to the peer and will
+        ignore their replies.
         """
         self.state = PEER_TRANSITIONS[self.state][cause]
         if cause is not PeerCause.MATCHED:

@@ -1,9 +1,9 @@
 """One member of a Raft group, as a synchronous state machine: `step(event) -> list of effects`.
 
 The core makes all decisions and performs no I/O. Events carry the time, a `random.Random` is passed in, and the log is
-read through a `LogView`. The driver must perform the effects of a step, in order, before the next step, and step
-`IterationEnd` when no events are left. Each step is atomic, so no append can come between reading the last entry and
-granting a vote (sofa-jraft#882).
+read through a `LogView`. The caller (the driver) must perform the effects of a step, in order, before the next step.
+When no events are left, it must pass the event `IterationEnd`. Each step is atomic, so no append can come between
+reading the last entry and granting a vote (sofa-jraft#882).
 
 The protocol
 ============
@@ -20,8 +20,8 @@ heard from a leader for the minimum election timeout. So a node returns from a p
 disrupting a live leader (Howard 2020). A rejection carries the voter's term, and the candidate adopts a higher one at
 once. Otherwise two survivors would reject each other forever if the one with the better log had the older term
 (etcd#8243). A voter that knows that the leader's process is gone (`PeerLost(hard)`) does not wait for the timeout, so
-failover after a kill takes milliseconds. If only one link broke, the third node still reports a live leader. After a
-failed election a node goes back to pre-vote.
+failover after a kill takes milliseconds. If only the link between the leader and one follower broke, the other
+followers still hear the leader and reject the pre-vote. After a failed election a node goes back to pre-vote.
 
 *Election restriction* (5.4.1). Logs are compared by the term and index of the last stored entry, and nothing else
 (dledger#52).
@@ -59,13 +59,13 @@ voter. Losing leadership rejects all waiting reads.
 the log, committed or not. Votes, commits, check quorum and reads count its voters, and count the node itself only if it
 is one of them. Requests are processed without consulting the configuration; the requester decides whose replies count.
 
-*Late ticks*. A node that was paused or starved must read its pending messages before it acts. A timer that fires more
-than half an election timeout late is therefore restarted instead.
+*Late ticks*. A node that was paused or starved must read its pending messages before it acts. So if a timer fires more
+than half an election timeout late, the node only restarts that timer.
 
 *Leadership transfer* (dissertation 3.10; `transfer.py`). The leader stops accepting proposals, waits until the target
 has the whole log, and sends TimeoutNow with a ticket, a number that identifies the transfer. The target runs a pre-vote
-with that ticket, which voters grant despite the live leader. So a transfer to an unfit target changes no node's role.
-After one election timeout the leader resumes.
+with that ticket, which voters grant despite the live leader. If the target cannot win, it fails the pre-vote and no
+node changes its role. After one election timeout the leader accepts proposals again.
 
 *Preferred leaders*. A priority shortens a node's random delay before a campaign, and makes the leader of a stable
 group transfer leadership to a node with a higher priority. It never deposes a leader.
@@ -73,8 +73,8 @@ group transfer leadership to a node with a higher priority. It never deposes a l
 *Recovering*. With asynchronous flush, a power loss can make a node lose entries that it acknowledged. Such a node
 starts as `recovering`: a vote that it casts counts only in a unanimous election (see `Ballot`). Recovery ends when the
 node has caught up with a leader, which means that their logs match up to a commit index in that leader's own term. It
-also ends when the node is elected itself, or when the operator accepts the loss. A node with an empty directory under a
-known name recovers too, since it may have acknowledged anything (nats-server#2792).
+also ends when the node is elected itself, or when the operator accepts the loss. An existing member that restarts with
+an empty data directory is recovering too, since it may have acknowledged any entry (nats-server#2792).
 
 *New nodes*. A newly formatted node cannot know whether it starts a group or replaces a lost disk. It is `is_new` until
 it is elected or accepts an Append, and becomes `recovering` as soon as a message shows that a candidate or a leader
@@ -138,13 +138,13 @@ class Raft:
 
     - `voters` are the group's initial members.
     - `hard_state` (term and vote) and `log` come from stable storage.
-    - `configs` are the log's membership changes (CONFIG entries), oldest first. If retention has deleted any, the last
-      deleted one comes first.
+    - `configs` are the membership changes (CONFIG entries), oldest first. They must include the configuration that
+      applies at the start of the log, even if retention has deleted its entry.
     - `commit_index` is any index known to be committed.
     - `recovering` means that the node may have lost entries that it acknowledged.
     - `is_new` means that the node's data directory is newly formatted.
 
-    Raises LocalError if there is no voter or `configs` do not fit the log.
+    Raises LocalError if there is no voter, or if `configs` are out of order or lie beyond the end of the log.
     """
 
     def __init__(
@@ -352,8 +352,8 @@ class Raft:
             self._outbox.effects.append(fx.RoleChanged(self.role, self.term, self.leader, cause.value))
 
     def _enter_term(self, term: int, vote: str | None) -> None:
-        """Adopt a new term and vote, and request that they be saved. Drop the old term's unsent messages and follower
-        state."""
+        """Adopt a new term and vote, and request that they be saved. Discard the old term's unsent messages, and forget
+        how much of the log matched the old leader's."""
         self.term = term
         self.vote = vote
         self._outbox.want_save()
@@ -435,7 +435,8 @@ class Raft:
         self._outbox.effects.append(fx.NoLongerNew(recovering))
 
     def _tally_round(self, now: float) -> None:
-        """Advance or abandon the campaign if the current pre-vote or vote round is decided."""
+        """Act on the votes counted so far: become a candidate after winning a pre-vote, become the leader after winning
+        a vote, or give up after losing either."""
         is_unsaved = self._outbox.is_unsaved
         if self._ballot.is_won:
             if self.role is Role.PRE_CANDIDATE:
@@ -748,7 +749,8 @@ class Raft:
             self._append(missing, config_entries(missing))
 
     def _receive_segments_offer(self, now: float, peer: str, message: msg.SegmentsOffer) -> None:
-        """Handle the leader's notice that the missing entries must be fetched as whole segments."""
+        """Handle the leader's notice that this follower is too far behind, and must catch up by fetching whole segment
+        files."""
         if message.seq < 1 or message.first_index < 1:
             raise RemoteError(f"impossible offer: {message.seq=} {message.first_index=}")
         if not self._accept_leader(now, peer, message.term):
@@ -826,8 +828,10 @@ class Raft:
             self.noop_index = entries[0].index
 
     def _rejection(self, entries: Sequence[Entry], configs: Sequence[Entry]) -> str | None:
-        """Return why these entries cannot be appended now, or None. Raises LocalError if they do not continue the
-        log."""
+        """Return the reason why the proposed `entries` cannot be appended now, or None if they can.
+
+        Raises LocalError if they do not directly follow the log's last entry.
+        """
         first = entries[0]
         if not self.accepts_proposals:
             return "a leadership transfer is in progress" if self.is_transferring else "this node is not the leader"
@@ -851,7 +855,8 @@ class Raft:
 
     @property
     def _is_noop_committed(self) -> bool:
-        """Whether this leader's no-op is committed, which also commits all entries of earlier terms (Raft 5.4.2, 8)."""
+        """Whether this leader has committed the no-op entry that starts its term. If so, all earlier entries are
+        committed too (Raft 5.4.2, 8)."""
         return 0 < self.noop_index <= self.log.commit_index
 
     def _advance_leader_commit(self) -> None:

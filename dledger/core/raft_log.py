@@ -1,8 +1,7 @@
-"""The Raft core's view of the log: its last, written, durable and commit indexes, and the log matching rules (Raft
-5.3).
+"""Tracks the log's last, written, durable and commit indexes, and implements the log matching rules (Raft 5.3).
 
-The underlying `LogView` shows an append or a truncation only after `Raft.step` has returned. `RaftLog` wraps that view,
-and also tracks the changes made during the current step.
+The stored log (`LogView`) shows an append or a truncation only after `Raft.step` has returned. `RaftLog` wraps it, so
+that the Raft core sees its own changes at once.
 """
 
 from __future__ import annotations
@@ -23,9 +22,10 @@ _OTHERS_LOST = (
 
 
 class RaftLog:
-    """The Raft core's state of one node's log. Attributes are read-only, except `commit_index`, which `Raft` advances.
+    """One node's log, as the Raft core sees it.
 
-    `view` is the log as recovered from stable storage. The `commit_index` argument is any index known to be committed.
+    It starts from `view`, the log recovered from stable storage, and from any `commit_index` known to be committed.
+    Callers may advance `commit_index`; all other attributes are read-only.
     """
 
     __slots__ = (
@@ -113,8 +113,8 @@ class RaftLog:
     def compare(self, entries: Sequence[Entry]) -> tuple[int, bool]:
         """Compare the leader's `entries` with the local log (Raft 5.3).
 
-        Returns (count, has_conflict). The first `count` entries are already in the log. `has_conflict` is True if the
-        log has an entry of another term in place of the next one.
+        Returns (count, has_conflict). The first `count` entries are already in the log. `has_conflict` is True if
+        `entries[count]` has the same index as a local entry but a different term.
 
         Raises SafetyViolation if two entries have the same index and term but different checksums, which indicates
         corruption.
@@ -156,7 +156,8 @@ class RaftLog:
         self.durable_index = min(self.durable_index, keep)
 
     def append(self, entries: Sequence[Entry]) -> None:
-        """Append entries after the last one. Raises SafetyViolation if their position does not continue the log."""
+        """Append entries to the log. Raises SafetyViolation if the first one does not start at the expected byte
+        position."""
         first, last = entries[0], entries[-1]
         if self.position_end != UNKNOWN_POSITION and first.position != next_position(
             self.position_end, len(first.frame), self._segment_bytes

@@ -8,17 +8,17 @@ REPLICATE: entries are pipelined, and `next_index` moves back only on a rejectio
 or 8 MiB; heartbeats and commit index updates bypass it. Replies from another term, from before a rejection or from an
 old connection are dropped.
 
-If only one entry is uncommitted, only the fastest peers that form a quorum get it at once, since further sends would
-delay the commit, above all on a shared machine. The remaining peers are *spared*: they get the entry in a batch a few
-milliseconds later, or at once if a fast peer does not reply.
+If exactly one entry is uncommitted, the leader first sends it to just enough of the fastest peers for a quorum. Sending
+it to all peers would delay the commit, especially if they share a machine. The remaining peers are *spared*: they get
+the entry in a batch a few milliseconds later, or at once if a fast peer does not reply.
 
 SEGMENTS: the peer needs trimmed entries or is too far behind. It gets a `SegmentsOffer` in place of each heartbeat, and
 no entries. The offer names the first entry that the leader will replicate, and the peer fetches all earlier ones as
 whole segments, from any node. Each reply names the peer's last entry, and counts for check quorum. Once the peer's log
 reaches the offered index, the peer is probed again, so the consistency check still prevents gaps.
 
-Under load, a peer is far behind again by the time it has installed the segments. It then gets entries anyway, since a
-second fetch would leave it just as far behind.
+Under load, the log grows so fast that a peer may still be far behind after it has installed the segments. The leader
+then replicates to it normally, since a second fetch would leave the peer just as far behind.
 """
 
 from __future__ import annotations
@@ -46,8 +46,7 @@ class Replication:
     """Replicates the leader's log to its peers and tracks their progress. On a follower or candidate, it tracks no
     peers.
 
-    A Raft node must normally hold its messages back until its term is on disk. This class need not, because a leader
-    saved its term before it was elected.
+    Its messages never have to wait for the term to be saved, because a leader saved its term before it was elected.
     """
 
     __slots__ = ("_config", "_log", "_outbox", "_quorum_since", "_seq_of_gone", "progress", "spares", "term")
@@ -107,8 +106,8 @@ class Replication:
         return progress.is_connected and progress.reply_seq > 0 and is_recent
 
     def quorum_contact(self, now: float, voting_peers: Iterable[str], *, is_voter: bool) -> float:
-        """Return the latest time at which a quorum of the voters was known to follow this leader. The leader counts
-        itself if it is a voter."""
+        """Return the latest time since which a quorum of the voters has replied to this leader. If `is_voter`, the
+        leader counts as having replied `now`."""
         contacts = [max(self.progress[peer].last_reply_at, self._quorum_since) for peer in voting_peers]
         if is_voter:
             contacts.append(now)
@@ -135,10 +134,10 @@ class Replication:
         progress.next_index = self._log.last_index + 1
 
     def take_reply(self, now: float, progress: Progress, message: AppendReply) -> bool | None:
-        """Process a peer's reply of the current term. Returns whether the peer's written or durable index advanced, or
-        None if the reply is stale.
+        """Process a peer's reply to an AppendEntries message. The caller has checked that the reply's term is current.
 
-        Raises RemoteError for a reply to a message that was never sent.
+        Returns None if the reply is stale, and otherwise whether the peer's written or durable index advanced. Raises
+        RemoteError for a reply to a message that was never sent.
         """
         seq = message.seq
         if seq > progress.seq or message.written > self._log.last_index or message.durable > message.written:
@@ -207,11 +206,11 @@ class Replication:
     # Sending
 
     def end_iteration(self, now: float, *, can_spare: bool = True) -> None:
-        """Send each peer the messages that are due: entries, a new commit index, a probe of its log, or a
-        `SegmentsOffer`.
+        """Send each peer what it needs next: entries, a new commit index, a check of where its log matches the
+        leader's, or a notice to fetch whole segment files.
 
-        If `can_spare` is True, entries for a peer that the quorum does not need may be delayed by a few milliseconds
-        and sent as one batch.
+        If `can_spare` is True and the faster peers form a quorum, the slower peers may get their entries a few
+        milliseconds later, in one batch.
         """
         config, log = self._config, self._log
         is_sparing = can_spare and self.spares and config.spare_pause
@@ -242,8 +241,8 @@ class Replication:
     def _without_spared(self, now: float) -> Iterable[Progress]:
         """Return the peers that should be sent entries now.
 
-        While only one entry is uncommitted, the leader sends it only to the fastest peers that form a quorum, which
-        lowers the commit latency. The slower peers are skipped (*spared*) for up to `spare_pause` seconds.
+        If exactly one entry is uncommitted, the leader first sends it to just enough of the fastest peers for a quorum.
+        This lowers the commit latency. The slower peers are skipped (*spared*) for up to `spare_pause` seconds.
         """
         log, peers = self._log, self.progress.values()
         if log.last_index != log.commit_index + 1:
@@ -336,5 +335,6 @@ class Replication:
 
 
 def _slowness(progress: Progress) -> tuple[int, float]:
-    """Return a sort key that orders peers from fastest to slowest: by entries written, then by earliest reply."""
+    """Return a sort key that puts the fastest peer first. That is the peer that has written the most entries or, on a
+    tie, the one that replied first."""
     return -progress.written, progress.last_reply_at

@@ -50,9 +50,9 @@ class TransferInProgress:
 def best_successor(voters: Iterable[Progress]) -> str | None:
     """Return the id of the voter that is best suited to become the next leader, or None if there is no voter.
 
-    Connected voters with a healthy disk are preferred. Among them, the most up-to-date one is chosen, because a less
-    up-to-date one could be denied votes. In-flight entries count as received, since they arrive before the TimeoutNow
-    message that starts the election.
+    Connected voters with a healthy disk are preferred. Among them, the most up-to-date one is chosen, because the
+    others could be denied votes. Entries still on their way to a voter count as received, since they will arrive before
+    the voter is told to campaign.
     """
 
     def fitness(voter: Progress) -> tuple[bool, bool, int, int]:
@@ -75,9 +75,9 @@ def preferred(candidates: Iterable[Progress], priorities: Mapping[str, int], tha
 
 
 def jitter_share(node: str, voters: Iterable[str], priorities: Mapping[str, int]) -> float:
-    """Return the factor (at most 1) by which the random part of a node's election timeout is multiplied.
+    """Return the factor (at most 1) that scales the random part of a node's election timeout.
 
-    The more voters have a lower priority than `node`, the smaller the factor, and the sooner the node campaigns.
+    The factor is 1 / (1 + the number of voters with a lower priority), so a node with a high priority campaigns sooner.
     """
     own = priorities.get(node, 0)
     return 1 / (1 + sum(1 for voter in voters if priorities.get(voter, 0) < own))
@@ -133,8 +133,10 @@ class TransferManager:
         self._connected_since: dict[str, float] = {}
 
     def begin_transfer(self, now: float, target: str | None) -> str | None:
-        """Start a transfer to `target`, or to the best voter if None. Returns None, or the reason why it cannot
-        start."""
+        """Start a leadership transfer to `target`. Without a target, `best_successor` chooses one.
+
+        Returns None on success, or else the reason why the transfer cannot start.
+        """
         voting_peers = self._membership.voting_peers
         if self.transfer is not None:
             return f"a transfer to {self.transfer.target} is in progress"
@@ -168,7 +170,7 @@ class TransferManager:
             self._outbox.effects.append(ended)
 
     def stepped_down(self, reason: str) -> None:
-        """Report a transfer in progress as successful, because this node is no longer the leader."""
+        """Handle this node's loss of leadership. Any leadership transfer in progress is reported as successful."""
         if self.transfer is not None:
             self._outbox.effects.append(fx.TransferEnded(self.transfer.target, True, reason))
             self.transfer = None
@@ -182,8 +184,8 @@ class TransferManager:
     def begin_term(self, now: float) -> None:
         """Reset the transfer state when this node becomes leader.
 
-        If this node is re-elected soon after it transferred leadership to a peer of higher priority, it waits twice as
-        long before the next such transfer.
+        After a delay, a leader transfers leadership to a peer of higher priority. If leadership soon returns to this
+        node, that delay is doubled, to limit flapping.
         """
         config = self._config
         has_come_back = (
@@ -203,8 +205,11 @@ class TransferManager:
         self._connected_since.pop(peer, None)
 
     def prefer_leader(self, now: float, *, has_space: bool) -> None:
-        """Start a leadership transfer to a voter of higher priority, if one is eligible. If this node's disk is nearly
-        full (not `has_space`), transfer sooner, to any voter with free space."""
+        """Start a leadership transfer if another voter would be a better leader.
+
+        Normally, that is a voter of higher priority, once the group has been stable for a while. If this node's disk is
+        nearly full (`has_space` is False), any voter with free space qualifies, after only one election timeout.
+        """
         config = self._config
         if has_space and not config.priorities:
             return

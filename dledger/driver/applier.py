@@ -99,15 +99,15 @@ class Applier:
                 self.note(entry)
 
     def note(self, entry: Entry) -> None:
-        """If `entry` is a TRIM entry, which deletes old log segments, remember it so that it is applied when it
-        commits. Other entries are ignored."""
+        """Queue a TRIM entry (a deletion of old log segments) to be applied once it commits. Ignore other entry
+        types."""
         if entry.type == EntryType.TRIM:
             self._trims.append(entry)
 
     def proposed(self, proposals: Sequence[Proposal], now: float) -> None:
         """Track the entries that this leader has just appended, so that they are applied when they commit.
 
-        Unlike `stage`, this does not call the state machine, which recorded the pending changes when it proposed them.
+        The state machine built these entries itself, so they need not be passed to `stage`.
         """
         records = 0
         for proposal in proposals:
@@ -118,11 +118,10 @@ class Applier:
         self._counters["records_proposed"] += records
 
     def apply(self, now: float, *, is_sampled: bool = False) -> bool:
-        """Apply committed entries to the state machine, up to a limit on bytes and time. Return whether committed
-        entries remain.
+        """Apply the next committed entries to the state machine, and return whether more remain to be applied.
 
-        Also stops after a TRIM entry (a deletion of old segments), so that later entries see its effect. `now` is the
-        start time of the current driver iteration. If `is_sampled`, the duration is recorded in the metrics.
+        One call is limited in bytes and time. It also ends after a deletion of old segments (a TRIM entry), so that
+        later entries see the deletion. If `is_sampled`, the time spent applying is recorded in the metrics.
         """
         target = self.commit_index
         if target <= self.applied_index:
@@ -201,7 +200,8 @@ class Applier:
             self._orphan(each)
 
     def orphan_before(self, since: float) -> None:
-        """Fail the requests that wait for entries older than the time `since`, with the result "outcome unknown"."""
+        """Fail the requests whose entries arrived by the monotonic time `since` and are still not applied. Their result
+        is "outcome unknown"."""
         for each in self._staged:
             if each.since > since:
                 break

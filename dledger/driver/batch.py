@@ -83,9 +83,10 @@ class OpenBatch:
         check_capacity: Callable[[], Overloaded | None],
         schedule_iteration: Callable[[], object],
     ) -> None:
-        """Give the batch its size limits and its callbacks into the Raft driver.
+        """Set the size limits and the callbacks into the Raft driver.
 
-        `check_capacity` is called before a new batch is started. It returns an error to raise as backpressure, or None.
+        `check_capacity` is called before a new log entry is started. It returns an error to raise as backpressure, or
+        None.
         """
         self._segment_bytes = segment_bytes
         self._entry_bytes_max = entry_bytes_max
@@ -125,9 +126,10 @@ class OpenBatch:
         return not self._parts and not self.sealed
 
     def reserve(self, record_bytes: int) -> int:
-        """Reserve space for a record and return its physical offset. Call `add_record` before any await.
+        """Reserve space for a record, and return the byte offset that the record will have in the log. Call
+        `add_record` before any await.
 
-        Raises NotLeader, Overloaded (nothing was logged) or TooLarge.
+        Raises NotLeader, Overloaded or TooLarge, in which case the record is not stored.
         """
         if self._parts:
             end = self._end
@@ -160,7 +162,7 @@ class OpenBatch:
         return next_position(self.log_end, HEADER_BYTES + body_bytes, self._segment_bytes)
 
     def add_record(self, record: bytes) -> None:
-        """Add a record of exactly the reserved size."""
+        """Add a record. Its size must be exactly the size just passed to `reserve`."""
         nbytes = len(record)
         if nbytes != self._reserved:
             raise ValueError(f"a record of {nbytes} bytes where {self._reserved} were reserved")
@@ -170,7 +172,8 @@ class OpenBatch:
         self._end += nbytes
 
     def add_records(self, records: Sequence[bytes]) -> None:
-        """Add several records whose total size is the reserved one. They always share one entry."""
+        """Add several records to the same log entry. Their total size must be exactly the size just passed to
+        `reserve`."""
         nbytes = sum(map(len, records))
         if nbytes != self._reserved:
             raise ValueError(f"records of {nbytes} bytes where {self._reserved} were reserved")
@@ -180,11 +183,11 @@ class OpenBatch:
         self._end += nbytes
 
     def packed_capacity(self, first_bytes: int) -> tuple[int, int, int]:
-        """Return the space left in the current batch, as (physical offset of the next record, free bytes, number of
-        records that still fit).
+        """Return where the next records will go and how many fit: (byte offset in the log, maximum bytes, maximum
+        records).
 
-        `first_bytes` is the size of the next record, or 0 if unknown. If that record does not fit, a new batch is
-        started. Add the records with `add_packed` before any await. Raises the same errors as `reserve`.
+        At least `first_bytes` bytes will fit. Pass the size of the first record, or 0 if it is unknown. Add the records
+        with `add_packed` before any await. Raises the same errors as `reserve`.
         """
         if first_bytes:
             self.reserve(first_bytes)
@@ -210,18 +213,18 @@ class OpenBatch:
             self._clear()
 
     def position_for(self, total_bytes: int) -> int:
-        """Return the physical offset at which the next call of `propose` will store a body of `total_bytes`.
+        """Return the byte offset in the log at which the next call of `propose` will store a body of `total_bytes`.
 
-        The records collected so far are first closed off as an entry of their own. Raises the same errors as `reserve`.
+        This ends the current batch of records. Raises the same errors as `reserve`.
         """
         self.seal()
         return self._next_position(total_bytes) + HEADER_BYTES
 
     def propose(self, records: Sequence[bytes], ops: bytes, staged: Any) -> int:
-        """Propose `records` and the encoded metadata updates `ops` as a log entry of their own, and return its index.
+        """Propose one log entry that holds only `records` and the encoded metadata updates `ops`. Return its index.
 
-        Any records collected earlier go into a separate, preceding entry. `staged` holds the state machine's pending
-        changes for the new entry. Raises the same errors as `reserve`.
+        `staged` holds the changes that the state machine will apply when the entry commits. Raises the same errors as
+        `reserve`.
         """
         self.seal()
         position = self._next_position(sum(map(len, records)) + len(ops))
@@ -239,8 +242,7 @@ class OpenBatch:
         self.sealed.append(Proposal(entry, staged))
 
     def take_sealed(self) -> list[Proposal]:
-        """Remove and return all proposals that wait to be appended to the log, oldest first. Records that are still
-        being collected become the last proposal."""
+        """End the current batch of records, then remove and return all proposed entries, oldest first."""
         self.seal()
         sealed, self.sealed = self.sealed, []
         return sealed

@@ -1,8 +1,10 @@
 """The driver connects the Raft core with the disk, the peers and the state machine.
 
-It works in iterations. One iteration steps all pending events through the core, performs the effects, sends, writes,
-and applies the committed entries. It is synchronous, and runs either in the task that received a peer's message or in
-the driver's own task. Only a log truncation has to wait for the disk; the driver's task then resumes the iteration.
+It works in iterations. Each iteration passes all pending events to the core, and performs the actions (effects) that
+the core returns, such as sending messages and writing entries. It then applies the committed entries.
+
+An iteration is synchronous, and runs either in the task that received a peer's message or in the driver's background
+task. Only a log truncation has to wait for the disk; the background task then finishes the iteration.
 
     inbox -> core -> effects                             (peer messages, disk progress, ticks)
     open batch -> one entry -> core -> sent to the peers -> page cache -> `Written` -> core
@@ -108,8 +110,8 @@ class Driver:
 
         - `need_segments(first_index)` is called when this node is so far behind that it must fetch the entries before
           `first_index` as whole segment files.
-        - `leased_position` returns the first log position that a peer is still fetching. Retention keeps the log from
-          there on.
+        - `leased_position` returns the first log position that a peer is still fetching. Retention deletes nothing at
+          or after that position.
         - `note_last` records the last written entry, so that lost writes can be detected after a restart.
         """
         self._env = env
@@ -267,9 +269,10 @@ class Driver:
         self._inbox.append(Receive(self._monotonic(), peer, message))
 
     def on_app_message(self, peer: str, payload: bytes) -> None:
-        """Queue a peer's application-level (non-Raft) message for the driver's next iteration.
+        """Queue a peer's application-level (non-Raft) message for delivery to the state machine.
 
-        The message is dropped if the queue is full. That happens only while a log truncation waits for a stalled disk.
+        The message is dropped if the queue is full. The queue fills only if the driver is blocked, waiting for a
+        stalled disk to truncate the log.
         """
         if len(self._app_inbox) >= APP_MESSAGES_MAX or self._app_bytes + len(payload) > APP_BYTES_MAX:
             self.counters["app_dropped"] += 1
@@ -310,10 +313,11 @@ class Driver:
         self.schedule_iteration()
 
     def trim_to(self, position: int, *, is_forced: bool = False) -> int:
-        """Propose to trim the log before `position`, and return the position actually used.
+        """Propose to delete the log before `position`, and return the position at which the log will then start.
 
-        Only whole segments are trimmed, and never the newest ones. Segments that the state machine still needs are kept
-        unless `is_forced`. Raises NotLeader or LedgerError.
+        The result may be lower than `position`, because only whole segments are deleted and the newest few are always
+        kept. Segments that the state machine still needs are also kept, unless `is_forced`. Raises NotLeader or
+        LedgerError.
         """
         self._check_leads()
         allowed = self.retention.limit(position if is_forced else min(position, self._machine.trim_floor()))
@@ -327,8 +331,7 @@ class Driver:
         self.retention.ask()
 
     def trimmed_at(self, index: int) -> int:
-        """Return the log position before which data had been deleted (trimmed) when entry `index` was applied.
-        Thread-safe."""
+        """Return the log's start position as of entry `index`. Retention had deleted all earlier data. Thread-safe."""
         return self.retention.trimmed_at(index)
 
     def checkpoint_saved(self, index: int) -> None:
@@ -373,32 +376,33 @@ class Driver:
     # Scheduling of iterations.
 
     def iterate_now(self) -> None:
-        """Run a driver iteration in the calling task, which saves a task switch. If an iteration or a truncation is in
-        progress, schedule one instead."""
+        """Process pending events and proposals in the calling task, which saves a task switch.
+
+        If the driver is already processing events or is truncating the log, call `schedule_iteration` instead.
+        """
         if self._in_iteration or self._truncation is not None:
             self.schedule_iteration()
         else:
             self.iterate()
 
     def schedule_iteration(self) -> None:
-        """Have the driver's task run an iteration soon, unless another task runs one first."""
+        """Wake the driver's background task, so that it processes pending events and proposals soon."""
         self._is_iteration_due = True
         if not self._is_deferring:
             self._iteration_wake_up.notify()
 
     def defer_iteration(self) -> None:
-        """Stop new proposals from waking the driver's task, because the caller will process them itself. This saves a
-        task switch.
+        """Stop new proposals from waking the driver's background task, which saves a task switch.
 
-        After proposing, the caller must call `iterate_now_if_idle` before any await.
+        The caller must then make its proposals and call `iterate_now_if_idle`, all before any await.
         """
         self._is_deferring = True
 
     def iterate_now_if_idle(self) -> None:
-        """Append and send the pending proposals now if no earlier entry is waiting to commit. Otherwise, leave them to
-        the driver's task.
+        """Append and send the pending proposals at once, unless an earlier entry is waiting to commit.
 
-        This way a single proposal is not delayed, while under load several proposals are batched into one entry.
+        If one is waiting, a background task sends the proposals later. So a lone proposal is not delayed, while under
+        load many proposals share one log entry.
         """
         self._is_deferring = False
         if self.batch.is_empty:
@@ -410,8 +414,10 @@ class Driver:
             self.iterate_now()
 
     def iterate(self) -> None:
-        """Run one driver iteration: process pending events and proposals, write the log, and apply committed entries. A
-        log truncation waits for the disk, so it is left to the driver's task."""
+        """Run one driver iteration: process pending events and proposals, write the log, and apply committed entries.
+
+        This method never waits. If the log must be truncated, a background task does that and finishes the iteration.
+        """
         if self._is_broken:
             return
         started = self._monotonic()
@@ -492,8 +498,10 @@ class Driver:
             self.schedule_iteration()
 
     def _report_marks(self, now: float) -> bool:
-        """Tell the Raft core how far the log has been written and synced. Returns False if processing must pause for a
-        log truncation."""
+        """Tell the Raft core how far the log has been written and synced.
+
+        Returns False if a log truncation is now pending. The caller must then wait for the truncation to finish.
+        """
         store = self.store
         if store.written_index > self._marked_index:
             self._marked_index = store.written_index
@@ -732,7 +740,8 @@ class Driver:
             await self._run_iterations(lambda: self.role is not Role.LEADER or self._is_broken)
 
     async def _run_ticker(self) -> None:
-        """Tick the core at its deadlines, and do the housekeeping four times a second."""
+        """Background task that fires the Raft core's timers. Four times a second, it also times out old requests,
+        checks the disk's health and updates metrics."""
         clock = self._env.clock
         housekeeping = self._monotonic()
         while True:
@@ -765,8 +774,8 @@ class Driver:
     def _written_by_peers(self) -> dict[str, int]:
         """Return the index of the last entry that each peer has written.
 
-        Only the leader knows these indexes. A follower assumes that connected peers have the whole log, and returns -1
-        for disconnected peers.
+        Only the leader knows these indexes. On a follower, the result is an estimate: this node's own last index for a
+        connected peer, and -1 for a disconnected peer.
         """
         if self.core.is_leader:
             return {peer: each.written for peer, each in self.core.progress.items()}
@@ -778,11 +787,10 @@ class Driver:
         self.iterate_now()
 
     def _leased_position(self, fetched_position: int | None) -> int | None:
-        """Return the log position from which retention must keep data because a peer or a backup still needs it.
-        Returns None if nothing is needed.
+        """Return the first log position that a peer or a backup still needs, or None. Retention must not delete it.
 
-        `fetched_position` is the first position needed by a running backup or by a peer that is fetching segment files.
-        Followers that are catching up also count, unless the disk is nearly full.
+        `fetched_position` is the first position needed by backups and by peers that are fetching segment files. The
+        result is lower if a lagging follower needs earlier entries, unless the disk is nearly full.
         """
         positions = [fetched_position]
         if not self.disk.is_under_pressure:  # otherwise a slow peer would make the leader reject sends

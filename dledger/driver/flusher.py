@@ -51,8 +51,8 @@ class LogFlusher:
     ) -> None:
         """Set up the flusher.
 
-        `is_truncation_due` returns True while a log truncation is pending, and writes must then wait. `segment_closed`
-        is called when the log has moved on to a new segment, before the following segment is preallocated.
+        `is_truncation_due` returns True while writes must wait for a log truncation. `segment_closed` is called when
+        the log has moved on to a new segment.
         """
         self._clock = env.clock
         self._monotonic = env.clock.monotonic
@@ -93,7 +93,7 @@ class LogFlusher:
         )
 
     def write(self, *, is_sampled: bool) -> None:
-        """Write accepted entries to the page cache, or leave that to a thread while the disk is slow.
+        """Write newly appended entries to the page cache. If the disk is slow, a background thread writes them instead.
 
         If `is_sampled`, the duration of the write is recorded in the metrics.
         """
@@ -124,7 +124,7 @@ class LogFlusher:
         self._spare_wake_up.notify()
 
     def _watch_write(self) -> None:
-        """Restart the timer that detects a stalled disk, if more entries have been written since the last call."""
+        """Restart the disk-stall timer if writing has made progress since the last call."""
         written_index = self._store.written_index
         if written_index != self._watched_index:
             self._watched_index = written_index
@@ -163,8 +163,11 @@ class LogFlusher:
                 self._old_pages_wake_up.notify()
 
     async def _keep_cache_small(self) -> None:
-        """Evict old parts of a follower's log from the page cache, since consumers read from the leader. Reusing the
-        freed pages costs less CPU than allocating fresh ones, above all in a virtual machine."""
+        """Background task that evicts old parts of a follower's log from the page cache.
+
+        Consumers read from the leader, so a follower does not need these pages. Reusing freed pages costs less CPU than
+        allocating fresh ones, especially in a virtual machine.
+        """
         while True:
             await self._old_pages_wake_up.wait()
             start, stop = self._kept_from, self._store.position_end - KEPT_BYTES
@@ -173,7 +176,7 @@ class LogFlusher:
                 await self._store.forget_pages(start, stop)
 
     async def _keep_written(self) -> None:
-        """Write the log in a thread while the disk is slow."""
+        """Background task that writes the log in a worker thread when the disk is too slow for the event loop."""
         store = self._store
         while True:
             await self._write_wake_up.wait()

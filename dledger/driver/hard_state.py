@@ -39,8 +39,11 @@ class HardStateKeeper:
         saved: Callable[[int, str | None], None],
         is_truncation_due: Callable[[], bool],
     ) -> None:
-        """`saved(term, vote)` is called once term and vote are durable. `is_truncation_due` returns True while a log
-        truncation is pending."""
+        """Set up the keeper, with these callbacks:
+
+        - `saved(term, vote)` is called once term and vote are durable.
+        - `is_truncation_due` returns True while a log truncation is pending.
+        """
         self._clock = env.clock
         self._interval = config.flush_interval_ms / 1000
         self._meta = meta
@@ -80,10 +83,10 @@ class HardStateKeeper:
             self._saved(*wanted)
 
     async def _keep_recovered(self) -> None:
-        """Background task that clears the `recovering` flag (possible loss of entries) in the metadata file after each
-        call of `recovered`.
+        """Background task that clears the `recovering` flag in the metadata file on request.
 
-        If the node is killed before the write, the flag is still set after the restart, which is safe.
+        The flag means that this node may have lost acknowledged entries. If the node is killed before the write, the
+        flag stays set, which is safe.
         """
         while True:
             await self._recovered_wake_up.wait()

@@ -57,8 +57,10 @@ OLD_PEER = "a connected member runs an older version; upgrade it first"
 
 
 class Leadership:
-    """Logs proposals and transfers leadership while this node is the leader. On a follower, such requests are rejected
-    with an error that names the leader."""
+    """Handles the requests that only a leader can serve: appending to the log and transferring leadership.
+
+    On a follower, these requests are rejected with an error that names the leader.
+    """
 
     def __init__(
         self,
@@ -135,7 +137,7 @@ class Leadership:
         self._schedule_iteration()
 
     def change_members(self, change: Change, done: Done) -> None:
-        """Log a membership change, and call `done` when it is committed. Only one change can be in progress."""
+        """Propose a membership change, and call `done` when it is committed. Only one change can be in progress."""
         self.log_control_entry(EntryType.CONFIG, lambda: self._roster.config_body(change), done)
 
     def log_control_entry(self, entry_type: EntryType, make_body: Callable[[], bytes], done: Done) -> None:
@@ -153,8 +155,10 @@ class Leadership:
     # Called in an iteration.
 
     def propose_noop(self, now: float) -> bool:
-        """Propose the no-op entry with which a new leader starts its term. Returns False if the caller must pause for a
-        log truncation."""
+        """Propose the no-op entry with which a new leader starts its term.
+
+        Returns False if a log truncation is now pending. The caller must then wait for the truncation to finish.
+        """
         term, self.noop_term = self.noop_term, 0
         core = self._core
         if term == core.term and core.is_leader:
@@ -198,11 +202,11 @@ class Leadership:
         self._control.applied(applied_index)
 
     def send_rest(self, now: float, *, is_read_asked: bool, is_sampled: bool) -> None:
-        """Send pending entries and heartbeats to the followers. Called after the leader has responded to producers.
+        """Send the followers any pending entries and heartbeats. Called after the leader has responded to producers.
 
-        A message that would only update the commit index is delayed briefly, because under load the next entry carries
-        that index anyway. `is_read_asked` means that a linearizable read needs heartbeats now. If `is_sampled`,
-        round-trip times are measured.
+        If the only thing to send is a new commit index, sending is delayed briefly, because under load the next entry
+        carries that index anyway. Pass `is_read_asked=True` if a linearizable read needs heartbeats now. If
+        `is_sampled`, round-trip times are measured.
         """
         core = self._core
         is_commit_update_only = not is_read_asked
@@ -255,11 +259,11 @@ class Leadership:
         self._control.refuse(STOPS)
 
     async def send_commit_updates(self) -> None:
-        """Background task that sends the commit index to followers when no new entry has carried it for a few
-        milliseconds. Followers need the index to serve reads.
+        """Background task that keeps the followers up to date when there is a pause in new entries.
 
-        The leader may delay entries for a follower that the quorum does not need. This task also sends those delayed
-        entries.
+        The commit index normally travels with the next entry. If there is no such entry for a few milliseconds, this
+        task sends the index, which followers need to serve reads. It also sends any entries that the leader held back
+        from slower followers.
         """
         while True:
             await self._commit_update_wake_up.wait()
@@ -287,10 +291,10 @@ class Leadership:
         )
 
     def check_capacity(self) -> Overloaded | None:
-        """Return the error with which a new batch must be rejected (backpressure), or None.
+        """Return an error if the leader must reject new proposals (backpressure), or else None.
 
-        There are limits on disk usage, uncommitted bytes and uncommitted records. The last two shrink when commits are
-        slow.
+        Proposals are rejected if the disk is too full, or if too many bytes or records are uncommitted. The limits on
+        uncommitted data are lower while commits are slow.
         """
         applier, config = self._applier, self._config
         nbytes, records = self._batch.log_end - applier.committed_position, applier.waiting_records
@@ -309,10 +313,10 @@ class Leadership:
         return None
 
     def _open_batch(self) -> None:
-        """Start accepting client proposals, if this node is the leader, has appended the no-op entry that starts its
-        term, and is not transferring leadership.
+        """Start accepting client proposals, if this node is ready for them.
 
-        Does nothing if proposals are already waiting in the batch.
+        It is ready if it is the leader, has appended the no-op entry that starts its term, and is not transferring
+        leadership. No earlier proposals may be waiting to be appended.
         """
         core, store = self._core, self._store
         if core.accepts_proposals and core.noop_index and self._batch.is_empty:
@@ -406,10 +410,10 @@ class ControlEntries:
         )
 
     def ask(self, entry_type: EntryType, make_body: Callable[[], bytes], done: Done) -> None:
-        """Queue a control entry, to be appended in the driver's next iteration. If the queue is full, `done` is called
-        with an error at once.
+        """Queue a membership change or a log trim, to be appended to the log soon. If the queue is full, `done` is
+        called with an error at once.
 
-        `make_body` builds the entry's body just before the append. It can raise LocalError to reject the request.
+        `make_body` builds the log entry's body just before the append. It can raise LocalError to reject the request.
         """
         if len(self.asked) >= WAITING_MAX:
             done("too many changes wait to be logged")
@@ -417,11 +421,11 @@ class ControlEntries:
             self.asked.append((entry_type, make_body, done))
 
     def log(self, oldest_version: int, propose: Callable[[Entry], str | None]) -> None:
-        """Append all queued control entries by calling `propose`, which returns None on success or the reason for a
-        rejection.
+        """Append each queued membership change or log trim by calling `propose`, which returns None on success or the
+        reason for a rejection.
 
-        `oldest_version` is the lowest peer protocol version among the connected members. If it is 1, all queued entries
-        are rejected, because that version does not support them.
+        `oldest_version` is the lowest protocol version among the connected members. These entries need version 2, so
+        they are all rejected if a member is older.
         """
         while self.asked:
             entry_type, make_body, done = self.asked.popleft()
@@ -445,15 +449,14 @@ class ControlEntries:
             done(reason)
 
     def applied(self, applied_index: int) -> None:
-        """Report success to the callers whose control entries have been applied, which are those up to
-        `applied_index`."""
+        """Report success for the membership changes and log trims at log indexes up to `applied_index`."""
         awaited = self._awaited
         while awaited and awaited[0][0] <= applied_index:
             awaited.popleft()[1](None)
 
     def lost(self, reason: str) -> None:
-        """Fail the requests whose control entries are in the log but not yet applied. Called when this node can no
-        longer learn whether those entries commit."""
+        """Fail the membership changes and log trims that are appended but not yet applied. Called when this node can no
+        longer learn whether they commit."""
         awaited, self._awaited = self._awaited, deque()
         for _, done in awaited:
             done(reason)

@@ -35,7 +35,7 @@ class LogFeed:
     """
 
     def __init__(self, store: LogStore, segment_bytes: int, ready: Callable[[], None]) -> None:
-        """`ready` is called when a background read has finished."""
+        """Wrap `store`. The callback `ready` is called whenever entries have been read from disk in the background."""
         self._store = store
         self._segment_bytes = segment_bytes
         self._ready = ready
@@ -87,8 +87,8 @@ class LogFeed:
         return ()
 
     def forget(self) -> None:
-        """Drop the entries cached by background reads. Call this after a truncation, a trim or a loss of leadership,
-        when they may be stale."""
+        """Clear the cache of entries read from disk. Call this when the cache may be stale: after a log truncation, a
+        deletion of old segments or a loss of leadership."""
         self._generation += 1
         self._runs.clear()
         self._wanted.clear()
@@ -116,10 +116,10 @@ class LogFeed:
 
 
 async def read_entries(store: LogStore, segment_bytes: int, index: int, nbytes: int) -> Sequence[Entry]:
-    """Read about `nbytes` of entries, starting at `index`, in a worker thread. Raises LogDamaged.
+    """Return about `nbytes` of entries, starting with entry `index`. A worker thread reads them from disk.
 
     All returned entries come from one segment. If entry `index` exists, it is returned even if it is larger than
-    `nbytes`.
+    `nbytes`. Raises LogDamaged.
     """
     position = store.position_of(index)
     if position is None or index > store.written_index:

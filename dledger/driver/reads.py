@@ -1,6 +1,6 @@
 """Tracks linearizable reads until leadership is confirmed and the read index is applied.
 
-All reads of one driver iteration go to the Raft core as one request, so they share one heartbeat round.
+Reads that arrive together go to the Raft core as one request, so one round of heartbeats confirms them all.
 """
 
 from __future__ import annotations
@@ -45,8 +45,8 @@ class Reads:
         self.asked.append(done)
 
     def begin_round(self) -> int:
-        """Move all queued reads into a new heartbeat round, and return the token that identifies the round to the Raft
-        core."""
+        """Group all queued linearizable reads, so that one round of heartbeats confirms them. Return a token that
+        identifies the group."""
         token = self._next_token
         self._next_token += 1
         self.rounds[token] = self.asked

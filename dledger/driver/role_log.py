@@ -1,7 +1,7 @@
-"""Logs role changes, and rate-limits the repeated pre-votes of an isolated node.
+"""Writes a log message when a node's Raft role changes.
 
-A node without a leader or a quorum starts a pre-vote several times a second (dissertation 9.6). The first attempt and
-its failure are logged at once, and the rest as one line a minute.
+A node without a leader or a quorum starts a pre-vote several times a second (dissertation 9.6). Only the first attempt
+and its failure get their own messages. Later attempts are summarized once a minute.
 """
 
 from __future__ import annotations

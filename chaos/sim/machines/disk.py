@@ -1,8 +1,8 @@
 """An in-memory disk that distinguishes stable storage from the page cache.
 
 A power loss discards a random part of the unsynced changes. Each sector keeps its unsynced writes up to a random point,
-and loses the later ones. The same holds for each directory's unsynced creations, renames and removals. Syncing a file
-does not persist its name, and syncing a directory does not sync its parent.
+and loses the later ones. Likewise, each directory keeps its unsynced creations, renames and removals up to a random
+point. Syncing a file does not persist its name, and syncing a directory does not sync its parent.
 """
 
 from __future__ import annotations
@@ -65,8 +65,8 @@ class Inode:
     def survivor(self, rng: Random, keep: float) -> Inode:
         """Return a copy of the inode as a power loss would leave it.
 
-        `keep` is the probability that a sector keeps all its unsynced writes. Otherwise the sector keeps only the
-        writes before a random point.
+        With probability `keep`, a sector keeps all its unsynced writes. Every other sector keeps a random number of its
+        oldest unsynced writes, and loses the rest.
         """
         left = Inode(is_folder=self.is_folder)
         left.number = self.number

@@ -426,7 +426,8 @@ class Network:
             self.heal(origin, target)
 
     def is_open(self, origin: str, target: str) -> bool:
-        """Return whether a handshake would get through: both directions work, and the target machine is up."""
+        """Return whether `origin` can reach `target`: the target machine is up, and neither direction is
+        partitioned."""
         machine = self.hosts.get(target)
         return (
             machine is not None
