@@ -28,7 +28,7 @@ class WakeUp:
             self._is_pending = True
 
     def clear(self) -> None:
-        """Drop a pending notification, because the caller is about to do the work anyway."""
+        """Drop a pending notification, so that the next `wait` blocks until a new one arrives."""
         self._is_pending = False
 
     async def wait(self) -> None:

@@ -383,9 +383,9 @@ def _registered_topics(request: Command, body: bytes) -> TopicConfigSerializeWra
 
 
 def _may_create_topics(route: TopicRouteData) -> bool:
-    """Return whether `route` has a leader. It is the route of TBW102, RocketMQ's template for auto-created topics.
+    """Return whether the route of TBW102, RocketMQ's template for auto-created topics, includes a leader.
 
-    A RocketMQ producer that sends to a new topic copies this route and never refreshes the copy. A route without a
-    leader must therefore not be given to clients.
+    Clients must not get this route without a leader, because a RocketMQ producer copies it for a new topic and never
+    refreshes the copy.
     """
     return any(MASTER_ID in broker.broker_addrs for broker in route.broker_datas)

@@ -151,7 +151,8 @@ class Registry(Protocol):
         """Call `listener` with the current state now, and again, in the event loop, after each change."""
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Run until cancelled. Calls `task_status.started` once the last saved state is loaded."""
+        """Load the saved operator settings, call `task_status.started`, and keep the registry running until
+        cancelled."""
 
     async def propose(self, command: Command) -> Outcome:
         """Replicate and apply one command. Raises RegistryUnavailable or CommandRejected."""
@@ -182,7 +183,10 @@ class LocalRegistry:
         listener(self._state)
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Run until cancelled. Raises MirrorDamaged or ValueError if the saved state cannot be read."""
+        """Load the saved operator settings, then wait until cancelled.
+
+        Raises MirrorDamaged or ValueError if the settings cannot be read.
+        """
         snapshot = self._mirror.load()
         if snapshot is not None:
             self._adopt(ControlState.restore(snapshot))

@@ -407,6 +407,6 @@ class ReplicatedRegistry:
         return results[0] if results else (None, FAIL_REASON.UNKNOWN_OUTCOME)
 
     async def _applied_here(self, version: int) -> None:
-        """Wait until this name server's state has reached `version`, so that the next read sees the change."""
+        """Wait until this name server's copy of the replicated state has reached `version`."""
         while self._state.version < version:
             await self._env.clock.sleep(0.01)

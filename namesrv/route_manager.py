@@ -66,9 +66,9 @@ class Registered:
 
 @frozen
 class DeltaMismatch:
-    """Result of an incremental registration that was not applied.
+    """Result of an incremental registration that was not applied because its base version is missing.
 
-    The registration lists changes since a version of the broker's topic table that this name server does not have.
+    An incremental registration lists only the topics that changed since a base version of the broker's topic table.
     """
 
     topics_version: str
@@ -211,9 +211,10 @@ class RouteManager:
         return None
 
     def _delta_mismatch(self, registration: Registration) -> DeltaMismatch | None:
-        """Return a DeltaMismatch if a leader sent only topic changes, relative to a version that is not stored here.
+        """Return a DeltaMismatch if a leader's incremental registration cannot be applied, and None otherwise.
 
-        Returns None if the registration can be applied.
+        Such a registration lists only the topics that changed since a base version. This name server must have that
+        version.
         """
         if registration.topics_since is None or not registration.is_leader:
             return None
@@ -388,8 +389,10 @@ class RouteManager:
         return sorted(topic for topic, queues in self._topics.items() if any(name in names for name in queues))
 
     def system_topics(self) -> tuple[list[str], str | None]:
-        """Return the system topics, which are the names of all clusters and broker groups, and the address of one
-        broker (None if there is no broker)."""
+        """Return (system topics, address of one broker). The address is None if no broker is registered.
+
+        Each cluster name and each broker name counts as a system topic.
+        """
         topics = dict.fromkeys([*self._clusters, *self._groups])
         addresses = [address for group in self._groups.values() for address in group.addresses.values()]
         return list(topics), min(addresses, default=None)

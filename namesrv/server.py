@@ -1,4 +1,4 @@
-"""Wires up a name server: the listener, the scan for expired brokers and the control-plane worker."""
+"""Runs a name server: accepts connections, expires silent brokers and applies changes to the operator settings."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ CHANGES_WAITING_MAX = 1_000
 
 
 class NameServer:
-    """A name server, which serves routes and the control plane on one address. Cancel `run` to stop it."""
+    """A name server, which serves routes and operator settings on one address. Cancel `run` to stop it."""
 
     def __init__(self, env: Env, config: NamesrvConfig) -> None:
         self._env = env
@@ -117,7 +117,8 @@ class NameServer:
                     broker.connection.close(f"broker silent for {broker.expiry_s:g} s")
 
     def _submit(self, connection: Connection, request: Command, change: Change) -> bytes | None:
-        """Queue a control-plane change and return None, or return a SYSTEM_BUSY response if the queue is full."""
+        """Queue a change to the operator settings and return None. If the queue is full, return a SYSTEM_BUSY
+        response."""
         try:
             self._send_change.send_nowait((connection, request, change))
         except trio.WouldBlock:
@@ -175,7 +176,7 @@ class _Frames:
         """Do nothing: a name server does not batch requests."""
 
     def on_close(self, connection: Connection) -> None:
-        """Remove the brokers that registered over this connection immediately, as RocketMQ does."""
+        """Immediately remove the brokers that registered over the closed connection, as RocketMQ does."""
         for broker in self._routes.connection_lost(connection):
             self._log_info(
                 "broker lost", broker=broker.broker_name, address=broker.address, reason=connection.closed_reason

@@ -115,11 +115,11 @@ class DeadLetterAdmin(GroupAdmin, MessageLookup):
             print(letter.died_at, letter.topic, letter.keys, letter.body)
         ```
 
-        - `after` continues after a dead letter, or its message id, from the previous page.
+        - `after` selects the next page. Pass the last dead letter of the previous page, or its message id.
         - `topic` and `key` filter by the original message's topic and key.
         - `since` and `until` filter by `died_at`. Each is a datetime or a Unix time in milliseconds.
         - `unsent` omits dead letters that have been resent.
-        - `unavailable` tolerates unresponsive broker groups, as in `groups`.
+        - If `unavailable` is a dict, unresponsive broker groups are skipped and added to it as {name: reason}.
 
         If the dead-letter topic is write-only, as RocketMQ before 4.9.2 creates it, it is made readable first. Raises
         NoGroup.
@@ -154,12 +154,12 @@ class DeadLetterAdmin(GroupAdmin, MessageLookup):
     ) -> int:
         """Resend dead letters to their consumer group with a fresh retry count, and return how many were sent.
 
-        `letters` are results of `dead_letters`, or message ids. Without them, all current dead letters of the group
-        that match `topic`, `key`, `since` and `until` are resent. Other groups do not receive them.
+        `letters` are results of `dead_letters`, or message ids. If `letters` is omitted, all of the group's current
+        dead letters that match `topic`, `key`, `since` and `until` are resent. Other consumer groups receive nothing.
 
         Dead letters that were already resent are skipped, so you can repeat the call after an error or cancellation.
-        Two concurrent calls may send one twice if the leader changes meanwhile. Raises NoGroup, or SendFailed or
-        SendRefused for the first message that could not be sent.
+        Two concurrent calls may resend the same dead letter twice if the leader changes meanwhile. Raises NoGroup, or
+        SendFailed or SendRefused for the first message that could not be sent.
         """
         group = text_of("a group", group)
         config = await self._config_of(group)
@@ -190,7 +190,8 @@ class DeadLetterAdmin(GroupAdmin, MessageLookup):
         until: Time | None,
         unavailable: dict[str, str] | None = None,
     ) -> AsyncGenerator[list[MessageExt], None]:
-        """Yield pages of the group's matching dead letters, omitting any that arrive during the scan."""
+        """Yield pages of the group's matching dead letters. Dead letters that arrive after reading has begun are
+        omitted."""
         begin_ms = None if since is None else _ms_of("since", since)
         end_ms = None if until is None else _ms_of("until", until)
         wanted_key = None if key is None else text_of("a key", key)

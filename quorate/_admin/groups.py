@@ -233,10 +233,10 @@ class GroupAdmin(TopicAdmin):
     # --------------------------------------------------------------------------------------------------------- progress
 
     async def groups(self, *, unavailable: dict[str, str] | None = None) -> list[GroupSummary]:
-        """List all consumer groups by name, including those without members. RocketMQ's system groups are omitted.
+        """Return a summary of each consumer group, sorted by name.
 
-        Pass a dict as `unavailable` to tolerate broker groups that do not respond. Their names are added to it with the
-        reason, and the figures cover only the other broker groups.
+        Groups without members are included, but RocketMQ's system groups are not. If `unavailable` is a dict,
+        unresponsive broker groups are left out of the summaries and added to the dict as {name: reason}.
         """
         names = [name for name in await self._group_configs(unavailable) if not is_rocketmq_group(name)]
         topics = frozenset(await self.topics())
@@ -265,7 +265,7 @@ class GroupAdmin(TopicAdmin):
         print(billing.lag, [member.client_id for member in billing.members])
         ```
 
-        `unavailable` tolerates unresponsive broker groups, as in `groups`.
+        If `unavailable` is a dict, unresponsive broker groups are skipped and added to it as {name: reason}.
         """
         group = text_of("a group", group)
         await self._config_of(group, unavailable)
@@ -317,8 +317,8 @@ class GroupAdmin(TopicAdmin):
     async def _stored_offset(self, group: str, queue: MessageQueue, reported: OffsetWrapper) -> int | None:
         """Return the group's committed offset in `queue`, or None if it has none.
 
-        `reported` holds the queue's offsets from the broker's statistics. There, a consumer offset of 0 can also mean
-        that no offset is stored. In that case, this method asks the broker for the offset directly.
+        `reported` is the broker's statistics for the queue. The statistics show 0 both for offset 0 and for a missing
+        offset, so a 0 is checked with a separate request.
         """
         if reported.consumer_offset > 0:
             return reported.consumer_offset
@@ -370,8 +370,9 @@ class GroupAdmin(TopicAdmin):
     async def reset_offsets(self, group: str, topic: str, to: ResetTo, *, preview: bool = False) -> list[OffsetReset]:
         """Reset a consumer group's offsets in a topic, and return how many messages that skips or repeats per queue.
 
-        `to` is "earliest", "latest", a datetime or Unix time in milliseconds (the first message stored from then on),
-        or a mapping from queues to offsets such as `{0: 1200}`. With `preview`, nothing is changed.
+        `to` is "earliest", "latest", a time, or a mapping from queues to offsets such as `{0: 1200}`. A time is a
+        datetime or Unix milliseconds, and selects the first message stored at or after it. With `preview`, nothing is
+        changed.
 
         Connected members finish the messages that they are handling and continue at the new offsets. The retry topic is
         not affected. Raises NoGroup, NoTopic, or InvalidArgument for a queue that does not exist.

@@ -22,8 +22,8 @@ class MessageLookup(AdminRequests):
     async def view(self, message_id: str, *, topic: str | None = None) -> MessageExt | None:
         """Return the message with the given id, or None if there is none.
 
-        `message_id` is the broker's id (`offset_message_id`), or the producer's id if `topic` is given. Without
-        `topic`, any other string raises ValueError.
+        `message_id` is the id that the broker assigned (`offset_message_id`). If `topic` is given, it may also be the
+        id that the producer assigned. Raises ValueError if `topic` is omitted and the id is not in the broker's format.
         """
         try:
             host, port, offset = parse_offset_msg_id(message_id)

@@ -34,9 +34,9 @@ class AsyncioPortal(Portal[T]):
         self._user_calls: set[_UserCall] = set()
 
     async def open(self) -> T:
-        """Start the trio thread, enter the context manager given to the constructor there, and return its value.
+        """Start the trio thread, and return the value of the context manager that the thread enters at startup.
 
-        An error from entering the context manager is raised here.
+        An error from entering the context manager propagates to the caller.
         """
         try:
             await self.call(trio.lowlevel.checkpoint)
@@ -217,7 +217,10 @@ class _UserCall:
 
 
 class AsyncioPrefetchBuffer(PrefetchBuffer[T]):
-    """Buffer of items prefetched from the trio thread. Any number of asyncio tasks can wait on it."""
+    """Buffers messages that the background trio thread has received, until an asyncio task takes them.
+
+    Any number of tasks can wait on it.
+    """
 
     def __init__(
         self,

@@ -1,4 +1,7 @@
-"""Detects incompatible monkey patches, and which event loop is running, without importing trio or asyncio."""
+"""Detects which event loop is running, and whether gevent or eventlet has applied patches that break the client.
+
+Imports neither trio nor asyncio.
+"""
 
 from __future__ import annotations
 

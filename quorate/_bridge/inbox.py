@@ -125,8 +125,10 @@ class InboxHost(Generic[M]):
 
     @asynccontextmanager
     async def open(self, membership: AbstractAsyncContextManager[Inbox]) -> AsyncIterator[Inbox]:
-        """Join the consumer group by entering `membership`, and stay in the group until the user's `subscribe` block
-        exits."""
+        """Keep the consumer in its group until the user's `subscribe` block exits.
+
+        `membership` is a context manager that joins the group on entry and leaves it on exit.
+        """
         portal, message_type = self._portal, self._message_type
         async with membership as self.inbox:
             self.inbox._message_type = partial(message_type, portal)
@@ -189,9 +191,9 @@ class InboxHost(Generic[M]):
         self.inbox._abandoned.append(message)
 
     def settle_abandoned(self) -> None:
-        """Redeliver the messages that the user's `for` loops left unfinished.
+        """Arrange redelivery of the messages whose handling in a user's `for` loop was interrupted.
 
-        A message that failed or is marked for retry is sent back to the broker. Any other is requeued locally.
+        Messages that failed or are marked for retry go back to the broker. The others are requeued in this client.
         """
         self.inbox._settle_abandoned()
 
@@ -279,7 +281,8 @@ class InboxProxy(Generic[M]):
         return True
 
     def _mark_delivered(self, messages: Sequence[M]) -> None:
-        """Mark `messages` as passed to user code, and start the user's `handling` hooks for each message."""
+        """Mark `messages` as passed to user code, and notify the user's hooks that handling of each message has
+        begun."""
         hooks = self._inner._client.hooks
         for message in messages:
             message._is_taken = True
@@ -313,8 +316,8 @@ class InboxProxy(Generic[M]):
     def _close(self, owner: object) -> None:
         """Close the consumer.
 
-        `owner` is the closing task or thread. If it is in a `for` loop over the consumer, its current message counts as
-        handled successfully.
+        `owner` is the calling task or thread. If the call comes from inside a `for` loop over the consumer, the loop's
+        current message counts as handled successfully.
         """
         self._is_closed = True
         self._prefetch.close()
@@ -335,10 +338,9 @@ class InboxIterator(Generic[M]):
         inbox._loops[id(owner)] = self
 
     def _done_with(self) -> M | None:
-        """Return the message that the user has finished and that the caller must now acknowledge, or None.
+        """Return the message that the user's `for` loop has just finished, or None. The caller must acknowledge it.
 
-        This is the message of the previous iteration. In the first iteration, it is the last message of an earlier
-        `for` loop in the same task or thread.
+        When a loop starts, this is the last message of the previous loop in the same task or thread.
         """
         done, self.current = self.current, None
         if not self._has_begun:

@@ -346,9 +346,9 @@ class _BlockFailed(Exception):
 
 
 class PrefetchBuffer(ABC, Generic[T]):
-    """Fetches items from the trio thread in batches and hands them to the program one at a time.
+    """Fetches messages from the background trio thread in batches, and hands them to user code one at a time.
 
-    The batch size adapts to the program's consumption rate, so that items are not buffered long enough to become stale.
+    The batch size adapts to the consumption rate, so that messages do not wait long in this buffer.
     """
 
     def __init__(
@@ -380,7 +380,11 @@ class PrefetchBuffer(ABC, Generic[T]):
         self.notify(None)
 
     def take(self) -> T | None:
-        """Return the next buffered item, or None if the buffer is empty or stale."""
+        """Return the next buffered item, or None if there is none.
+
+        If the items were fetched more than `MAX_AGE_S` seconds ago, they all go back to the trio thread and the result
+        is None.
+        """
         if not self._items:
             return None
         now = _both_clocks()
@@ -392,7 +396,10 @@ class PrefetchBuffer(ABC, Generic[T]):
         return self._items.popleft()
 
     def effective_timeout(self, timeout: float) -> float:
-        """Return `timeout`, increased if necessary so that the trio thread has time to hand over ready items."""
+        """Return `timeout`, but at least `MIN_WAIT_S` seconds if no fetch from the trio thread is in flight.
+
+        A shorter wait could time out during the cross-thread call, even though a message is available.
+        """
         return timeout if self._is_fetching else max(timeout, MIN_WAIT_S)
 
     def request(self, waiting: int) -> None:

@@ -27,7 +27,10 @@ T = TypeVar("T")
 
 
 class Forwarded(Generic[P, R]):
-    """Placeholder for a trio method in a proxy class. The `Async` and `Blocking` mixins replace it with a function."""
+    """Marks a method that a proxy class forwards to the trio client.
+
+    The `Async` and `Blocking` mixins replace each such marker with a real method.
+    """
 
     def __init__(self, method: Callable[..., Any]) -> None:
         self.method = method
@@ -56,7 +59,7 @@ def forwarded(method: Callable[Concatenate[Any, P], Coroutine[Any, Any, R]]) -> 
 def forwarded(method: Any, never_given: object = None) -> Any:
     """Declare a proxy method that runs `method` on the proxied object in the trio thread.
 
-    Do not pass `never_given`. It exists only for an overload that helps code completion in editors.
+    Do not pass `never_given`. That parameter only helps editors with code completion (see `JediOnly`).
     """
     return Forwarded(method)
 

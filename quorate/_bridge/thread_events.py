@@ -1,7 +1,7 @@
 """Thread synchronization primitives that are safe under Ctrl-C.
 
-`threading.Event` and `threading.Condition` acquire and release their lock in Python code. A KeyboardInterrupt there
-turns into a RuntimeError or leaves the lock held forever, so this module uses only primitives written in C.
+`threading.Event` and `threading.Condition` manage their lock in Python code. If Ctrl-C interrupts that code, it raises
+RuntimeError or leaves the lock held forever. This module therefore uses only primitives written in C.
 """
 
 from __future__ import annotations

@@ -29,9 +29,9 @@ class ThreadPortal(Portal[T]):
     _is_open = False
 
     def open(self) -> T:
-        """Start the trio thread, enter the context manager given to the constructor there, and return its value.
+        """Start the trio thread, and return the value of the context manager that the thread enters at startup.
 
-        Later calls return the same value. An error from entering the context manager is raised here.
+        Later calls return the same value. An error from entering the context manager propagates to the caller.
         """
         if not self._is_open:
             self.call(trio.lowlevel.checkpoint)
@@ -39,13 +39,10 @@ class ThreadPortal(Portal[T]):
         return self.value
 
     def close(self) -> None:
-        """Exit the context manager that `open` entered, and wait for the trio thread to end.
+        """Stop the trio thread and wait for it to end. If an error ended its event loop, raise that error.
 
-        If an error ended the trio event loop, that error is raised here.
-
-        This method does not wait if it is called from a message handler, or from a signal handler that interrupted the
-        client. Waiting could deadlock there, because the trio thread may itself be waiting for the handler, or for a
-        lock that the interrupted code holds.
+        This method does not wait when it is called from a message handler, or from a signal handler that interrupted
+        Quorate code. The trio thread may be blocked on that caller, so waiting could deadlock.
         """
         self.stop()
         if _is_called_by_client():
@@ -73,7 +70,10 @@ class ThreadPortal(Portal[T]):
     def call_until(
         self, stop: Callable[[], object], function: Callable[P, Awaitable[R]], *args: P.args, **kwargs: P.kwargs
     ) -> R:
-        """Like `call_to_end`, but Ctrl-C calls `stop` in the trio thread instead of cancelling the function."""
+        """Await `function(*args, **kwargs)` in the trio thread and return its result.
+
+        Ctrl-C does not cancel the function. It calls `stop` in the trio thread, and the wait continues.
+        """
         value: R = self._wait(_LockCall(partial(function, *args, **kwargs)), stop, is_patient=True)
         return value
 
@@ -117,7 +117,10 @@ class _LockCall(Call):
 
 
 class ThreadPrefetchBuffer(PrefetchBuffer[T]):
-    """Buffer of items prefetched from the trio thread. Any number of threads can wait on it."""
+    """Buffers messages that the background trio thread has received, until a user's thread takes them.
+
+    Any number of threads can wait on it.
+    """
 
     def __init__(
         self,
@@ -220,9 +223,9 @@ class ThreadContextProxy(Generic[T]):
 
 
 def _is_called_by_client() -> bool:
-    """Return whether Quorate code called the user code that is now running.
+    """Return whether the call stack has user code running on top of Quorate code.
 
-    That is the case in a message handler, and in a signal handler that interrupted Quorate code.
+    This is true in a message handler, and in a signal handler that interrupted Quorate code.
     """
     is_in_program = False
     frame: FrameType | None = sys._getframe(1)

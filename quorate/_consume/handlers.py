@@ -60,7 +60,7 @@ class Source(Protocol[M]):
 
     @property
     def _order_lock(self) -> AbstractContextManager[object]:
-        """Lock that protects the per-key queues of messages."""
+        """The lock for `Lanes`, which makes messages with the same ordering key wait for each other."""
 
     async def _next(self, timeout: float | None = None, admit: Callable[[M], bool] | None = None) -> M | None:
         """Return the next message, or None on timeout or once the consumer is stopped.
@@ -215,7 +215,7 @@ class Lanes(Generic[M]):
     def admit(self, message: M) -> bool:
         """Return True if `message` may be handled now, because no other message with its key is being handled.
 
-        Otherwise, queue `message` and return False. `leave` returns it once the earlier messages are done.
+        Otherwise, queue `message` behind the earlier messages with that key, and return False.
         """
         try:
             message._key = key = self._key_of(message)
@@ -242,12 +242,13 @@ class Lanes(Generic[M]):
         return None
 
     def clear(self) -> list[M]:
-        """Remove and return all waiting messages."""
+        """Remove and return all messages that are waiting for an earlier message with the same key."""
         waiting = [message for lane in self._lanes.values() for message in lane]
         self._lanes.clear()
         return waiting
 
 
 def _sent_key(message: ReceivedMessage) -> str | None:
-    """Return the `order_key` that the message was sent with, else its first key, else None."""
+    """Return the `order_key` that the message was sent with. Without one, return the first of `message.keys`, or
+    None."""
     return message.properties.get(PROPERTY_SHARDING_KEY) or next(iter(message.keys), None)

@@ -1,7 +1,7 @@
 """Detects how a user's `for` loop over messages exited, which decides whether its last message is acknowledged.
 
-Python does not notify an iterator when a loop ends early, but it does drop the iterator, which runs `__del__`. From
-there, this module inspects the bytecode instruction that the user's code is executing. POP_TOP or POP_ITER means
+Python does not notify an iterator when a loop ends early, but it does drop the iterator. The iterator's `__del__` calls
+this module, which inspects the bytecode instruction that the user's code is executing. POP_TOP or POP_ITER means
 `break` or `return`. Any other instruction means an exception.
 """
 

@@ -105,7 +105,10 @@ class Member(ABC):
 
     @abstractmethod
     async def _rebalance(self) -> bool:
-        """Adjust to the current routes and group members. Return False if the rebalance is incomplete."""
+        """Update the set of queues that this member consumes, to match the current routes and group members.
+
+        Returns False if part of the update has to be retried.
+        """
 
     def wants(self, topic: str) -> bool:
         return topic in self._subscriptions
@@ -145,8 +148,8 @@ class Member(ABC):
     def _report_missing_route(self, topic: str, error: Exception) -> None:
         """Warn once that a topic has no route, because a mistyped name would otherwise look like an empty topic.
 
-        The first failed lookup gives no warning, since a send may be about to create the topic. There is also no
-        warning for a topic that had a route before. Its brokers are then unreachable, and `OutageMonitor` logs that.
+        The warning is delayed by `NO_ROUTE_S` seconds, since a send may be about to create the topic. It is omitted if
+        the topic had a route before: that indicates an outage, which `OutageMonitor` logs.
         """
         log, now = self._client.log, self._clock.monotonic()
         since = self._missing_topics.setdefault(topic, now)
@@ -273,7 +276,10 @@ class Member(ABC):
         return encode_body(info)
 
     async def _unregister(self) -> None:
-        """Send UNREGISTER_CLIENT to every broker, so that other members take over now instead of after 120 s."""
+        """Tell every connected broker that this consumer is leaving its group (UNREGISTER_CLIENT).
+
+        The other members can then take over its queues without waiting for the 120 s heartbeat timeout.
+        """
         self.has_unregistered = True
         client = self._client
         addresses = [

@@ -35,7 +35,7 @@ class Settled:
         self._done = None if is_done else trio.Event()
 
     def set(self) -> None:
-        """Mark the operation as complete and wake its waiters."""
+        """Mark this `ack` or `nak` as complete, and wake the tasks that are awaiting it."""
         if self._done is not None:
             self._done.set()
 
@@ -66,9 +66,9 @@ class MessageOwner(Protocol):
 class ReceivedMessage:
     """A message received from an `Inbox`, the consumer that `subscribe` returns.
 
-    `raw` has the fields that are not exposed as attributes. In a loop over the inbox, a message is acknowledged
-    automatically when its iteration ends. Call `ack` or `nak` to decide earlier, or for a message returned by
-    `receive`:
+    `raw` has the fields that are not exposed as attributes. A message from `receive` needs an explicit `ack` or `nak`.
+    A `for` loop over the inbox acknowledges each message at the end of the loop body, unless you call `ack` or `nak`
+    first:
 
     ```python
     async for message in inbox:
@@ -206,5 +206,8 @@ class ReceivedMessage:
         self._level = delay_level
 
     def reject(self) -> None:
-        """Mark the message to be moved to the group's dead-letter queue when its loop iteration or handler ends."""
+        """Mark the message as a dead letter.
+
+        It moves to the group's dead-letter queue when your handler or the body of your `for` loop ends.
+        """
         self._level = DEAD_LETTER

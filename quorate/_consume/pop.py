@@ -283,8 +283,7 @@ class PopBatch:
 
     @property
     def leases(self) -> Collection[Lease]:
-        """The messages of this batch that are neither acknowledged nor handed back to the broker, as `Lease`
-        objects."""
+        """The messages of this batch that this consumer still holds and has not acknowledged."""
         return self._leases.values()
 
     @property
@@ -317,7 +316,7 @@ class PopBatch:
         return [self._leases[message.queue_offset] for message in self.waiting]
 
     def withhold(self) -> list[Lease]:
-        """Remove the undelivered messages from the delivery queue, and return them as `Lease` objects."""
+        """Stop delivering from this batch, and return the messages that user code has not received yet."""
         unseen = self.unseen
         self._member.demand.ready -= len(unseen)
         self.waiting.clear()

@@ -71,7 +71,7 @@ class PopPoller:
         orderly: bool,
         max_reconsume_times: int | None,
     ) -> None:
-        """Create a poller with two callbacks.
+        """Prepare to send POP requests for `topic` to the broker group `broker_name`.
 
         `take` is called with the popped messages. `register` is called when a broker does not know this consumer.
         """
@@ -108,7 +108,8 @@ class PopPoller:
                 await client.clock.sleep(pause)
 
     def stop(self) -> None:
-        """Send no further requests. Messages from the request in flight are still passed to `take`."""
+        """Send no further POP requests. A request in flight is not cancelled, and its messages still reach the
+        consumer."""
         self.is_stopped = True
         self._demand.grows()
 
@@ -272,8 +273,10 @@ class PopMember(Member):
         return self._begun.issuperset(route.readable)
 
     async def _pop_from(self, topic: str, broker_name: str, queues: list[MessageQueue]) -> None:
-        """Store the consumer group's start offsets for `queues` if necessary, and then start popping from
-        `broker_name`."""
+        """Start popping `topic` from the broker group `broker_name`.
+
+        First, store a start offset for each of `queues` in which the consumer group has no offset yet.
+        """
         if not await self._begin([queue for queue in queues if queue not in self._begun]):
             return
         if self.is_stopped or (topic, broker_name) in self._pollers:
@@ -485,7 +488,10 @@ class PopMember(Member):
         batch.forget(lease)
 
     def release(self, batch: PopBatch, leases: Iterable[Lease]) -> None:
-        """In the background, make popped messages that user code has not seen visible to other consumers again."""
+        """Make the popped messages in `leases` visible to other consumers again, in the background.
+
+        User code must not have seen these messages.
+        """
         for lease in leases:
             self._client.start_soon(self._release, batch, lease)
 
@@ -501,8 +507,8 @@ class PopMember(Member):
             self.release(batch, batch.withhold())
 
     async def leave(self) -> None:
-        """Leave the group: unregister, send the pending acknowledgements, and hand all other messages back to the
-        broker."""
+        """Leave the group: unregister, send the pending acknowledgements, and make the unfinished messages visible to
+        other members."""
         async with trio.open_nursery() as nursery:
             # Unregistering ends the waiting pops. Messages that one of them takes after the client has closed would
             # expire, which counts as an attempt.

@@ -1,4 +1,4 @@
-"""Tracks the cached, in-flight and acknowledged messages of one queue in a push consumer. Does no I/O."""
+"""Tracks the messages that a consumer has pulled from one queue, until they are acknowledged. Does no I/O."""
 
 from __future__ import annotations
 
@@ -63,10 +63,8 @@ class ProcessQueue:
 
     @property
     def cached(self) -> int:
-        """The number of pulled messages that the offset to commit has not passed yet.
-
-        This includes acknowledged messages that follow an unacknowledged one.
-        """
+        """The number of pulled messages from the oldest unacknowledged one onwards, including later acknowledged
+        ones."""
         return len(self._order)
 
     @property
@@ -97,7 +95,10 @@ class ProcessQueue:
         return self.waiting.popleft()
 
     def put_back(self, message: MessageExt) -> None:
-        """Requeue an in-flight message in offset order. The message is dropped if an offset reset cleared the cache."""
+        """Put an in-flight message back among the undelivered messages, which stay sorted by offset.
+
+        The message is dropped if the queue's offset was reset after the message was pulled.
+        """
         self.in_flight -= 1
         offset, waiting = message.queue_offset, self.waiting
         if offset not in self._sizes:
@@ -130,7 +131,7 @@ class ProcessQueue:
         self.committed = order[0] if order else self.next_pull
 
     def jump(self, offset: int) -> None:
-        """Drop the cache and continue at `offset`, because the old offset is out of range or was reset."""
+        """Discard all pulled messages and continue at `offset`, because the old offset is out of range or was reset."""
         self._order.clear()
         self._done.clear()
         self._sizes.clear()

@@ -36,7 +36,7 @@ UNKNOWN_MEMBER = frozenset(
 
 
 class QueuePuller:
-    """Long-polls one assigned queue in the background, and caches its messages in `state`."""
+    """Long-polls one assigned queue in the background, and buffers its messages in a `ProcessQueue`."""
 
     __slots__ = (
         "_batch_size",
@@ -68,10 +68,11 @@ class QueuePuller:
         register: Callable[[], None],
         commit: Callable[[ProcessQueue], int | None],
     ) -> None:
-        """Create a puller with three callbacks.
+        """Prepare to pull the queue whose messages and offsets `state` tracks.
 
-        `offer` is called when messages are ready, and `register` when a broker does not know this consumer. `commit`
-        returns the consumer offset to commit with the next pull request, or None.
+        - `offer` is called when pulled messages are ready for delivery.
+        - `register` is called when a broker does not know this consumer.
+        - `commit` returns the consumer offset to commit with the next pull request, or None.
         """
         self.state = state
         self.queued = False
@@ -144,9 +145,9 @@ class QueuePuller:
         return ordered[self._suggested_id % len(ordered)] if ordered else None
 
     async def _pull_from(self, address: str) -> float | None:
-        """Send one pull request to `address`, and return None if the next pull may follow at once.
+        """Send one pull request to `address`, and return the seconds to wait before the next pull, or None for no wait.
 
-        Otherwise, return the seconds to wait. The caller then also refreshes the topic's route.
+        Unless the result is None, the caller also refreshes the topic's route.
         """
         client, state = self._client, self.state
         queue, offset = state.queue, state.next_pull

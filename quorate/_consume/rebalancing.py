@@ -41,7 +41,7 @@ PAUSE_CHECK_S = 1.0
 
 
 class PullMember(Member):
-    """A consumer group member that pulls its share of the queues. Calls `offer` when a queue has messages."""
+    """A consumer group member in pull mode, which pulls the queues that are assigned to it."""
 
     def __init__(
         self,
@@ -73,10 +73,10 @@ class PullMember(Member):
         return sorted(self._assignments)
 
     def on_receive_waiting(self) -> None:
-        """Do nothing, because pulling does not depend on demand."""
+        """Do nothing. Only POP mode needs to know that a task is waiting for a message."""
 
     def on_receive_timeout(self) -> None:
-        """Do nothing, because pulling does not depend on demand."""
+        """Do nothing. Only POP mode needs to know that a wait for a message timed out."""
 
     async def run(self) -> None:
         """Rebalance, commit offsets and renew locks until cancelled."""
@@ -99,8 +99,7 @@ class PullMember(Member):
         """Mark all queues as possibly reassigned if this process has just resumed from a long suspension.
 
         A suspension is long if the group membership or the queue locks may have expired during it. Call this before
-        delivering a message or committing an offset. A background task also calls it periodically, but may not be the
-        first to run after the process resumes.
+        delivering a message or committing an offset, because the periodic background check may not have run yet.
         """
         monotonic, wall_ms = self._awake_at
         now = self._awake_at = (self._clock.monotonic(), self._clock.wall_ms())
@@ -156,10 +155,10 @@ class PullMember(Member):
         return all(outcomes)
 
     async def _rebalance_topic(self, topic: str, pauses: int) -> bool:
-        """Rebalance the queues of one topic. Return False if the rebalance is incomplete.
+        """Rebalance the queues of one topic. Return False if this has to be retried.
 
-        `pauses` is the number of times that this process had been suspended when the rebalance began. If the number has
-        grown since, the computed assignment may be stale and is not applied.
+        `pauses` counts this process's suspensions up to the start of the rebalance. Another suspension aborts the
+        rebalance, because the computed assignment may be stale.
         """
         try:
             route = await self._client.routes.get(topic)
@@ -230,9 +229,8 @@ class PullMember(Member):
     async def _hold(self, queues: list[MessageQueue], pauses: int) -> None:
         """Start or resume consuming `queues`, which are all in one broker group.
 
-        A queue is skipped if its offset cannot be fetched. `pauses` is the number of times that this process had been
-        suspended when the rebalance began. If the number grows, the assignment may be stale, so the remaining queues
-        are skipped.
+        A queue is skipped if its offset cannot be fetched. `pauses` counts this process's suspensions so far. After
+        another suspension, the remaining queues are skipped, because they may have been reassigned.
         """
         log = self._client.log.bind(group=self.group, topic=queues[0].topic)
         granted_until = await self._lock(queues) if self.orderly else {}

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 
 class Redelivery:
-    """Sends back the failed messages of one consumer group, whether they were pulled or popped."""
+    """Returns a consumer's failed messages to the broker for redelivery, in both pull and POP mode."""
 
     def __init__(
         self, client: ClientInstance, producer: Producer, group: str, max_reconsume_times: int | None, *, orderly: bool
@@ -49,17 +49,20 @@ class Redelivery:
         self._orderly = orderly
 
     def is_exhausted(self, message: MessageExt) -> bool:
-        """Return whether the message has reached this consumer's own redelivery limit."""
+        """Return whether the message has been redelivered as often as the consumer's `max_reconsume_times` allows.
+
+        Returns False if that option is not set.
+        """
         return self._limit is not None and message.reconsume_times >= self._limit
 
     def becomes_dead_letter(self, message: MessageExt, delay_level: int) -> bool:
-        """Return whether sending the message back moves it to the dead-letter queue."""
+        """Return whether the failed `message` goes to the dead-letter queue instead of being redelivered."""
         return delay_level == DEAD_LETTER or self.is_exhausted(message)
 
     def stays(self, message: MessageExt, delay_level: int) -> bool:
         """Return whether a failed message is retried locally instead of being sent back to the broker.
 
-        Orderly consumers do this to keep the queue's order, until the message becomes a dead letter.
+        Orderly consumers retry locally to preserve the queue's order. They send back only dead letters.
         """
         return self._orderly and not self.becomes_dead_letter(message, delay_level)
 
@@ -131,7 +134,7 @@ class Redelivery:
             return False
 
     async def may_interrupt(self, message: MessageExt, queue: MessageQueue) -> bool:
-        """Return whether the broker would redeliver `message` if it were sent back now.
+        """Return whether the broker would redeliver `message` if the consumer reported it as failed now.
 
         Returns False if the broker would drop it or make it a dead letter, or if the group's settings cannot be
         fetched.

@@ -1,4 +1,7 @@
-"""Interfaces through which a consumer takes messages in both pull and POP mode, and the sizing of POP requests."""
+"""The interfaces that supply a consumer with messages in pull and POP mode.
+
+Also contains `Demand`, which decides how many messages a POP request asks for.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +35,7 @@ class QueueState(Protocol):
     def is_withheld(self) -> bool: ...
     @property
     def is_lost(self) -> bool:
-        """Whether another consumer has probably taken over these messages."""
+        """Whether the broker has probably given this queue, or these popped messages, to another consumer."""
 
     @property
     def in_flight(self) -> int: ...
@@ -44,7 +47,7 @@ class QueueState(Protocol):
         """Return the next message to deliver, and count it as in flight."""
 
     def put_back(self, message: MessageExt) -> None:
-        """Requeue `message`, which `take` returned but which was not consumed, in offset order."""
+        """Undo `take`: put `message` back among the undelivered messages, which stay sorted by offset."""
 
     def is_passed(self, offset: int) -> bool:
         """Return whether a message after `offset` has been acknowledged.
@@ -113,10 +116,11 @@ class Demand:
         self.grows()
 
     def grows(self) -> None:
-        """Wake the idle tasks that send POP requests, because the consumer may now want more messages."""
+        """Signal that the consumer may need more messages. This wakes the tasks that are waiting to send a POP
+        request."""
         if self._idle:
             self._idle.unpark_all()
 
     async def wait(self) -> None:
-        """Wait until the consumer may want more messages. Cancel-safe."""
+        """Wait for the signal (`grows`) that the consumer may need another POP request. Cancel-safe."""
         await self._idle.park()

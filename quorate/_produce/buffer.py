@@ -188,8 +188,10 @@ class SendBuffer:
             self._start_worker(lane)
 
     def _start_worker(self, lane: _Lane) -> None:
-        """Start a task that sends the messages in the FIFO `lane`, if no such task is running or a full batch is
-        waiting."""
+        """Start a task that sends the messages in the FIFO `lane`.
+
+        If the lane already has such a task, another is started only when a full batch is waiting.
+        """
         if self._nursery is not None and (not lane.workers or lane.has_full_batch):
             lane.workers += 1
             lane.is_starting = True
@@ -246,7 +248,7 @@ class SendBuffer:
     async def _work(self, lane: _Lane) -> None:
         """Send the messages in the FIFO `lane` in batches, until none are left.
 
-        If several tasks serve the same FIFO, all but one exit once no full batch is waiting.
+        Returns earlier if less than a full batch is waiting and another task is serving the same lane.
         """
         while lane.waiting and (lane.workers == 1 or lane.is_starting or lane.has_full_batch):
             batch = lane.take()
@@ -300,10 +302,11 @@ class SendBuffer:
         return None
 
     def _expire_waiting(self, lane: _Lane, count: int, timeout: float) -> None:
-        """Fail about `count` of the oldest messages in the FIFO `lane` with a timeout error, without sending them.
+        """Fail the oldest messages in the FIFO `lane` without sending them, after `timeout` seconds without a
+        successful request.
 
-        Called when no request has succeeded for `timeout` seconds. Stops at the first message that has a longer
-        timeout.
+        Whole batches fail until at least `count` messages have failed. Stops early at a message whose own timeout is
+        longer than `timeout`.
         """
         late: list[BufferedMessage] = []
         while len(late) < count and lane.waiting and lane.waiting[0]._timeout <= timeout:
@@ -327,8 +330,8 @@ class SendBuffer:
     def _choose_again(self, lane: _Lane, parts: deque[list[BufferedMessage]], error: Exception) -> None:
         """Choose new queues for the messages in the FIFO `lane`, because their queue was removed from the topic.
 
-        `parts` are the batches that were already taken from `lane` for sending. A message in `parts` fails with `error`
-        instead if its sender named that queue explicitly.
+        `parts` are the batches that were already taken from `lane` for sending. Messages that were addressed explicitly
+        to the removed queue are not moved: those in `parts` fail with `error`, and the others stay in `lane`.
         """
         entries = [pending for part in parts for pending in part]
         parts.clear()
@@ -379,14 +382,17 @@ class SendBuffer:
                 del self._unseen[:dropped]
 
     async def flush(self) -> None:
-        """Implement `Client.flush`: wait for the buffered messages, and raise FlushFailed for unreported failures."""
+        """Implement `Client.flush`: wait until the buffered messages are stored or have failed.
+
+        Raises FlushFailed if a send failed and no caller has seen its error yet.
+        """
         await self._all_settled()
         error = self._failure()
         if error is not None:
             raise error
 
     async def _all_settled(self) -> None:
-        """Wait until every message that is buffered now has completed."""
+        """Wait until every message that is buffered now has been stored or has failed."""
         before = list(self._flush_groups)
         if self._flush_group.open:
             self._flush_group = _FlushGroup()  # do not wait for later messages
@@ -405,7 +411,10 @@ class SendBuffer:
 
     @asynccontextmanager
     async def flushed(self) -> AsyncIterator[None]:
-        """Flush the buffer when the block exits. Raises FlushFailed, unless the block raised its own error."""
+        """Return a context manager that flushes the buffer on exit.
+
+        If a send failed, exiting raises FlushFailed, unless the `async with` body raised its own error.
+        """
         try:
             yield
             self._close()
@@ -422,7 +431,7 @@ class SendBuffer:
             raise error
 
     def hurry(self) -> None:
-        """Limit the final flush to `LEAVE_S` seconds.
+        """Make the client wait at most `LEAVE_S` seconds for its buffered messages when it closes.
 
         The asyncio and blocking clients call this when the body of their `connect` block raises an exception.
         """
@@ -436,7 +445,8 @@ class SendBuffer:
             await self._all_settled()
 
     async def _leave_soon(self) -> None:
-        """Send the remaining messages for at most `LEAVE_S`, shielded from cancellation."""
+        """Close the buffer, and wait up to `LEAVE_S` seconds for its messages to be sent. Shielded from
+        cancellation."""
         self._close()
         with trio.CancelScope(shield=True), self._clock.move_on_after(LEAVE_S):
             await self._all_settled()

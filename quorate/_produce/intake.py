@@ -101,9 +101,9 @@ class Intake(Generic[B]):
             raise
 
     def on_completed(self, completed: Sequence[BufferedMessage], nbytes: int, count: int) -> None:
-        """Wake the callers that wait for the sends in `completed`, and free buffer capacity.
+        """Wake the callers that wait for the sends in `completed`.
 
-        `nbytes` and `count` are the total size and the number of the messages whose capacity is freed.
+        Also frees buffer capacity for `count` messages with a total size of `nbytes`.
         """
         for pending in completed:
             if pending._event is not None:
@@ -180,8 +180,8 @@ class ThreadIntake(Intake[R]):
     ) -> None:
         """Prepare to pass messages to `buffer` by calling `submit`.
 
-        `check_fork` must raise RuntimeError in a forked child process. No thread sends the messages there, so waiting
-        for a send would hang.
+        `check_fork` must raise RuntimeError in a forked child process. The child has no sending thread, so waiting for
+        a send would hang.
         """
         super().__init__(buffer, receipt_type, ThreadEvent, submit)
         self._lock = ThreadLock()
@@ -217,7 +217,10 @@ class ThreadIntake(Intake[R]):
         return self.result_of(pending, None)
 
     def result_of(self, pending: BlockingReceipt, timeout: float | None) -> SendReceipt:
-        """Block until the message completes and return its receipt. Raises TimeoutError after `timeout` seconds."""
+        """Block until the send succeeds or fails, and return its receipt or raise its error.
+
+        Raises TimeoutError after `timeout` seconds.
+        """
         if pending._outcome is not None:
             pending._watchers += 1
             return pending._get()

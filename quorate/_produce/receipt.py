@@ -128,7 +128,7 @@ class BufferedMessage:
         return isinstance(self._outcome, Stored)
 
     def _settle(self, index: int, outcome: Stored | Exception) -> None:
-        """Record the `outcome` of the send, free the message body, and end the user's `sending` hooks.
+        """Record the `outcome` of the send, report it to the user's hooks, and free the message body.
 
         `index` is the message's position in its batch.
         """
@@ -145,7 +145,7 @@ class BufferedMessage:
                 self._sending.end(outcome)
 
     def _own(self, error: Exception) -> Exception:
-        """Return a separate copy of `error`, the error that failed the whole batch, for this message to raise.
+        """Return this message's own copy of `error`, which failed its whole batch.
 
         Only SendRefused and SendFailed are copied. Any other error is returned unchanged.
         """

@@ -77,8 +77,8 @@ class Transactions:
         client.handlers[RequestCode.CHECK_TRANSACTION_STATE] = self._on_check_back
 
     def listen(self, group: str, listener: Listener) -> None:
-        """Register `listener` to report transaction outcomes when a broker asks this client about the producer
-        `group`."""
+        """Register `listener` for a producer group. Brokers ask the listener for the outcome of unresolved
+        transactions."""
         is_first = not self._listeners
         self._listeners[group] = listener
         self.producer.transaction_groups.add(group)
@@ -204,9 +204,9 @@ class TransactionProducer:
             await database.store_order(42)
         ```
 
-        If the program is killed or the block is cancelled, the broker asks the group's listener for the outcome. The
-        broker waits `max_duration` seconds first, so that it does not ask another group member about a block that is
-        still running.
+        If the program is killed or the block is cancelled, the broker asks a producer in the same group for the
+        outcome. The listener that was passed to `Client.transaction_producer` supplies it. The broker waits
+        `max_duration` seconds first, so that it does not ask about a block that is still running.
 
         Entering the block raises the same errors as `Client.send`. Exiting raises RequestRefused if a listener has
         meanwhile reported the opposite outcome.

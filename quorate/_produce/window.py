@@ -26,7 +26,7 @@ class Signal(Protocol):
 
 
 class Waiter:
-    """A send that waits for capacity."""
+    """A send that is waiting because too many messages or bytes are in flight."""
 
     __slots__ = ("admitted", "nbytes")
 
@@ -60,7 +60,7 @@ class InFlight:
         return True
 
     async def enter(self, nbytes: int) -> None:
-        """Reserve capacity, waiting for it if necessary. Cancel-safe."""
+        """Count a message of `nbytes` as in flight, first waiting until it fits within the limits. Cancel-safe."""
         if self.enter_now(nbytes):
             return
         waiter = self.add_waiter(nbytes)
@@ -73,7 +73,10 @@ class InFlight:
                 self.cancel_waiter(waiter)
 
     def add_waiter(self, nbytes: int) -> Waiter:
-        """Add a waiter to the queue. Its `admitted` event is set once capacity is reserved for it."""
+        """Queue a send of `nbytes` until it fits within the in-flight limits.
+
+        Returns a `Waiter`, whose `admitted` event is set once the send may proceed.
+        """
         waiter = Waiter(nbytes, self._event_type())
         self._waiting.append(waiter)
         return waiter

@@ -140,10 +140,7 @@ def level_of(delay: object) -> int:
 
 
 def invisible_time_of(given: object, *, pop: object) -> float | None:
-    """Validate the invisible time `given`, for which a popped message is hidden from other consumers.
-
-    Returns the time in seconds, or None if `pop` is False.
-    """
+    """Validate the `invisible_time` argument and return it in seconds, or None if `pop` is False."""
     if not pop:
         if given is not None:
             raise InvalidArgument("invisible_time is for messages that are popped: add pop=True")

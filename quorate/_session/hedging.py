@@ -96,7 +96,7 @@ class Tries:
 
     @property
     def is_open(self) -> bool:
-        """Whether any attempt is still waiting for its response."""
+        """Whether this request is still waiting for a response from any node that it was sent to."""
         return bool(self._open)
 
     @property
@@ -215,7 +215,8 @@ class Attempts:
         return Tries(self, topic, is_patient)
 
     def enter(self, tries: Tries) -> None:
-        """Register an in-flight request, so that a late response triggers polling for a new leader."""
+        """Start tracking an in-flight request. If its response is overdue, `watch` polls the name servers for a new
+        leader."""
         self._in_flight[tries] = None
         if not self._some.is_set():
             self._some.set()
@@ -283,7 +284,10 @@ class Attempts:
                 listener(tries.topic, broker_name)
 
     async def watch(self) -> None:
-        """Until cancelled, refresh the route of each topic that has a slow request, to detect a new leader early."""
+        """Refresh a topic's route whenever a response for that topic is overdue, to detect a new leader early.
+
+        Runs until cancelled.
+        """
         clock = self.clock
         patient_asked_at = 0.0
         while True:

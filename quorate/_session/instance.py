@@ -109,8 +109,7 @@ class ClientInstance:
         return self.next_unique_keys(1)[0]
 
     def next_unique_keys(self, count: int) -> list[str]:
-        """Return `count` new message ids (UNIQ_KEY). Each contains the local IP address of the client's first
-        connection."""
+        """Return `count` new message ids (UNIQ_KEY)."""
         keys = self._unique_keys
         if keys is None:
             address = self._salt[:4]
@@ -269,7 +268,7 @@ class OutageMonitor:
                 self._reached_at.setdefault(f"broker group {name}", self._clock.monotonic())
 
     async def watch(self) -> None:
-        """Check reachability every second until cancelled."""
+        """Check every second whether the broker groups and name servers are reachable. Runs until cancelled."""
         while True:
             await self._clock.sleep(CHECK_EVERY_S)
             for name, addresses in self._groups.items():
@@ -279,9 +278,9 @@ class OutageMonitor:
     def _check(self, target: str, addresses: Sequence[str], *, is_tried: bool) -> None:
         """Log when `target`, a broker group or the name servers, becomes unreachable or reachable again.
 
-        `addresses` are the nodes of `target`, and `is_tried` says whether the client is still trying to connect to
-        them. The warning is logged once connection attempts have kept failing for `WARN_AFTER_S` seconds. If the client
-        has stopped trying, the warning is logged that long after the first failure.
+        `addresses` are the nodes of `target`. The warning comes `WARN_AFTER_S` seconds after the first failed
+        connection attempt. If the client is still trying to connect (`is_tried`), the attempts must also have kept
+        failing throughout those seconds.
         """
         now = self._clock.monotonic()
         reached_at = self._reached_at.get(target)
