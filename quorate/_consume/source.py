@@ -35,7 +35,7 @@ class QueueState(Protocol):
     def is_withheld(self) -> bool: ...
     @property
     def is_lost(self) -> bool:
-        """Whether the broker has probably given this queue, or these popped messages, to another consumer."""
+        """Whether another consumer has probably taken over the queue. Always False in POP mode."""
 
     @property
     def in_flight(self) -> int: ...
