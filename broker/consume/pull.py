@@ -158,7 +158,7 @@ class PullService:
         """`host` names this broker in error messages."""
         self._state = state
         self._queues = state.queues
-        self._log = state.group
+        self._raft = state.group
         self._settings = settings
         self._groups = groups
         self._offsets = offsets
@@ -176,7 +176,8 @@ class PullService:
     ) -> None:
         """Serve a pull, and pass the result to `done`. This may modify `request`.
 
-        If the caller disconnects while the pull waits for messages, `done` is never called.
+        If the caller disconnects while the pull waits for messages, `done` is never called. It is not called
+        either if `zero_copy` writes the response itself.
         """
         pull = _Pull(caller, request, done, zero_copy)
         failure = self._validate(pull)
@@ -184,7 +185,7 @@ class PullService:
             done(failure)
             return
         self._offsets.pulled[request.group, request.topic, request.queue_id] = request.offset
-        if request.commit_offset >= 0 and self._log.is_ready_leader:
+        if request.commit_offset >= 0 and self._raft.is_ready_leader:
             self._offsets.update(request.group, request.topic, request.queue_id, request.commit_offset)
         self._attempt(pull)
 
@@ -197,7 +198,7 @@ class PullService:
         """
         request, settings = pull.request, self._settings
         pull.sql92 = None
-        if not self._log.is_serving:
+        if not self._raft.is_serving:
             return LOG_UNAVAILABLE
         if not settings.broker_permission & PERM_READ:
             return _forbidden(Scope.BROKER, f"the broker[{self._host}] pulling message is forbidden")
@@ -268,13 +269,13 @@ class PullService:
         request, offsets = pull.request, self._offsets
         group, topic, queue_id, offset = request.group, request.topic, request.queue_id, request.offset
         low, high = pull.low, pull.high = self._queues.offsets_of(topic, queue_id)
-        if offsets.resets and self._log.is_ready_leader:
+        if offsets.resets and self._raft.is_ready_leader:
             reset = offsets.resets.take(group, topic, queue_id)
             if reset is not None:
                 pull.done(self._empty(pull, PullStatus.MOVED, "OFFSET_RESET", reset))
                 return
         if offset > low and offsets.recreated and offsets.recreated.is_lost(group, topic, queue_id, pull.caller):
-            if self._log.is_ready_leader:
+            if self._raft.is_ready_leader:
                 offsets.recreated.move(group, topic, queue_id, pull.caller, low)
                 pull.done(self._empty(pull, PullStatus.MOVED, "OFFSET_OF_DELETED_TOPIC", low))
             else:
@@ -288,7 +289,7 @@ class PullService:
                     self._read_filtered(pull, pull.sql92)
             except UnitsLost as error:
                 pull.done(Failure(ErrorCode.UNAVAILABLE, str(error)))
-        elif offset == high or (offset > high and not self._log.is_ready_leader):
+        elif offset == high or (offset > high and not self._raft.is_ready_leader):
             # A follower may lag behind the commits, so it never moves a consumer back.
             self._wait(pull, "OFFSET_OVERFLOW_ONE" if high else "NO_MESSAGE_IN_QUEUE")
         elif high == 0:
@@ -346,7 +347,7 @@ class PullService:
         bytes_max = settings.pull_max_bytes
         position = int.from_bytes(units[:8])
         # Only the end of the log is certainly in memory. Waiting for the disk here would block the event loop.
-        is_hot = self._log.is_hot(position)
+        is_hot = self._raft.is_hot(position)
         if not is_hot and self._is_far_behind(position):
             messages_max, bytes_max = min(wanted, COLD_MESSAGES_MAX), COLD_BYTES_MAX
         mapped = None
@@ -403,10 +404,10 @@ class PullService:
         `nbytes` is their total size. `is_hot` means that they are recent enough to be in the page cache.
         """
         if not is_hot:
-            return _gather(self._log.read_cached, ranges, nbytes, 4 * nbytes + RANGE_WORTH_ITS_OWN_WRITE)
+            return _gather(self._raft.read_cached, ranges, nbytes, 4 * nbytes + RANGE_WORTH_ITS_OWN_WRITE)
         if len(ranges) == 1 or nbytes >= RANGE_WORTH_ITS_OWN_WRITE * len(ranges):
-            return _gather(self._log.read, ranges, nbytes, 0)
-        data = self._log.read_parts(ranges, nbytes)
+            return _gather(self._raft.read, ranges, nbytes, 0)
+        data = self._raft.read_parts(ranges, nbytes)
         return None if data is None else [data]
 
     def _is_far_behind(self, position: int) -> bool:
@@ -414,14 +415,14 @@ class PullService:
 
         As in RocketMQ, this is assumed once the rest of the log is larger than 40 % of the host's memory.
         """
-        return self._log.end_position - position > self._memory_reach
+        return self._raft.end_position - position > self._memory_reach
 
     # ------------------------------------------------------------------------------------------------ SQL92 filters
 
     def _read_filtered(self, pull: _Pull, sql92: Filter) -> None:
         messages_max = min(max(1, pull.request.messages_max), self._settings.pull_max_messages)
         scan = self._start_scan(pull.request, sql92, messages_max, self._settings.pull_max_bytes)
-        if scan.run(self._log.read_cached) or scan.found:
+        if scan.run(self._raft.read_cached) or scan.found:
             pull.done(self._scanned(pull, scan))
         else:
             self._read_later(pull, partial(self._scan_cold, pull, scan))
@@ -447,7 +448,7 @@ class PullService:
             return True
         try:
             scan = self._start_scan(request, sql92, 1, 0)
-            is_complete = scan.run(self._log.read_cached)
+            is_complete = scan.run(self._raft.read_cached)
         except UNEXPECTED:
             return True  # `_resume` meets the same error and reports it
         request.offset = parked.offset = scan.next_offset - len(scan.found)
@@ -475,12 +476,12 @@ class PullService:
     async def _read_cold(
         self, pull: _Pull, ranges: Ranges, next_offset: int, count: int, nbytes: int
     ) -> PullResult | Failure:
-        data = await self._log.read_cold_parts(ranges)
+        data = await self._raft.read_cold_parts(ranges)
         return self._unreadable(pull) if data is None else self._found(pull, next_offset, count, nbytes, [data])
 
     async def _scan_cold(self, pull: _Pull, scan: PropertyScan) -> PullResult | Failure:
         while (part := scan.next_range()) is not None:
-            data = await self._log.read_cold(*part)
+            data = await self._raft.read_cold(*part)
             if data is None:
                 if scan.found:
                     break
@@ -527,7 +528,7 @@ class PullService:
         If retention has removed the messages, the consumer is told to skip them. Otherwise the result is a failure.
         """
         request = pull.request
-        low = self._queues.min_offset(request.topic, request.queue_id) if self._log.is_serving else 0
+        low = self._queues.min_offset(request.topic, request.queue_id) if self._raft.is_serving else 0
         if low <= request.offset:
             return LOG_UNAVAILABLE
         pull.low, pull.high = low, max(low, pull.high)

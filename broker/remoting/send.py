@@ -64,7 +64,7 @@ _pack_unit = UNIT.pack
 _pack_length = struct.Struct(">H").pack
 _crc32 = zlib.crc32
 _connection_of = itemgetter(0)
-_ORDINARY_SYS_FLAGS: Final = ~0x703
+_SLOW_PATH_SYS_FLAGS: Final = ~0x703
 """The sysFlag bits that need the slow path: all except those for compression and multiple tags."""
 
 NativeSends = Callable[[list[Frame], int, Client], int]
@@ -233,7 +233,7 @@ class SendProcessor:
         if (
             not 0 <= queue_id < topic.limit
             or not 0 < body_bytes <= self._max_body
-            or sys_flag & _ORDINARY_SYS_FLAGS
+            or sys_flag & _SLOW_PATH_SYS_FLAGS
             or len(born_host) != 8
         ):
             self._service.process(self._begin(header, body, conn))

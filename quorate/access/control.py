@@ -73,7 +73,7 @@ class AccessControl:
         return self.local.users.get(name) or (None if self.table is None else self.table.users.get(name))
 
     def is_active(self, user: User) -> bool:
-        """Return whether the user is neither disabled nor blocked."""
+        """Return whether the user is enabled, and is not on the block list in the admin file of this node."""
         return user.is_enabled and user.name not in self.local.blocked
 
     def is_super(self, principal: Principal) -> bool:

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable
+from pathlib import Path
 from typing import TYPE_CHECKING
 
+import pytest
 import trio
 
+from quorate.runtime import write_marker
 from quorate.runtime.env import Env
 from quorate.runtime.real import real_env
 
@@ -17,6 +20,10 @@ if TYPE_CHECKING:
 HANG_S = 60.0
 """How long a test on real time waits for something that must happen. This detects a hang; it does not measure speed."""
 VIRTUAL_LIMIT_S = 5.0
+
+needs_shared_memory = pytest.mark.skipif(
+    not Path(write_marker.MEMORY_FOLDER).is_dir(), reason=f"write markers need {write_marker.MEMORY_FOLDER}"
+)
 
 virtual_machine: VirtualMachine | None = None
 """Set by tests/unit/conftest.py while a unit test runs."""

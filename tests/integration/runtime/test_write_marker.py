@@ -11,8 +11,9 @@ import pytest
 
 from quorate.runtime import write_marker
 from quorate.runtime.write_marker import RECORD_BYTES_MAX, MemoryWriteMarker
+from tests.support.env import needs_shared_memory
 
-pytestmark = pytest.mark.skipif(not Path(write_marker.MEMORY_FOLDER).is_dir(), reason="the system has no such folder")
+pytestmark = needs_shared_memory
 
 
 def files_of(folder: Path) -> list[Path]:

@@ -275,11 +275,11 @@ async def test_4_6_a_damaged_log_is_repaired_before_it_is_served(
 
     life, identity = a_life(tmp_path)
     monkeypatch.setattr("dledger.lifecycle.LogStore.open", opened)
-    monkeypatch.setattr(life, "_repair", noting("mended"))
+    monkeypatch.setattr(life, "_repair", noting("repaired"))
     monkeypatch.setattr(life, "_serve", noting("served"))
     for _ in range(2):
         await life._run_once(cast(Any, SimpleNamespace(saved=Meta())), identity, trio.TASK_STATUS_IGNORED)
-    assert done == ["mended", "closed", "served", "closed"]
+    assert done == ["repaired", "closed", "served", "closed"]
 
 
 def identified(folder: Path, config: GroupConfig) -> Format:

@@ -11,10 +11,9 @@ from quorate.runtime.files import RealFile
 from tests.support.dledger.damage import lose_unsynced
 from tests.support.dledger.toy import Node, ToyCluster
 from tests.support.dledger.toy import toy_cluster as cluster
+from tests.support.env import needs_shared_memory
 
-pytestmark = pytest.mark.skipif(
-    not Path(write_marker.MEMORY_FOLDER).is_dir(), reason="the system has no shared memory folder"
-)
+pytestmark = needs_shared_memory
 
 
 def forget_record(folder: Path) -> None:
