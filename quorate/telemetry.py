@@ -74,7 +74,7 @@ class OpenTelemetryHooks(Hooks):
     def __init__(
         self, *, tracer_provider: TracerProvider | None = None, meter_provider: MeterProvider | None = None
     ) -> None:
-        """Each provider defaults to the global one."""
+        """Create the hooks. `tracer_provider` and `meter_provider` default to OpenTelemetry's global providers."""
         self._tracer = trace.get_tracer("quorate", tracer_provider=tracer_provider, schema_url=SCHEMA_URL)
         meter = metrics.get_meter("quorate", meter_provider=meter_provider, schema_url=SCHEMA_URL)
         self._send_seconds = meter.create_histogram(
@@ -214,16 +214,14 @@ def _described(messages: Sequence[Message]) -> Attributes:
 
 
 def _created_in(message: Message) -> SpanContext:
-    """Return the span context that the producer put into the message's properties, or an invalid context if there is
-    none."""
+    """Return the producer's span context from the message's properties, or INVALID_SPAN_CONTEXT if there is none."""
     if message.properties.keys().isdisjoint(propagate.get_global_textmap().fields):
         return trace.INVALID_SPAN_CONTEXT
     return trace.get_current_span(propagate.extract(message.properties, Context())).get_span_context()
 
 
 def _add_context(message: Message, inside: Context) -> None:
-    """Add the trace context `inside` to the message's properties, unless the properties would exceed their size
-    limit."""
+    """Add a trace context to the message's properties, unless that would make them too large."""
     added: dict[str, str] = {}
     propagate.inject(added, inside)
     together = message.properties | added

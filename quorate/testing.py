@@ -25,7 +25,7 @@ import pytest
 
 
 class Cluster(NamedTuple):
-    """The value of the `quorate_cluster` fixture."""
+    """The addresses and data directory of the local test cluster that the `quorate_cluster` fixture provides."""
 
     namesrv: str
     """The name server addresses to pass to `connect`."""

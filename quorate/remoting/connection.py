@@ -269,9 +269,9 @@ class Connection:
         self._track_backlog(made_progress=taken > 0)
 
     def _flush_stored(self) -> bool:
-        """Send buffered output that includes ranges of the commit log, reading those ranges from the page cache.
+        """Flush a send buffer in which some items are references to data in the commit log.
 
-        Return False if the next range is not cached and must be read from the disk.
+        That data is read from the page cache only. Returns False if the next item must be read from the disk instead.
         """
         made_progress = False
         is_read = True
@@ -338,7 +338,8 @@ class Connection:
             self._drained = trio.Event()
 
     async def _send_stored(self) -> None:
-        """Wait until the socket is writable, then read the next part of a response from the log and send it."""
+        """Wait until the socket is writable, then send more of a response whose data must be read from the commit
+        log."""
         await self._stream.wait_writable()
         if self._slices is not None and self._slices.spent > HARD_LIMIT_S:
             await self._slices.wait()
@@ -414,9 +415,10 @@ class Connection:
             self._stream.watched_by.known[self._stream.descriptor] = self, known
 
     def pause(self, seconds: float) -> None:
-        """Apply backpressure: have the server wait `seconds` before it retries this connection's postponed requests.
+        """Apply backpressure: delay the retry of this connection's postponed requests by `seconds`.
 
-        The server reads no new requests from the connection while any are postponed.
+        A request is postponed when `FrameHandler.on_frames` returns it unhandled. Until all such requests are handled,
+        the server reads no new ones from the connection.
         """
         self.paused_until = self._clock.monotonic() + seconds
 

@@ -106,7 +106,8 @@ _UNREADABLE: Final = (msgspec.DecodeError, RecursionError, UnicodeDecodeError)
 def decode_send(frame: Frame) -> SendHeader:
     """Decode the header of a send request, with either long or one-letter field names.
 
-    Raises HeaderError if a required field is missing or invalid, and RemoteProtocolError if the header is malformed.
+    Raises RemoteProtocolError if the header cannot be parsed at all. Raises HeaderError if a required field is missing
+    or has an invalid value.
     """
     header = frame[1]
     if frame[0] == SERIALIZE_JSON:
@@ -186,7 +187,7 @@ def _header_of(command: Command, kind: type[_Header]) -> _Header:
 def _header_by_field(ext: dict[str, str], kind: type[_Header]) -> _Header:
     """Convert the header fields `ext` to a struct of type `kind`, one field at a time.
 
-    This slow path accepts everything that Java accepts. Raises HeaderError with the name of the invalid field.
+    This slow path is as lenient as RocketMQ's Java broker. Raises HeaderError with the name of the invalid field.
     """
     values: dict[str, Any] = {
         name: _require(ext, wire_name, **how) if is_required else _optional(ext, wire_name, default=default, **how)

@@ -45,7 +45,7 @@ def describe_protocol(first_bytes: bytes) -> str:
 class FrameReader:
     """Incremental frame parser for one connection.
 
-    A frame's length is validated as soon as it arrives, so an oversized frame is never buffered.
+    The length prefix is validated before the rest of a frame is buffered, so an oversized frame is rejected early.
     """
 
     __slots__ = ("_cut_frames", "_limit", "_needed", "_pending", "_ready", "_seen_frame")
@@ -72,7 +72,7 @@ class FrameReader:
         self._ready += self.parse(data)
 
     def take(self) -> list[Frame]:
-        """Return and clear the frames that `feed` has completed, in order."""
+        """Return the frames that `feed` has parsed since the last `take`, in order."""
         ready = self._ready
         self._ready = []
         return ready
@@ -101,7 +101,7 @@ class FrameReader:
         return self._parse_after(frames, rest)
 
     def _parse_after(self, frames: list[Frame], data: Buffer) -> list[Frame]:
-        """Return `frames` followed by the complete frames in `data`. An incomplete last frame is buffered."""
+        """Parse `data`, and return a list of `frames` plus the newly parsed frames. An incomplete frame is buffered."""
         limit = self._limit
         position = 0
         if self._cut_frames is not None:

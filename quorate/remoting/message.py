@@ -254,7 +254,10 @@ class UniqKeyGenerator:
     __slots__ = ("_counter", "_head", "_last_ms", "_month_start_ms", "_next_month_ms", "_wrapped_ms")
 
     def __init__(self, address: bytes, pid: int, salt: bytes) -> None:
-        """Create a generator. `address` must have 4 or 16 bytes, and `salt` 4 bytes."""
+        """Create a generator of message ids, each of which starts with `address`, `pid` and `salt`.
+
+        `address` is a packed IP address (4 or 16 bytes). `salt` is 4 bytes that distinguish clients in one process.
+        """
         if len(address) not in (4, 16) or len(salt) != 4:
             raise ValueError("address has 4 or 16 bytes, salt has 4")
         self._head = (address + (pid & 0xFFFF).to_bytes(2) + salt).hex().upper()

@@ -47,10 +47,10 @@ class Stored(Protocol):
         """Return the number of bytes left to send."""
 
     def read_now(self, nbytes: int) -> Buffer | None:
-        """Return up to `nbytes` of the unsent bytes, and at least one. Return None if the read would block."""
+        """Return the next 1 to `nbytes` unsent bytes, or None if reading them would block."""
 
     async def read(self, nbytes: int) -> Buffer | None:
-        """Return up to `nbytes` of the unsent bytes, and at least one. May wait for the disk.
+        """Return the next 1 to `nbytes` unsent bytes, waiting for the disk if necessary.
 
         Returns None if the commit log no longer holds these bytes.
         """
@@ -65,8 +65,8 @@ Outbox = list[Buffer | Stored]
 def first_parts(outbox: Outbox, most: int) -> tuple[list[Buffer], int]:
     """Return (buffers, total size) for the next socket write: up to `most` bytes from the start of `outbox`.
 
-    The buffers include at most one range of the commit log (a `Stored` object), as their last item. A range that is not
-    in the page cache is left out, so the list may be empty.
+    The list ends at the first item that must be read from the commit log. That item's data is included only if it is in
+    the page cache, so the list may be empty.
     """
     parts: list[Buffer] = []
     size = 0
@@ -103,7 +103,7 @@ def without_sent(outbox: Sequence[Buffer | Stored], taken: int) -> Outbox:
 
 
 def read_all(outbox: Outbox) -> Outbox:
-    """Return the send buffer `outbox` with its references to the commit log replaced by the data itself.
+    """Return a copy of the send buffer `outbox` in which each reference to commit log data is replaced by that data.
 
     Data that is not in the page cache stays a reference, because reading it would block.
     """
@@ -121,7 +121,7 @@ def read_all(outbox: Outbox) -> Outbox:
 
 
 def stored_bytes(outbox: Outbox) -> int:
-    """Return how many bytes of the send buffer `outbox` are still in the commit log rather than in memory."""
+    """Return the total size of the items in the send buffer `outbox` that have yet to be read from the commit log."""
     return sum(len(part) for part in outbox if not isinstance(part, bytes | bytearray | memoryview))
 
 
@@ -150,7 +150,8 @@ class Backlog:
 
     @property
     def share(self) -> int:
-        """How many unsent bytes one client may have now before the server stops reading its requests."""
+        """The current limit on unsent response bytes per client. Above it, the server stops reading that client's
+        requests."""
         return max(0, self._bytes_max - self.nbytes) // SHARES
 
     @property

@@ -224,8 +224,8 @@ class Client:
         `event` is set when the response arrives or the connection closes. The caller must call `drop` on the handle
         when it stops waiting.
 
-        If there is no open connection, this connects first, within `timeout` seconds. Only then does it yield to other
-        tasks. Raises ConnectFailed or ConnectionLost, in which case nothing was sent. Cancel-safe.
+        If a connection is already open, this returns without letting other tasks run. Otherwise it first connects,
+        within `timeout` seconds. Raises ConnectFailed or ConnectionLost, in which case nothing was sent. Cancel-safe.
         """
         slot = self._slots.get(address)
         connection = slot.connection if slot is not None else None

@@ -40,10 +40,10 @@ def kind_of(topic: str) -> str:
 
 
 def stored_topic(group: str, topic: str, kind: str) -> str:
-    """Return the name of the topic that stores a popped message: either `topic` or a POP retry topic.
+    """Return the name of the topic that stores a popped message: either `topic` or its POP retry topic.
 
-    `kind` comes from the receipt handle. NORMAL selects `topic`, and RETRY or RETRY_V2 selects the retry topic. Any
-    other value raises HeaderError.
+    `kind`, a field of the message's receipt handle, says which: NORMAL means `topic`, and RETRY and RETRY_V2 are the
+    two naming schemes for retry topics. Any other value raises HeaderError.
     """
     if kind == NORMAL:
         return topic

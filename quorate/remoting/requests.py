@@ -111,7 +111,7 @@ class Requests:
     def must_wait(self) -> bool:
         """Whether the server must await `catch_up` before it reads from this connection again.
 
-        True if the handler has postponed requests, the input is malformed, or too many responses are unsent.
+        True if postponed requests await a retry, if the input is malformed, or if too many responses are unsent.
         """
         connection = self.connection
         return bool(self._rest or self._error or (connection.outbox_bytes and connection.is_behind))

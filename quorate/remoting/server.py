@@ -162,7 +162,7 @@ class _Server:
     async def close_idle(self) -> None:
         """Periodically close the connections that are idle, or whose peer has stopped reading.
 
-        This yields after each close, so that closing many connections does not block the event loop.
+        Other tasks get to run after each close, so that closing many connections does not block the event loop.
         """
         idle_s = self._limits.idle_s
         while True:

@@ -75,7 +75,7 @@ class SharedReader:
                 await trio.lowlevel.checkpoint()  # otherwise clients could get two time slices in one pass
 
     def _read(self, nursery: trio.Nursery) -> bool:
-        """Serve the readable connections. Return False if some must wait, because other tasks need to run first."""
+        """Serve the readable connections. Return False if this stopped early to let other tasks run."""
         self._slices.reset()
         self._ready = self._ready or self._poll()
         while self._ready or self._blocked:
@@ -114,7 +114,7 @@ class SharedReader:
     def _serve(self, ready: list[tuple[TcpStream, Requests]]) -> None:
         """Read once from each connection in `ready`, handle its requests, and remove it from the list.
 
-        Stops early once the server has spent too long on clients without letting other tasks run.
+        Stops early if the time budget for client requests runs out, so that other tasks are not starved.
         """
         slices, monotonic = self._slices, self._clock.monotonic
         is_taken = False

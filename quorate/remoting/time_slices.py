@@ -37,17 +37,16 @@ class TimeSlices:
         self._has_waiters = trio.Event()
 
     def begin(self, now: float) -> None:
-        """Note that the server starts handling a client's requests. `now` is the monotonic time.
+        """Call this before handling a client's requests. `now` is the monotonic time.
 
-        A new time slice begins if, since the last one began, the event loop has been idle or run other tasks for long
-        enough.
+        It renews the time budget for client requests if the event loop has spent enough time idle or on other tasks.
         """
         if now - self._since - self.spent > RESET_AFTER_S:
             self._since, self.spent = now, 0.0
 
     @property
     def has_budget(self) -> bool:
-        """Whether a pull request may be served now: the time slice is not used up, and no other client is waiting."""
+        """Whether a pull request may be served now: the time budget for clients is not used up, and none is waiting."""
         return self.spent < SOFT_LIMIT_S and not self._waiting
 
     async def wait(self) -> None:

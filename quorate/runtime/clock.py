@@ -36,7 +36,8 @@ class RealClock:
     def __init__(self, monotonic: Callable[[], float] = trio.current_time) -> None:
         """Create a clock. `monotonic` is a function that returns trio's current time.
 
-        If trio runs with the `PlainTime` clock, pass the faster `PlainTime.current_time`.
+        If trio was started with this module's `PlainTime` as its clock, pass `PlainTime.current_time`, which is faster
+        than the default.
         """
         # Bound once, so that hot paths call it without another Python frame in between.
         self.monotonic = monotonic

@@ -83,8 +83,8 @@ class File(Protocol):
     def pread_parts(self, parts: Sequence[tuple[int, int]], base: int, nbytes: int) -> bytes:
         """Read many small ranges of the file with few system calls, and return them concatenated.
 
-        `parts` lists the ranges as (log position, size), and `base` is the position at which this file starts. `nbytes`
-        is the sum of the sizes.
+        Each range in `parts` is (position, size), and starts at file offset `position - base`. `nbytes` is the sum of
+        the sizes.
         """
 
     def pwrite(self, data: Buffer, offset: int) -> None:
@@ -174,19 +174,19 @@ class Files(Protocol):
 
 
 class WriteMarker(Protocol):
-    """A small record of how far a node has written to its data directory, stored outside that directory.
+    """A small record of a node's latest write position, stored outside the node's data directory.
 
     By comparing the record with the directory, a restarted node can detect that writes were lost. The record survives a
-    process restart and the replacement of the directory's volume, but not a reboot.
+    process restart, even if the data disk was replaced, but it does not survive a reboot.
     """
 
     def read(self) -> bytes:
         """Return the bytes last passed to `write`, padded with zeros, or b"" if they are unavailable."""
 
     def write(self, record: bytes) -> None:
-        """Store `record`, at most 64 bytes, as the marker's new content. No sync is needed.
+        """Store `record`, at most 64 bytes that describe the node's latest write position. No sync is needed.
 
-        If the process is killed during the call, `record` may be only partly written.
+        If the process is killed during the call, `record` may be only partly stored.
         """
 
     def close(self) -> None: ...

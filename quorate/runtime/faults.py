@@ -253,7 +253,7 @@ class _Directory:
         return self._faults
 
     def before_write(self, path: str) -> None:
-        """Apply the write faults: stall, delay, or raise OSError."""
+        """Stall or delay a write to `path`, or fail it with OSError, as the fault plan demands."""
         faults = self.faults
         if faults.stall_writes:
             self._trigger("stall_writes")
@@ -292,7 +292,7 @@ class _Directory:
         return offset
 
     def is_unreadable(self, file: RealFile, offset: int, nbytes: int) -> bool:
-        """Return whether a read of this range overlaps an injected unreadable range."""
+        """Return whether an injected read error affects any byte in this range of `file`."""
         if not self._unreadable:
             return False
         ranges = self._unreadable.get(file.identity(), ())
@@ -336,11 +336,10 @@ class _Directory:
         return min(self._free if self._free is not None else free, faults.total_bytes), faults.total_bytes
 
     def page_written_back(self, start: int, end: int) -> tuple[int, int] | None:
-        """Simulate background writeback: choose a part of the written range `start` to `end` to reach the disk
-        unsynced.
+        """Simulate the kernel's background writeback, which can save written data before it is synced.
 
-        Returns the (start, end) of that part, which lies within one random page, or None for no writeback. The fault
-        plan sets the probability.
+        Picks a random page of the written range `start` to `end`, and returns the (start, end) of the written bytes in
+        that page. Returns None if no writeback occurs. The fault plan sets the probability.
         """
         probability = self._faults.early_write_back
         if not probability or self._chance.random() >= probability:
@@ -418,7 +417,7 @@ class _Inode:
     def written(self, start: int, end: int) -> None:
         """Mark a byte range as written but not synced.
 
-        With the `early_write_back` fault, one page of the range may be copied to disk immediately.
+        If the fault plan simulates background writeback, one page of the range may be copied to disk immediately.
         """
         with self._lock:
             if self._dirty and self._dirty[-1][0] <= start <= self._dirty[-1][1]:
@@ -436,7 +435,7 @@ class _Inode:
             os.ftruncate(self.memory, nbytes)
 
     def write_back(self) -> None:
-        """Copy all dirty ranges to the real file and sync it. Concurrent writes may or may not be included."""
+        """Copy all unsynced data from memory to disk, and sync it. Concurrent writes may or may not be included."""
         with self._write_back_lock:
             with self._lock:
                 dirty, self._dirty = self._dirty, []
@@ -556,7 +555,10 @@ class FaultyFile(RealFile):
             self._inode.truncate(nbytes)
 
     def identity(self) -> FileIdentity:
-        """Return the (device, inode number, generation) of the file on disk, even if I/O goes to an in-memory copy."""
+        """Return the (device, inode number, generation) of the file on disk.
+
+        The `lose_unsynced` fault redirects I/O to an in-memory copy of the file, but does not change this result.
+        """
         return super().identity() if self._inode is None else self._inode.identity
 
     def is_at(self, path: str) -> bool:
@@ -719,7 +721,8 @@ class FaultyFiles(RealFiles):
             _drop_if_settled(folder, before)
 
     def remove_tree(self, path: str) -> None:
-        """Remove a directory tree. The removal reaches the disk immediately."""
+        """Remove a directory tree from the disk immediately, even if the fault plan defers other changes until a
+        sync."""
         folder = self._lossy(path)
         super().remove_tree(path)
         if folder is not None:
@@ -757,7 +760,7 @@ class FaultyFiles(RealFiles):
         super().sync_dir(path)
 
     def _settle(self, folder: _Directory, path: str) -> None:
-        """Perform on the real disk the creation, rename or removal of `path` that so far exists only in memory."""
+        """Apply the unsynced creation, rename or removal of `path` to the real disk."""
         folder.pending.discard(path)
         inode = folder.names[path]
         if inode is None:
@@ -783,7 +786,10 @@ class FaultyFiles(RealFiles):
         return folder.space(*super().free_space(folder.path))
 
     def lock(self, path: str) -> AbstractContextManager[None]:
-        """Lock a data directory and discard an earlier process's unsynced files. No faults apply to the lock file."""
+        """Lock a data directory. No faults are injected into the lock file.
+
+        To simulate a power failure, this also deletes the files that an earlier process created but never synced.
+        """
         held = super().lock(path)
         folder = self._folder(path)
         if folder is not None:

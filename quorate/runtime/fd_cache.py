@@ -211,7 +211,7 @@ class SharingFile:
             self._file().advise(kind, offset, nbytes)
 
     def lock_pages(self) -> bool:
-        """Return False, because locking pages requires a file that stays open."""
+        """Return False. This file cannot be locked in memory, because its descriptor may be closed at any time."""
         return False
 
     def unlock_pages(self) -> None:
@@ -261,7 +261,8 @@ class SharingFiles:
         return self.share(path, self._open.open(lambda: self._files.open(path, create=create)))
 
     def share(self, path: str, file: File) -> File:
-        """Take ownership of a file that is already open at `path`, and move its descriptor into the cache."""
+        """Take ownership of `file`, which is open at `path`. Return a wrapper that counts towards the descriptor
+        limit."""
         return SharingFile(self._files, self._open, path, file)
 
     def close(self) -> None:

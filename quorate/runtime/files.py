@@ -102,7 +102,7 @@ def data_extents(descriptor: int, offset: int = 0) -> list[tuple[int, int]]:
 def join_parts(file: File, parts: Sequence[tuple[int, int]], base: int) -> bytes:
     """Read several ranges of `file`, with one `pread` each, and return them concatenated.
 
-    `parts` lists the ranges as (log position, size), and `base` is the position at which the file starts.
+    Each range in `parts` is (position, size), and starts at file offset `position - base`.
     """
     return b"".join([file.pread(size, offset - base) for offset, size in parts])
 
@@ -225,8 +225,8 @@ class RealFile:
     def pread_parts(self, parts: Sequence[tuple[int, int]], base: int, nbytes: int) -> bytes:
         """Read several ranges of the file, and return them concatenated.
 
-        `parts` lists the ranges as (log position, size), and `base` is the position at which this file starts. `nbytes`
-        is the sum of the sizes. This may memory-map the file, so the file's length must not change afterwards.
+        Each range in `parts` is (position, size), and starts at file offset `position - base`. `nbytes` is the sum of
+        the sizes. This may memory-map the file, so the file's length must not change afterwards.
         """
         if len(parts) > _PARTS_WORTH_A_MAP:
             view = self.view()
@@ -336,9 +336,9 @@ class RealFile:
                 raise
 
     def lock_pages(self) -> bool:
-        """Map the file and mlock the mapping. Return False if RLIMIT_MEMLOCK or the platform does not allow it.
+        """Lock the file's pages in memory (mlock). Return False if RLIMIT_MEMLOCK or the platform does not allow it.
 
-        The mapping is never read, so a truncated or unreadable file cannot kill the process with SIGBUS.
+        This maps the file but never reads the mapping, so a truncated or unreadable file cannot cause a SIGBUS.
         """
         if self._locked is not None:
             return True
@@ -366,7 +366,7 @@ class RealFile:
         return True
 
     def unlock_pages(self) -> None:
-        """Undo `lock_pages` by removing the mapping, if there is one."""
+        """Undo `lock_pages`, if it was called, so that the kernel may evict the file's pages again."""
         locked, self._locked = self._locked, None
         if locked is not None:
             ctypes.CDLL(None).munmap(ctypes.c_void_p(locked[0]), ctypes.c_size_t(locked[1]))
@@ -422,7 +422,10 @@ class RealFiles:
         os.replace(old, new)  # noqa: PTH105
 
     def unlink(self, path: str) -> None:
-        """Delete a file. A large file is truncated first, so this may block, and open readers see the file shrink."""
+        """Delete a file. This may block.
+
+        A large file is first truncated in steps, to avoid one long system call. Open readers see the file shrink.
+        """
         _truncate_in_steps(path)
         os.unlink(path)  # noqa: PTH108
 
@@ -473,8 +476,9 @@ class RealFiles:
 def _truncate_in_steps(path: str) -> None:
     """Truncate a large file in steps before it is unlinked.
 
-    Otherwise the last `close` frees all blocks at once, which can take 100 ms or more. A process that is killed during
-    that `close` cannot exit until the call returns. Its connections stay open meanwhile, which delays failover.
+    Otherwise the kernel frees all blocks at once when the file's last descriptor is closed, which can take 100 ms or
+    more. A process that is killed during that call cannot exit until it returns. The process's connections stay open
+    meanwhile, which delays failover.
     """
     try:
         found = os.lstat(path)

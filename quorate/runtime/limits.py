@@ -95,11 +95,11 @@ _IN_MEMORY: Final = frozenset({"tmpfs", "ramfs"})
 
 
 def keep_freed_memory() -> bool:
-    """Configure malloc to reuse freed memory instead of returning it to the kernel. Return False if unsupported.
+    """Configure malloc to keep freed memory for reuse. Return False if unsupported.
 
-    By default glibc maps fresh pages for every block of 128 KiB or more, and shrinks the heap eagerly. The kernel would
-    then have to zero new pages several times for each log entry. After a load spike, call `return_freed_memory` to
-    release the unused memory.
+    By default glibc maps fresh pages for every block of 128 KiB or more, and shrinks the heap eagerly. That makes the
+    kernel zero new pages several times for each log entry. After a load spike, call `return_freed_memory` to release
+    the unused memory.
     """
     try:
         mallopt = ctypes.CDLL(None).mallopt
@@ -109,7 +109,7 @@ def keep_freed_memory() -> bool:
 
 
 def return_freed_memory() -> bool:
-    """Return all unused heap pages to the kernel, which takes a few milliseconds. Return False if unsupported."""
+    """Release all unused heap pages to the kernel, which takes a few milliseconds. Return False if unsupported."""
     try:
         malloc_trim = ctypes.CDLL(None).malloc_trim
     except (OSError, AttributeError):  # not glibc
@@ -119,7 +119,7 @@ def return_freed_memory() -> bool:
 
 
 def raise_gc_threshold() -> None:
-    """Run Python's cyclic garbage collector after 20,000 new objects instead of 700.
+    """Raise the threshold of Python's cyclic garbage collector from 700 to 20,000 new objects.
 
     A broker creates a few short-lived objects per message. With this threshold most are freed before a collection.
     """

@@ -1,10 +1,10 @@
 """Polls all of a node's busy sockets from one task, to avoid a trio event loop iteration per read.
 
-Socket reads must be cheap, because each replicated message takes three: the leader reads the client's request, a
+Socket reads must be cheap, because replicating a message takes three reads: the leader reads the client's request, a
 follower reads the append, and the leader reads the follower's acknowledgement.
 
-The polling task watches the sockets of both clients and Raft peers, and runs their read callbacks. It yields as soon as
-another task is runnable, a timer is due, or one of trio's own descriptors is ready. See
+The polling task watches the sockets of both clients and Raft peers, and runs their read callbacks. It returns control
+to trio as soon as another task is runnable, a timer is due, or one of trio's own descriptors is ready. See
 docs/decisions/0014-single-poller-task.md.
 """
 
@@ -39,7 +39,7 @@ class _Reader:
 
 
 class _LoopState(trio.abc.Instrument):
-    """Tracks trio's runnable tasks, next timer and I/O, so that the poller knows when to yield.
+    """Tracks trio's runnable tasks, next timer and I/O, so that the polling task knows when to return control to trio.
 
     The constructor raises AttributeError if this version of trio does not have the expected internals.
     """
@@ -131,8 +131,8 @@ _current_poller = trio.lowlevel.RunVar[_Poller | None]("poller", None)
 def start_poller(on_round: Callable[[], None]) -> bool:
     """Start the task that polls all sockets of this event loop. trio must be running with the `PlainTime` clock.
 
-    The task may poll many times without yielding. It calls `on_round` between batches of reads, so that a watchdog does
-    not mistake this for a stall.
+    While trio has no other work, the task keeps polling within one event loop iteration. It calls `on_round` between
+    batches of reads, so that a watchdog does not mistake the long iteration for a stall.
 
     Returns False if the task cannot be started: on macOS, or if this version of trio has different internals.
     `read_while` then falls back to waiting on each socket separately.

@@ -47,7 +47,7 @@ class _Passes(trio.abc.Instrument):
 
 
 class Watchdog:
-    """Detects and logs stalls of the trio event loop in the thread that calls `watch`."""
+    """Detects and logs stalls of a trio event loop. Call `watch` from the loop that is to be monitored."""
 
     def __init__(self, log: Logger, *, stall_ms: int = STALL_MS) -> None:
         self._log = log
@@ -60,8 +60,7 @@ class Watchdog:
     def count_pass(self) -> None:
         """Tell the watchdog that the event loop is making progress.
 
-        A task that deliberately runs for long without yielding calls this regularly, so that it is not reported as a
-        stall.
+        A task that deliberately occupies the loop for a long time calls this regularly, to avoid a false stall report.
         """
         self._passes.count += 1
 

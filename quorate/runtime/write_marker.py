@@ -1,11 +1,11 @@
 """Write markers, with which a restarted node detects that its data directory has lost writes.
 
-A marker is a small file in /dev/shm that records how far the node has written. It survives a process restart, but not a
-reboot, and a container may lose it at each restart. The file is named after the node and the directory's path, so it
-still applies if the directory is replaced by a copy.
+A marker is a small file in /dev/shm that records the node's latest write position. It survives a process restart, but
+not a reboot, and a container may lose it at each restart. The file's name depends only on the node and the path of its
+data directory, so the marker still applies if that directory is replaced by a copy.
 
-The file also holds the directory's path, and is locked while in use. Opening a marker deletes any unlocked markers
-whose directory no longer exists.
+The file also holds that path, and is locked while in use. Opening a marker deletes any unlocked markers whose data
+directory no longer exists.
 
 No marker is kept if /dev/shm is not a tmpfs, or if the data directory is on that same file system.
 """
@@ -57,7 +57,7 @@ class MemoryWriteMarker:
         self._map = mmap.mmap(self._descriptor, RECORD_BYTES_MAX)
 
     def read(self) -> bytes:
-        """Return the marker's content, padded with zeros, or b"" if shared memory is unavailable."""
+        """Return the bytes stored by `write`, padded with zeros, or b"" if shared memory is unavailable."""
         return self._map[:] if self._map is not None else b""
 
     def write(self, record: bytes) -> None:
@@ -101,7 +101,7 @@ def _is_own_file(descriptor: int) -> bool:
 
 
 def _orphans() -> Iterator[Path]:
-    """Yield the unlocked marker files whose data directory no longer exists."""
+    """Yield the write marker files in /dev/shm that no process is using and whose data directory no longer exists."""
     for path in Path(MEMORY_FOLDER).glob(f"{_PREFIX}*"):
         try:
             descriptor = os.open(path, _FLAGS)

@@ -45,7 +45,10 @@ class ProcessId:
         return self.started_ticks == started_ticks(self.pid) and not _is_zombie(self.pid)
 
     def send_signal(self, number: int) -> bool:
-        """Signal the process. Return False if it has exited, even if its pid was reused. Raises PermissionError."""
+        """Send a signal to the process, or return False if it has exited. Raises PermissionError.
+
+        A newer process that reuses the pid is not signalled.
+        """
         if not self.is_running:
             return False
         try:
@@ -191,7 +194,7 @@ class Daemon:
     _done: bool = field(default=False)
 
     def report_progress(self, text: str) -> None:
-        """Send a progress message from the background process to the foreground process."""
+        """Send a progress message from the daemon to the foreground process that forked it."""
         if not self._done:
             self._write(text)
 

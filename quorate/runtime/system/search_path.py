@@ -9,7 +9,7 @@ from pathlib import Path
 
 
 def leave_out_user_modules() -> None:
-    """Remove the current directory and PYTHONPATH entries from the import path, also for child processes.
+    """Remove the current directory and PYTHONPATH entries from the import path of this process and its children.
 
     Otherwise a user's `broker.py` would shadow Quorate's `broker` package. The directory that contains the `quorate`
     package is never removed.

@@ -111,7 +111,7 @@ def _hold(lock: str) -> IO[bytes] | None:
 
 
 def stop_when_unused(lock: str) -> None:
-    """Start a thread that sends this process SIGTERM once no other process holds the lock file."""
+    """Start a thread that stops this process with SIGTERM once no other process has a lock on the file `lock`."""
     file = open(lock, "rb")  # noqa: SIM115 - open until the process ends
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # clean up even before `up` installs its handlers
 

@@ -82,8 +82,7 @@ def _restore_handlers() -> None:
 def _before_fork() -> None:
     """Block SIGTERM and SIGINT while this thread forks.
 
-    The child first has to remove the signal handlers that this module installed. Python would drop a signal that
-    arrived before then.
+    Otherwise Python would drop a signal that reaches the child before the child has removed this module's handlers.
     """
     if _stops:
         _masks[threading.get_ident()] = signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)
