@@ -50,7 +50,7 @@ class LogAges:
         """Return the time at which a log segment became full. Subtract it from `now_ms()` to get the segment's age.
 
         `base` is the log position at which the segment starts. `stored_ms` is the store timestamp of the first message
-        after the segment. Returns None if `stored_ms` is None.
+        after the segment. If that timestamp is unknown (None), the result is None too.
         """
         seen_for_s = self._monotonic - self._seen_s.setdefault(base, self._monotonic)
         seen_ms = self._wall_ms - self._ahead_ms - round(seen_for_s * 1000)

@@ -1,7 +1,7 @@
-"""Decides from I/O latency and free space whether a node's disk is healthy enough for the node to lead.
+"""Checks I/O latency and free space to decide whether a node's disk is healthy enough for the node to lead.
 
-Heartbeats do not depend on the disk, so without this check a leader with a dead disk would lead forever. With it, the
-leader steps down within about two seconds. It may lead again once the disk works, without a restart.
+Heartbeats do not depend on the disk, so a leader with a dead disk could otherwise lead forever. This check makes such a
+leader step down within about two seconds. The node may lead again once the disk works, without a restart.
 """
 
 from __future__ import annotations

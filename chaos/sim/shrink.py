@@ -46,8 +46,8 @@ class Shrinker:
     ) -> None:
         """Prepare to minimize `scenario`.
 
-        `play` runs a scenario and returns its result. Each item of `simpler` is a change that makes the run's settings
-        simpler. These changes are tried one at a time.
+        `play` runs a scenario and returns its result. `simpler` lists overrides of the run's settings, which the
+        shrinker tries one at a time.
         """
         self._plan = scenario.plan
         self._faults = scenario.faults

@@ -69,7 +69,8 @@ def validate_java_client(files: Files, jars: str) -> None:
 
 @contextmanager
 def java_client(files: Files, jars: str, folder: str, namesrv: str) -> Iterator[PipedProgram]:
-    """Run `Orders.java` with Apache's client for the duration of the block. Its logs go to `folder`."""
+    """Run the subprocess `Orders.java`, which uses Apache's Java client, until the `with` block ends. The subprocess
+    writes its logs to `folder`."""
     files.make_dirs(folder)
     with resources.as_file(resources.files("chaos.workloads") / PROGRAM) as source:
         argv = ["java", "-Xmx256m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", f"-Duser.home={folder}"]

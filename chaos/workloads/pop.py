@@ -89,9 +89,9 @@ class Pop(Workload):
 
 
 class Consumer:
-    """One member of a POP consumer group. It finishes the messages of one pop before it pops again.
+    """One member of a POP consumer group. It processes all messages of one POP response before it requests more.
 
-    It uses the low-level POP requests, because `Client.subscribe` does not expose the outcome of an acknowledgement.
+    It sends POP requests directly, because `Client.subscribe` does not expose the outcome of an acknowledgement.
     """
 
     def __init__(self, workload: Workload, client: Client, group: str, name: str) -> None:
@@ -118,7 +118,7 @@ class Consumer:
                 await self._work_on(messages)
 
     async def _pop(self) -> Sequence[Popped]:
-        """Send a POP request to a random broker, and record and return the messages received.
+        """Pop messages from a random broker, record them in the history, and return them.
 
         Some requests are cancelled on purpose before the response arrives, and then no messages are returned.
         """

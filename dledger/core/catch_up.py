@@ -23,8 +23,8 @@ def first_to_send(log: LogView, commit_index: int, position_end: int, config: Ra
     The follower fetches all earlier entries as whole segment files, so those entries must lie in closed segments. They
     must also be committed, because the leader may need this follower's acknowledgement to commit an entry.
 
-    A lag of `config.segments_behind_bytes` can trigger such a fetch. The index aims to leave half of that lag, so that
-    the follower does not need a second fetch at once.
+    The index is chosen to leave the follower about `config.segments_behind_bytes / 2` behind. That is half the lag that
+    can trigger a fetch, so the follower does not need a second fetch at once.
     """
     closed_end = position_end - position_end % config.segment_bytes
     wanted = min(closed_end, position_end - config.segments_behind_bytes // 2)
@@ -40,11 +40,10 @@ def first_to_send(log: LogView, commit_index: int, position_end: int, config: Ra
 
 
 def is_far_behind(log: LogView, index: int, commit_index: int, position_end: int, config: RaftConfig) -> bool:
-    """Return whether a peer whose log ends at `index` should catch up by fetching whole segment files instead of
-    entries.
+    """Return whether a peer whose log ends at `index` is so far behind that it should fetch whole segment files.
 
-    Installing segments is expensive, because the peer must rewrite its log and rebuild its indexes. It is chosen only
-    if the peer lacks more than `config.segments_behind_bytes` and more than half of the log.
+    A fetch is expensive, because the peer must rewrite its log and rebuild its indexes. So a peer fetches segments only
+    if it lacks more than `config.segments_behind_bytes` and more than half of the log.
     """
     behind = bytes_behind(log, index, position_end)
     if behind is None or behind <= config.segments_behind_bytes:

@@ -37,7 +37,7 @@ class Truncate(msgspec.Struct, frozen=True):
 
 
 class Send(msgspec.Struct, frozen=True):
-    """Send `message` to `peer`. It may be lost, but messages on one connection stay in order."""
+    """Send `message` to `peer`. Messages may be lost, but those on one connection stay in order."""
 
     peer: str
     message: Message

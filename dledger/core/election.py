@@ -105,7 +105,8 @@ class ElectionTimer:
         self._has_held_back = False
 
     def restart(self, now: float) -> None:
-        """Restart the current timeout, after a message from the leader or on becoming leader."""
+        """Restart the election timer without drawing a new random timeout. Called when this node hears from the leader
+        or becomes the leader."""
         self.deadline = now + self._timeout
         self._vote_seconds = self._config.round_timeout
 
@@ -117,7 +118,7 @@ class ElectionTimer:
         self._has_held_back = False
 
     def retry_split_vote(self, now: float) -> None:
-        """Retry after a split vote, with a short random delay so that one node goes first."""
+        """Schedule a new election after a split vote. The delay is short and random, so that one node starts first."""
         self.fire_within(now, SPLIT_VOTE_DELAY_MAX, SPLIT_VOTE_DELAY_MIN)
 
     def hurry(self, now: float, *, has_rivals: bool) -> None:

@@ -1,4 +1,4 @@
-"""A follower's replication state: how much of its log matches the leader's, and what it must reply to the leader."""
+"""Tracks how much of a follower's log matches the leader's log, and builds the follower's replies."""
 
 from __future__ import annotations
 

@@ -17,8 +17,8 @@ class LogView(Protocol):
 
     @property
     def first_index(self) -> int:
-        """The index of the oldest entry still in the log. It is 1 if no entry was ever deleted, and `last_index + 1` if
-        the log is empty."""
+        """The index of the oldest entry still in the log, or `last_index + 1` if the log is empty. Indexes start at
+        1."""
 
     @property
     def last_index(self) -> int: ...
@@ -40,8 +40,8 @@ class LogView(Protocol):
         has term 0."""
 
     def head_crc_at(self, index: int) -> int | None:
-        """Return the header checksum of entry `index`. It includes the previous entry's checksum, so it identifies the
-        whole log up to this entry.
+        """Return the header checksum of entry `index`. Each header includes the previous header's checksum, so the
+        result identifies the whole log up to this entry.
 
         Returns 0 for index 0, and None if `index` is outside `first_index - 1` to `last_index`.
         """
@@ -59,7 +59,7 @@ class LogView(Protocol):
 
 
 class MemoryLog:
-    """An in-memory `LogView` for tests and the simulator, which can also append, truncate and trim."""
+    """A writable, in-memory `LogView` for tests and the simulator."""
 
     def __init__(self, entries: Iterable[Entry] = ()) -> None:
         self._entries: list[Entry] = list(entries)

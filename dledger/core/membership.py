@@ -189,8 +189,8 @@ def _addresses(value: object) -> dict[str, Address]:
 class ConfigHistory:
     """The recent membership configurations of a Raft group: the last few committed ones and all uncommitted ones.
 
-    The history starts with the configuration `bootstrap`, followed by those in `known`, which are (log index, members)
-    pairs. Raises LocalError if their indexes do not ascend.
+    `bootstrap` holds the group's initial members. `known` holds the later configurations as (log index, members) pairs.
+    Raises LocalError if their indexes do not ascend.
     """
 
     __slots__ = ("_configs",)

@@ -75,10 +75,10 @@ class Progress:
         self.prev_crc = 0
 
     def change(self, cause: PeerCause) -> None:
-        """Change the peer's replication state, as the table `PEER_TRANSITIONS` specifies for `cause`.
+        """Move the peer to its next replication state after the event `cause` (see `PEER_TRANSITIONS`).
 
-        Unless the cause is that the logs now match, the leader also forgets its in-flight messages to the peer and will
-        ignore their replies.
+        Unless `cause` is MATCHED, the leader also forgets its in-flight messages to the peer and will ignore their
+        replies.
         """
         self.state = PEER_TRANSITIONS[self.state][cause]
         if cause is not PeerCause.MATCHED:

@@ -237,7 +237,7 @@ class Raft:
 
     @property
     def verified_index(self) -> int:
-        """The highest entry known to match the current leader's log."""
+        """The index up to which this node's log is known to match the current leader's log."""
         return self._following.verified_index
 
     @property
@@ -352,8 +352,8 @@ class Raft:
             self._outbox.effects.append(fx.RoleChanged(self.role, self.term, self.leader, cause.value))
 
     def _enter_term(self, term: int, vote: str | None) -> None:
-        """Adopt a new term and vote, and request that they be saved. Discard the old term's unsent messages, and forget
-        how much of the log matched the old leader's."""
+        """Adopt a new term and vote, and ask the driver to save them. Discard the old term's unsent messages and
+        replication state."""
         self.term = term
         self.vote = vote
         self._outbox.want_save()
@@ -692,8 +692,10 @@ class Raft:
     # Following
 
     def _accept_leader(self, now: float, peer: str, term: int) -> bool:
-        """Accept `peer` as the leader of `term`, even if it is not in this node's configuration (dissertation 4.1).
-        Returns False if the term is stale."""
+        """Accept `peer` as the leader of `term`, or return False if the term is stale.
+
+        The leader need not be in this node's configuration (dissertation 4.1).
+        """
         if term < self.term:
             # The reply makes the sender step down (dledger#85). Its sequence number is 0: if the sender leads the
             # current term by now, any other number would look like a reply to one of this term's messages.
@@ -922,7 +924,7 @@ class Raft:
                 self._confirm_reads()
 
     def _begin_read_round(self, now: float) -> None:
-        """Send a round of heartbeats to confirm that this node is still the leader, for all waiting linearizable reads.
+        """Send a round of heartbeats, so that the waiting linearizable reads can confirm this node's leadership.
 
         Does nothing until the leader has committed the no-op entry that starts its term. Before that, its commit index
         may not cover all acknowledged entries (Raft 5.4.2).

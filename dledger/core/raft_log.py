@@ -63,10 +63,10 @@ class RaftLog:
         return None if index > self.last_index else self.view.term_at(index)
 
     def last_not_above(self, index: int, term: int) -> tuple[int, int]:
-        """Return (index, term) of the last entry whose index and term are at most the given ones.
+        """Return (index, term) of the last entry that has an index <= `index` and a term <= `term`.
 
-        Leader and follower use it to find where their logs may still match. Terms never decrease along a log, so this
-        is a binary search.
+        Leader and follower call this to find where their logs may still match. Terms never decrease along a log, so a
+        binary search works.
         """
         low = self.view.first_index - 1
         high = min(index, self.last_index)

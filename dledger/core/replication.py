@@ -43,10 +43,9 @@ it."""
 
 
 class Replication:
-    """Replicates the leader's log to its peers and tracks their progress. On a follower or candidate, it tracks no
-    peers.
+    """Replicates the leader's log to its peers and tracks their progress. Only a leader has peers to track.
 
-    Its messages never have to wait for the term to be saved, because a leader saved its term before it was elected.
+    Messages are sent without waiting for the term to be saved, because a leader saves its term before it is elected.
     """
 
     __slots__ = ("_config", "_log", "_outbox", "_quorum_since", "_seq_of_gone", "progress", "spares", "term")
@@ -106,8 +105,10 @@ class Replication:
         return progress.is_connected and progress.reply_seq > 0 and is_recent
 
     def quorum_contact(self, now: float, voting_peers: Iterable[str], *, is_voter: bool) -> float:
-        """Return the latest time since which a quorum of the voters has replied to this leader. If `is_voter`, the
-        leader counts as having replied `now`."""
+        """Return the time at which this leader last heard from a quorum of the voters.
+
+        If `is_voter`, the leader is a voter itself, and counts as heard from at `now`.
+        """
         contacts = [max(self.progress[peer].last_reply_at, self._quorum_since) for peer in voting_peers]
         if is_voter:
             contacts.append(now)
@@ -123,11 +124,10 @@ class Replication:
     # Connections and replies
 
     def set_connected(self, progress: Progress, is_connected: bool) -> None:
-        """Record that a peer has connected or disconnected, and restart the search for the point where its log matches
-        the leader's.
+        """Record that a peer has connected or disconnected, and reset its `next_index` to the end of the leader's log.
 
-        The search starts at the end of the leader's log. The old progress cannot be trusted: in-flight messages may be
-        lost, and the peer may have fetched segment files or lost its disk since its last reply.
+        The old progress cannot be trusted: in-flight messages may be lost, and the peer may have fetched segment files
+        or lost its disk since its last reply.
         """
         progress.is_connected = is_connected
         progress.change(PeerCause.CONNECTION)
@@ -206,8 +206,7 @@ class Replication:
     # Sending
 
     def end_iteration(self, now: float, *, can_spare: bool = True) -> None:
-        """Send each peer what it needs next: entries, a new commit index, a check of where its log matches the
-        leader's, or a notice to fetch whole segment files.
+        """Send each peer the messages that it needs next, such as new entries or a new commit index.
 
         If `can_spare` is True and the faster peers form a quorum, the slower peers may get their entries a few
         milliseconds later, in one batch.
@@ -335,6 +334,6 @@ class Replication:
 
 
 def _slowness(progress: Progress) -> tuple[int, float]:
-    """Return a sort key that puts the fastest peer first. That is the peer that has written the most entries or, on a
-    tie, the one that replied first."""
+    """Return a sort key that puts the fastest peer first. Peers are ranked by how many entries they have written, then
+    by how early their latest reply arrived."""
     return -progress.written, progress.last_reply_at

@@ -86,7 +86,7 @@ def jitter_share(node: str, voters: Iterable[str], priorities: Mapping[str, int]
 class TransferManager:
     """Runs a leader's leadership transfers.
 
-    During a transfer, the leader rejects proposals, brings the target node up to date and sends it a TimeoutNow
+    During a transfer, the leader rejects proposals, brings the target node up to date and sends the target a TimeoutNow
     message. If the target has not taken over after one election timeout, the leader accepts proposals again.
 
     `transfer` is the transfer in progress, or None. `undisturbed_since` is the time of the last election, membership
@@ -170,13 +170,15 @@ class TransferManager:
             self._outbox.effects.append(ended)
 
     def stepped_down(self, reason: str) -> None:
-        """Handle this node's loss of leadership. Any leadership transfer in progress is reported as successful."""
+        """Handle this node's loss of leadership. A transfer in progress counts as successful, whichever node becomes
+        the next leader."""
         if self.transfer is not None:
             self._outbox.effects.append(fx.TransferEnded(self.transfer.target, True, reason))
             self.transfer = None
 
     def name_successor(self) -> None:
-        """Tell the best other voter to campaign at once, because this node is stepping down."""
+        """Tell the voter that `best_successor` picks to start an election at once. Called when this leader is stepping
+        down."""
         successor = best_successor(self._replication.of(self._membership.voting_peers))
         if successor is not None:
             self._outbox.send(successor, TimeoutNow(self._replication.term, self._ticket()))
@@ -184,8 +186,8 @@ class TransferManager:
     def begin_term(self, now: float) -> None:
         """Reset the transfer state when this node becomes leader.
 
-        After a delay, a leader transfers leadership to a peer of higher priority. If leadership soon returns to this
-        node, that delay is doubled, to limit flapping.
+        If this node only recently transferred leadership to a higher-priority peer, it waits twice as long before it
+        tries again. This limits flapping.
         """
         config = self._config
         has_come_back = (
@@ -207,8 +209,9 @@ class TransferManager:
     def prefer_leader(self, now: float, *, has_space: bool) -> None:
         """Start a leadership transfer if another voter would be a better leader.
 
-        Normally, that is a voter of higher priority, once the group has been stable for a while. If this node's disk is
-        nearly full (`has_space` is False), any voter with free space qualifies, after only one election timeout.
+        Normally, the target must have a higher priority, and the group must have been stable for a while. If this
+        node's disk is nearly full (`has_space` is False), the target only needs free space, and one election timeout of
+        stability is enough.
         """
         config = self._config
         if has_space and not config.priorities:

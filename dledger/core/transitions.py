@@ -1,7 +1,7 @@
-"""The allowed transitions of a node's role and of a peer's replication state, as tables.
+"""Tables of the allowed transitions between node roles, and between a peer's replication states.
 
-`raft.py` and `progress.py` change these states only through the tables. The values of `Cause` appear in the log and as
-metric labels.
+`raft.py` and `progress.py` change these states only through the tables. The values of `Cause` appear in log messages
+and as metric labels.
 """
 
 from __future__ import annotations

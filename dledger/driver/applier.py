@@ -86,7 +86,7 @@ class Applier:
 
     @property
     def oldest_since(self) -> float:
-        """The arrival time of the oldest unapplied entry; infinity if there is none."""
+        """The monotonic time at which the oldest unapplied entry was appended; infinity if all entries are applied."""
         return self._staged[0].since if self._staged else math.inf
 
     def stage(self, entries: Sequence[Entry]) -> None:
@@ -99,15 +99,14 @@ class Applier:
                 self.note(entry)
 
     def note(self, entry: Entry) -> None:
-        """Queue a TRIM entry (a deletion of old log segments) to be applied once it commits. Ignore other entry
-        types."""
+        """If `entry` is a TRIM entry (a deletion of old log segments), queue it to be applied once it commits."""
         if entry.type == EntryType.TRIM:
             self._trims.append(entry)
 
     def proposed(self, proposals: Sequence[Proposal], now: float) -> None:
         """Track the entries that this leader has just appended, so that they are applied when they commit.
 
-        The state machine built these entries itself, so they need not be passed to `stage`.
+        Each proposal already holds the state machine's pending changes for its entry.
         """
         records = 0
         for proposal in proposals:
@@ -146,7 +145,7 @@ class Applier:
     def _apply_staged(self, target: int, started: float) -> int:
         """Apply the pending entries up to index `target`, and return the index reached.
 
-        Stops early after too many bytes, or when too much time has passed since the monotonic time `started`.
+        Stops early after about APPLY_BYTES_MAX bytes, or about APPLY_SECONDS_MAX after the monotonic time `started`.
         """
         staged = self._staged
         apply = self._machine.apply
@@ -200,8 +199,8 @@ class Applier:
             self._orphan(each)
 
     def orphan_before(self, since: float) -> None:
-        """Fail the requests whose entries arrived by the monotonic time `since` and are still not applied. Their result
-        is "outcome unknown"."""
+        """Time out the requests whose entries are still unapplied and were appended at or before the monotonic time
+        `since`. The requests fail with "outcome unknown"."""
         for each in self._staged:
             if each.since > since:
                 break

@@ -183,11 +183,10 @@ class OpenBatch:
         self._end += nbytes
 
     def packed_capacity(self, first_bytes: int) -> tuple[int, int, int]:
-        """Return where the next records will go and how many fit: (byte offset in the log, maximum bytes, maximum
-        records).
+        """Return the free space in the current batch, as (byte offset in the log, maximum bytes, maximum records).
 
-        At least `first_bytes` bytes will fit. Pass the size of the first record, or 0 if it is unknown. Add the records
-        with `add_packed` before any await. Raises the same errors as `reserve`.
+        `first_bytes` is the size of the first record to be added, or 0 if unknown. That many bytes are guaranteed to
+        fit. Add the records with `add_packed` before any await. Raises the same errors as `reserve`.
         """
         if first_bytes:
             self.reserve(first_bytes)
@@ -213,15 +212,17 @@ class OpenBatch:
             self._clear()
 
     def position_for(self, total_bytes: int) -> int:
-        """Return the byte offset in the log at which the next call of `propose` will store a body of `total_bytes`.
+        """Return the byte offset in the log at which the next call of `propose` will store its entry's body.
 
-        This ends the current batch of records. Raises the same errors as `reserve`.
+        `total_bytes` is the size of that body. This call ends the current batch of records. Raises the same errors as
+        `reserve`.
         """
         self.seal()
         return self._next_position(total_bytes) + HEADER_BYTES
 
     def propose(self, records: Sequence[bytes], ops: bytes, staged: Any) -> int:
-        """Propose one log entry that holds only `records` and the encoded metadata updates `ops`. Return its index.
+        """Propose `records` and the encoded metadata updates `ops` as a log entry of their own. Return the entry's
+        index.
 
         `staged` holds the changes that the state machine will apply when the entry commits. Raises the same errors as
         `reserve`.

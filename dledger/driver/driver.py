@@ -112,7 +112,8 @@ class Driver:
           `first_index` as whole segment files.
         - `leased_position` returns the first log position that a peer is still fetching. Retention deletes nothing at
           or after that position.
-        - `note_last` records the last written entry, so that lost writes can be detected after a restart.
+        - `note_last(store, index)` remembers how far the log has been written, so that lost writes can be detected
+          after a restart.
         """
         self._env = env
         self._config = config
@@ -331,7 +332,7 @@ class Driver:
         self.retention.ask()
 
     def trimmed_at(self, index: int) -> int:
-        """Return the log's start position as of entry `index`. Retention had deleted all earlier data. Thread-safe."""
+        """Return the position at which the log started when entry `index` was applied. Thread-safe."""
         return self.retention.trimmed_at(index)
 
     def checkpoint_saved(self, index: int) -> None:
@@ -376,9 +377,9 @@ class Driver:
     # Scheduling of iterations.
 
     def iterate_now(self) -> None:
-        """Process pending events and proposals in the calling task, which saves a task switch.
+        """Process pending events and proposals in the calling task, to avoid a task switch.
 
-        If the driver is already processing events or is truncating the log, call `schedule_iteration` instead.
+        Falls back to `schedule_iteration` if the driver is already processing events or is truncating the log.
         """
         if self._in_iteration or self._truncation is not None:
             self.schedule_iteration()
@@ -392,7 +393,7 @@ class Driver:
             self._iteration_wake_up.notify()
 
     def defer_iteration(self) -> None:
-        """Stop new proposals from waking the driver's background task, which saves a task switch.
+        """Let the caller make proposals without waking the driver's background task. This avoids a task switch.
 
         The caller must then make its proposals and call `iterate_now_if_idle`, all before any await.
         """
@@ -416,7 +417,8 @@ class Driver:
     def iterate(self) -> None:
         """Run one driver iteration: process pending events and proposals, write the log, and apply committed entries.
 
-        This method never waits. If the log must be truncated, a background task does that and finishes the iteration.
+        This method never waits. If the log must be truncated, a background task truncates it and finishes the
+        iteration.
         """
         if self._is_broken:
             return
@@ -500,7 +502,8 @@ class Driver:
     def _report_marks(self, now: float) -> bool:
         """Tell the Raft core how far the log has been written and synced.
 
-        Returns False if a log truncation is now pending. The caller must then wait for the truncation to finish.
+        Returns False if the core responds by requesting a log truncation. The caller must then wait for the truncation
+        to finish.
         """
         store = self.store
         if store.written_index > self._marked_index:
@@ -601,8 +604,10 @@ class Driver:
             self._unstaged.extend(entries)
 
     def _stage(self) -> None:
-        """Pass the entries received from the leader to the state machine, which keeps them pending until they commit.
-        Call this before any other call to the state machine."""
+        """Pass newly received entries to the state machine, which keeps them pending until they commit.
+
+        The driver must do this before it asks the state machine to do anything else.
+        """
         if self._unstaged:
             unstaged, self._unstaged = self._unstaged, []
             self.applier.stage(unstaged)
@@ -740,8 +745,8 @@ class Driver:
             await self._run_iterations(lambda: self.role is not Role.LEADER or self._is_broken)
 
     async def _run_ticker(self) -> None:
-        """Background task that fires the Raft core's timers. Four times a second, it also times out old requests,
-        checks the disk's health and updates metrics."""
+        """Background task that fires the Raft core's timers. Every 250 ms, it also fails requests that have waited too
+        long, checks the disk's health and updates metrics."""
         clock = self._env.clock
         housekeeping = self._monotonic()
         while True:
@@ -787,10 +792,10 @@ class Driver:
         self.iterate_now()
 
     def _leased_position(self, fetched_position: int | None) -> int | None:
-        """Return the first log position that a peer or a backup still needs, or None. Retention must not delete it.
+        """Return the log position from which retention must keep all data for peers and backups, or None.
 
-        `fetched_position` is the first position needed by backups and by peers that are fetching segment files. The
-        result is lower if a lagging follower needs earlier entries, unless the disk is nearly full.
+        `fetched_position` is the first position needed by backups and by peers that are fetching segment files. Unless
+        the disk is nearly full, the entries that a lagging follower needs are kept too.
         """
         positions = [fetched_position]
         if not self.disk.is_under_pressure:  # otherwise a slow peer would make the leader reject sends

@@ -176,7 +176,8 @@ class LogFlusher:
                 await self._store.forget_pages(start, stop)
 
     async def _keep_written(self) -> None:
-        """Background task that writes the log in a worker thread when the disk is too slow for the event loop."""
+        """Background task that takes over log writes while the disk is slow. It writes in a worker thread, so that the
+        event loop is not blocked."""
         store = self._store
         while True:
             await self._write_wake_up.wait()
@@ -197,8 +198,8 @@ class LogFlusher:
                     self._spare_wake_up.notify()  # freed space triggers the next iteration; an earlier one would spin
 
     async def _keep_spare(self) -> None:
-        """Preallocate the next segment before it is needed. If that fails for lack of space, mark the disk as full,
-        which makes a leader step down."""
+        """Background task that preallocates the next log segment. If there is no space, it marks the disk as full, and
+        a leader then steps down."""
         store = self._store
         while True:
             if store.needs_spare or store.disk_full:

@@ -39,7 +39,7 @@ class HardStateKeeper:
         saved: Callable[[int, str | None], None],
         is_truncation_due: Callable[[], bool],
     ) -> None:
-        """Set up the keeper, with these callbacks:
+        """Store the dependencies and these callbacks:
 
         - `saved(term, vote)` is called once term and vote are durable.
         - `is_truncation_due` returns True while a log truncation is pending.
@@ -83,7 +83,7 @@ class HardStateKeeper:
             self._saved(*wanted)
 
     async def _keep_recovered(self) -> None:
-        """Background task that clears the `recovering` flag in the metadata file on request.
+        """Background task that waits for a call of `recovered`, then clears the metadata file's `recovering` flag.
 
         The flag means that this node may have lost acknowledged entries. If the node is killed before the write, the
         flag stays set, which is safe.

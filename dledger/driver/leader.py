@@ -86,7 +86,7 @@ class Leadership:
         """Set up the leader's logic, with these callbacks into the driver:
 
         - `perform` carries out the effects (writes, sends and so on) that the Raft core returned. It returns False if
-          it had to pause for a log truncation.
+          some effects must wait for a log truncation.
         - `write` writes newly appended entries to the page cache.
         - `end_iteration` makes the Raft core send its pending messages.
         """
@@ -204,9 +204,10 @@ class Leadership:
     def send_rest(self, now: float, *, is_read_asked: bool, is_sampled: bool) -> None:
         """Send the followers any pending entries and heartbeats. Called after the leader has responded to producers.
 
-        If the only thing to send is a new commit index, sending is delayed briefly, because under load the next entry
-        carries that index anyway. Pass `is_read_asked=True` if a linearizable read needs heartbeats now. If
-        `is_sampled`, round-trip times are measured.
+        A new commit index alone is sent only after a short delay, because under load the next entry carries it anyway.
+
+        `is_read_asked` means that a linearizable read needs heartbeats now. `is_sampled` turns on the measurement of
+        round-trip times.
         """
         core = self._core
         is_commit_update_only = not is_read_asked
@@ -259,11 +260,10 @@ class Leadership:
         self._control.refuse(STOPS)
 
     async def send_commit_updates(self) -> None:
-        """Background task that keeps the followers up to date when there is a pause in new entries.
+        """Background task that sends followers the commit index when no new entry has been sent for a few milliseconds.
 
-        The commit index normally travels with the next entry. If there is no such entry for a few milliseconds, this
-        task sends the index, which followers need to serve reads. It also sends any entries that the leader held back
-        from slower followers.
+        Followers need the commit index to serve reads, and normally receive it with the next entry. This task also
+        sends any entries that the leader held back from slower followers.
         """
         while True:
             await self._commit_update_wake_up.wait()
@@ -313,10 +313,11 @@ class Leadership:
         return None
 
     def _open_batch(self) -> None:
-        """Start accepting client proposals, if this node is ready for them.
+        """Start accepting client proposals, if all of these conditions hold:
 
-        It is ready if it is the leader, has appended the no-op entry that starts its term, and is not transferring
-        leadership. No earlier proposals may be waiting to be appended.
+        - This node is the leader, and is not transferring leadership.
+        - It has appended the no-op entry that starts its term.
+        - No earlier proposal is waiting to be appended.
         """
         core, store = self._core, self._store
         if core.accepts_proposals and core.noop_index and self._batch.is_empty:
@@ -487,7 +488,7 @@ class Transfers:
         return target
 
     def refuse(self, reason: str) -> None:
-        """Fail the requests for a transfer that has not started."""
+        """Reject the requested leadership transfer before it starts, and pass `reason` to the waiting callbacks."""
         self.wanted = None
         asked, self._asked = self._asked, []
         for done in asked:

@@ -35,7 +35,7 @@ class LogFeed:
     """
 
     def __init__(self, store: LogStore, segment_bytes: int, ready: Callable[[], None]) -> None:
-        """Wrap `store`. The callback `ready` is called whenever entries have been read from disk in the background."""
+        """Read entries from `store`. The callback `ready` is called whenever a background read has finished."""
         self._store = store
         self._segment_bytes = segment_bytes
         self._ready = ready

@@ -49,7 +49,8 @@ class Throttle:
         self._free_until = 0.0
 
     def must_wait(self, now: float, followers: Iterable[Progress], log: RaftLog) -> bool:
-        """Return whether responses should be delayed now, because a responsive follower is too far behind."""
+        """Return whether the leader should delay its responses to producers, because a live follower is too far
+        behind."""
         is_late = False
         for progress in followers:
             peer = progress.peer

@@ -224,7 +224,7 @@ class NodeClock:
 
 @contextmanager
 def repeatable_scheduler(seed: int) -> Iterator[None]:
-    """Make trio schedule tasks in an order determined by `seed` during the block. Raises NotDeterministic."""
+    """Inside the `with` block, `seed` determines the order in which trio runs tasks. Raises NotDeterministic."""
     state = vars(trio_run)
     chance = state.get("_r")
     if not isinstance(chance, Random) or "_ALLOW_DETERMINISTIC_SCHEDULING" not in state:

@@ -1,8 +1,8 @@
 """An in-memory disk that distinguishes stable storage from the page cache.
 
-A power loss discards a random part of the unsynced changes. Each sector keeps its unsynced writes up to a random point,
-and loses the later ones. Likewise, each directory keeps its unsynced creations, renames and removals up to a random
-point. Syncing a file does not persist its name, and syncing a directory does not sync its parent.
+In a power loss, each sector keeps a random number of its oldest unsynced writes and loses the rest. The same goes for
+each directory's unsynced creations, renames and removals. Syncing a file does not persist its name, and syncing a
+directory does not sync its parent.
 """
 
 from __future__ import annotations

@@ -184,8 +184,7 @@ class BaseProcess:
         raise ProcessDead
 
     def shielded(self) -> trio.CancelScope:
-        """Return a cancel scope that ignores outside cancellation, and is cancelled only if this process dies. Pass the
-        scope to `release` when done."""
+        """Return a cancel scope that is cancelled only if this process dies. Pass the scope to `release` when done."""
         shield = trio.CancelScope(shield=True)
         self._shields[shield] = None
         return shield
