@@ -72,7 +72,7 @@ class Caller(Protocol):
 
     @property
     def peer(self) -> tuple[str, int]:
-        """The client's host and port, also if another node forwarded the request."""
+        """The client's host and port, even if another node forwarded the request."""
 
     @property
     def peer_text(self) -> str:
@@ -121,7 +121,7 @@ LOG_FAILURES: Final = frozenset(
 
 
 def failure_of(error: LedgerError) -> Failure:
-    """Convert the exception with which the Raft group rejected a proposal to a `Failure` for the client."""
+    """Return the `Failure` to report to the client when the Raft group rejects a proposal with `error`."""
     if isinstance(error, DiskFull):
         return DISK_FULL
     if isinstance(error, Overloaded):

@@ -110,9 +110,10 @@ class Route(NamedTuple):
 
 
 class HotRoute(NamedTuple):
-    """Like `Route`, but for sends and pulls, whose handlers get undecoded frames.
+    """The handler of a send or pull request code, and the conditions under which it runs.
 
-    The fields `lead` and `log` are only informative, because these handlers check leadership and the log themselves.
+    Unlike with `Route`, the handler gets undecoded frames. It also does its own checks of leadership (`lead`) and of
+    whether the replicated state is available (`log`), so those two fields are only documentation.
     """
 
     handler: HotHandler

@@ -34,7 +34,11 @@ _TOKEN = re.compile(
 
 
 class Token(NamedTuple):
-    """A token at position `at`. `kind` is the upper-case keyword, the operator itself, or a constant such as NAME."""
+    """A token that starts at index `at` of the expression.
+
+    For a keyword or an operator, `kind` is its text in upper case. Otherwise it is NAME (a property name), STRING,
+    DECIMAL, FLOAT or END.
+    """
 
     kind: str
     text: str

@@ -180,7 +180,8 @@ class Checkpoints:
         return {name: value for name, value in found.items() if value}
 
     def _load(self, contents: dict[str, Any]) -> None:
-        """Restore the tables from a decoded checkpoint, or clear them if it is empty. Raises CheckpointUnusable."""
+        """Restore the tables from a decoded checkpoint. Empty `contents` clear the tables. Raises
+        CheckpointUnusable."""
         try:
             self._tables.restore(contents)
         except (LookupError, TypeError, ValueError, msgspec.MsgspecError) as error:
@@ -295,17 +296,16 @@ class Checkpoints:
     # ------------------------------------------------------------------------------------------------------- restoring
 
     def reset(self) -> None:
-        """Prepare for reloading the tables, which invalidates any checkpoint in progress."""
+        """Invalidate any checkpoint in progress. Call this before reloading the tables."""
         self.runs += 1
         self.covered_index = 0
         self._rebuild_bounds = None
 
     def restore(self, checkpoint: bytes | None, first_index: int) -> int:
-        """Load a checkpoint into the empty tables, and truncate the index files to their state at that checkpoint.
+        """Restore the tables and files from a checkpoint. Return the index of the log entry after which replay starts.
 
-        `first_index` is the index of the oldest entry in the log. Returns the entry index after which the log must be
-        replayed. Raises LogDamaged if entries are missing between the checkpoint and the log, and InvariantBroken if
-        the two contradict each other.
+        The tables must be empty. `first_index` is the index of the oldest entry in the log. Raises LogDamaged if
+        entries are missing between the checkpoint and the log, and InvariantBroken if the two contradict each other.
         """
         contents = self._contents_of(checkpoint, first_index)
         self._mark_taken(0)

@@ -48,10 +48,9 @@ def _pop_retry_topics(state: BrokerState, group: str) -> list[str]:
 
 
 def _own_v1_topics(state: BrokerState, consumed: Iterable[tuple[str, str]]) -> list[str]:
-    """Return the names of the V1 POP retry topics for the (group, topic) pairs in `consumed`.
+    """Return the POP retry topics of the (group, topic) pairs in `consumed`, as named in RocketMQ's old V1 scheme.
 
-    In RocketMQ's older (V1) naming scheme, different groups can end up with the same retry topic. Such shared topics
-    are left out.
+    That scheme can give different groups the same retry topic. Such shared topics are left out.
     """
     names = ((group, pop_retry_topic(group, topic, RETRY)) for group, topic in consumed)
     return [name for group, name in names if not is_shared(state, group, name)]

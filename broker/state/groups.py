@@ -58,8 +58,8 @@ def check_upgraded(config: SubscriptionGroupConfig, group: RaftGroup) -> str | N
 def validate_retry_topic(name: str) -> str | None:
     """Return an error message if the retry topic name of consumer group `name` would be too long, else None.
 
-    Such a group can consume, but cannot ask for redeliveries. The limit exists because older Quorate releases crash at
-    startup if a stored message has a longer topic name.
+    A group whose name is too long can consume, but cannot ask for redeliveries. The limit exists because older Quorate
+    releases crash at startup if a stored message's topic name exceeds it.
     """
     limit = STORED_TOPIC_LIMIT - len(retry_topic(""))
     if len(name) <= limit:

@@ -238,7 +238,7 @@ class BrokerState:
         self._fail(staged, TRUNCATED)
 
     def orphan(self, staged: Staged) -> None:
-        """Fail the requests that are waiting for an uncommitted log entry with the error "outcome unknown".
+        """Report "outcome unknown" to the requests that are waiting for an uncommitted log entry.
 
         The entry's pending changes are kept, because the entry may still be committed.
         """
@@ -272,7 +272,10 @@ class BrokerState:
         self.peer_messages.received(peer_id, payload)
 
     def iteration_done(self) -> None:
-        """Run the calls queued by `defer` and flush responses. Called after each pass of the Raft event loop."""
+        """Run the calls queued by `defer`, and flush responses.
+
+        The Raft group calls this in each iteration of its main loop, after applying newly committed entries.
+        """
         if self._deferred:
             deferred, self._deferred = self._deferred, []
             self._notify(deferred)
@@ -317,7 +320,10 @@ class BrokerState:
         self.proposer.propose_op(("locks", rows), done)
 
     def defer(self, call: Callable[[], None]) -> None:
-        """Run `call` after the current pass of the Raft event loop, when newly applied messages are readable."""
+        """Run `call` once the Raft group has finished applying the current batch of log entries.
+
+        The messages in those entries are readable by then.
+        """
         self._deferred.append(call)
 
     # ---------------------------------------------------------------------------------- start, stop and retention
@@ -369,9 +375,9 @@ class BrokerState:
         return retention_floor(self.tables, self.queues, self.due_times)
 
     def reappend_before(self, position: int) -> None:
-        """Ask for the undelivered timer messages before log `position` to be copied to the end of the log.
+        """Request that undelivered timer messages be copied to the end of the log, if any lie before `position`.
 
-        Retention can then delete the old part of the log without losing them.
+        Retention can then delete the log up to that position without losing them.
         """
         self.due_times.needed_to = max(self.due_times.needed_to, position)
 

@@ -1,4 +1,4 @@
-"""Periodic maintenance of a running node: logs consumer offsets, and writes queues, indexes and checkpoints."""
+"""Periodic maintenance of a node: commits consumer offsets, flushes index files and takes checkpoints."""
 
 from __future__ import annotations
 

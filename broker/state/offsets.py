@@ -121,7 +121,7 @@ class OffsetTable:
         return ("", topic) in self.former.queues
 
     def has_unlogged(self, group: str, topic: str, queue_id: int) -> bool:
-        """Return whether this offset has a buffered or uncommitted update."""
+        """Return whether an update of this consumer offset has been received but is not committed yet."""
         key = (group, topic, queue_id)
         return key in self._delta or key in self._in_flight
 
@@ -131,7 +131,7 @@ class OffsetTable:
         return not self._delta and not self._in_flight
 
     def unlogged(self, group: str, topic: str, queue_id: int) -> int | None:
-        """Return the leader's latest buffered update of this offset, or None if there is none."""
+        """Return the new consumer offset that the leader has received but not yet written to the log, or None."""
         offset = self._delta.get((group, topic, queue_id), BEGUN)
         return offset if offset >= 0 else None
 
@@ -162,7 +162,7 @@ class OffsetTable:
         return {f"{topic}@{group}": dict(sorted(queues.items())) for (group, topic), queues in sorted(self.rows())}
 
     def rows(self) -> list[tuple[tuple[str, str], dict[int, int]]]:
-        """Return ((group, topic), committed offsets by queue) for every pair that has offsets."""
+        """Return the committed offsets as a list of ((group, topic), {queue id: offset}), without empty items."""
         rows = [(key, _offsets_in(queues)) for key, queues in self._committed.items()]
         return [(key, queues) for key, queues in rows if queues]
 
@@ -185,7 +185,10 @@ class OffsetTable:
         self._delta.setdefault((group, topic, queue_id), BEGUN)
 
     def drop_unlogged(self, group: str, topic: str, queue_id: int) -> None:
-        """Drop the buffered update of this offset. Call this when a newer offset is written to the log directly."""
+        """Drop any update of this consumer offset that the leader has not yet written to the log.
+
+        Call this when writing a newer offset to the log directly.
+        """
         self._delta.pop((group, topic, queue_id), None)
 
     @property
@@ -207,7 +210,10 @@ class OffsetTable:
             self._delta.setdefault((group, topic, queue_id), offset)
 
     def drop_delta(self) -> None:
-        """Discard the buffered offset updates after losing leadership. Losing them is safe: none was acknowledged."""
+        """Discard the offset updates that are not in the log yet. Called when this node stops being the leader.
+
+        This is safe, because none of them was acknowledged.
+        """
         self._delta.clear()
 
     # --------------------------------------------------------------------------------------------------- state machine

@@ -54,10 +54,10 @@ class Proposer:
         self._topic_waiters: dict[str, list[Done]] = {}
 
     def open_staged(self, physical_offset: int) -> Staged:
-        """Return the `Staged` (the uncommitted changes) of the log entry that the leader is filling with messages.
+        """Return the uncommitted changes of the log entry that the leader is filling with messages.
 
-        If the entry has none yet, create one that starts at log position `physical_offset`. Call this after
-        `RaftGroup.reserve`.
+        For the entry's first message, create an empty `Staged` that starts at log position `physical_offset`. Call this
+        after `RaftGroup.reserve`.
         """
         staged: Staged | None = self._group.staged_of_open_batch()
         if staged is None:
@@ -207,7 +207,10 @@ class Proposer:
             done(failure)
 
     def log_offsets(self, done: Done | None = None) -> None:
-        """Log the changed consumer offsets now. `done` is called when all offsets accepted so far are committed."""
+        """Write the changed consumer offsets to the Raft log now.
+
+        `done` is called when all offsets accepted so far are committed.
+        """
         # Offsets of a topic or group that is being deleted are held back. They would be applied after the deletion, and
         # so to a successor of the same name.
         rows: list[OffsetRow] = []

@@ -199,7 +199,7 @@ class ReplicatedTables:
         return {name: table.snapshot() for name, table in self._tables.items()}
 
     def lazy_snapshot(self) -> dict[str, Any]:
-        """Return a snapshot of every table. It holds an iterator over the consumer offsets, so use it only once."""
+        """Return a snapshot of all tables. The snapshot can be read only once, because it contains an iterator."""
         return {
             name: self.offsets.lazy_snapshot() if table is self.offsets else table.snapshot()
             for name, table in self._tables.items()
@@ -248,9 +248,9 @@ def read_skipped(files: Files, log_dir: str) -> dict[int, int]:
 
 
 def skip_entry(files: Files, log_dir: str, index: int, term: int) -> None:
-    """Record on disk that the node must skip the table operations of one log entry from its next start on.
+    """Add a log entry to the on-disk list of entries whose table operations the node skips.
 
-    Raises OSError, or StartupError if the existing list of skipped entries is malformed.
+    This takes effect when the node next starts. Raises OSError, or StartupError if the existing list is malformed.
     """
     skipped = {**read_skipped(files, log_dir), index: term}
     text = "".join(f"{at} {of_term}\n" for at, of_term in sorted(skipped.items()))

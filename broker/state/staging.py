@@ -135,7 +135,7 @@ class PendingEntries:
         self._opened = staged
 
     def _drop_unused(self) -> None:
-        """Remove the log entry from the last `open` call if it is still empty.
+        """Remove the most recently opened log entry if it has no messages.
 
         An entry stays empty if creating its first message record failed.
         """
@@ -284,8 +284,8 @@ class Staging:
     def stage_records(self, staged: Staged, count: int, data: bytes | memoryview, base: int) -> int:
         """Compute the index entries of the first `count` message records in `data`, and add them to `staged`.
 
-        `base` is the log position at which `data` begins. Returns the index in `data` after the last of these records.
-        This is the followers' hot path.
+        `base` is the log position at which `data` begins. Returns the total size of those records in bytes. This is the
+        followers' hot path.
         """
         dedup_rows = array("Q")
         staged.store_ms = self.last_store_ms
@@ -321,10 +321,10 @@ class Staging:
         base: int,
         dedup_rows: array[int],
     ) -> tuple[int, int]:
-        """Compute index entries for up to `count` records from `data[at]` on, using the C extension.
+        """Use the C extension to compute index entries for up to `count` message records, starting at `data[at]`.
 
-        The extension stops at the first record that it cannot handle. Returns (the number of records handled, the index
-        in `data` after them).
+        The extension stops at the first record that it cannot handle. Returns (the number of records handled, the byte
+        offset in `data` at which they end).
         """
         assert hot is not None
         done, at, store_ms, by_queue, columns = hot.stage(data, at, count, base, self._queues.pending)
@@ -336,9 +336,9 @@ class Staging:
         return done, at
 
     def _stage_each(self, staged: Staged, count: int, data: bytes, at: int, base: int, dedup_rows: array[int]) -> int:
-        """Compute index entries for `count` records from `data[at]` on, in Python.
+        """Compute index entries for `count` message records, starting at `data[at]`, without the C extension.
 
-        Returns the index in `data` after those records.
+        Returns the byte offset in `data` at which those records end.
         """
         by_queue = staged.by_queue
         pending = self._queues.pending

@@ -314,7 +314,10 @@ class QueueTable:
                 self._long[queue] = None  # move it to the back
 
     async def flush_long(self) -> None:
-        """Flush until no queue has over 1 KiB of unwritten index entries, yielding to other tasks. Raises OSError."""
+        """Flush until no queue has over 1 KiB of unwritten index entries. Raises OSError.
+
+        Other tasks can run between the flushes.
+        """
         self.flush()
         while not self.is_full and self._long:
             await trio.lowlevel.checkpoint()
@@ -461,8 +464,10 @@ class QueueTable:
         queue.settled_to = first_position
 
     async def settle(self, run_in_thread: Callable[..., Awaitable[Any]]) -> None:
-        """Update the minimum offset of every queue and repair unreadable files, letting other tasks run in between.
-        Raises OSError."""
+        """Update the minimum offset of every queue, and repair unreadable queue files. Raises OSError.
+
+        Other tasks can run meanwhile.
+        """
         await trio.lowlevel.checkpoint()
         if self.all_settled_to < self.trimmed_to:
             self.all_settled_to = await self._settle_all(self.trimmed_to, run_in_thread)
@@ -470,7 +475,7 @@ class QueueTable:
             await self.files.lost.repair(self.files.unit, self.log)
 
     async def _settle_all(self, first_position: int, run_in_thread: Callable[..., Awaitable[Any]]) -> int:
-        """Raise every queue's minimum offset to its first message at or after log position `first_position`.
+        """Advance every queue's minimum offset past the messages that lie before log position `first_position`.
 
         Returns `first_position`, or 0 if some queue could not be updated.
         """
@@ -496,9 +501,9 @@ class QueueTable:
         return [(queue, queue.min_offset) for queue in shrunk]
 
     def requeue_shrunk(self, shrunk: list[tuple[QueueState, int]]) -> None:
-        """Put back the result of `collect_shrunk` after a failed checkpoint.
+        """Make the next checkpoint delete the obsolete files of the queues in `shrunk`.
 
-        The next checkpoint then deletes the obsolete files of these queues.
+        Call this with the result of `collect_shrunk` if a checkpoint fails.
         """
         self._shrunk.update((queue, None) for queue, _ in shrunk)
 

@@ -65,7 +65,8 @@ class KeyDict(dict[int, int]):
     def enter(self, rows: array[int]) -> None:
         """Insert keys and their log positions. `rows` is a flat array: key, position, key, position, ...
 
-        A key that is already in the table is first replaced in `rows` by an unused key, found by probing.
+        If a key collides with an existing one, probing finds a free key to use instead. `rows` is updated in place to
+        hold the keys actually used.
         """
         new = dict(zip(rows[::2], rows[1::2], strict=True))
         if 2 * len(new) == len(rows) and self.keys().isdisjoint(new):
@@ -132,7 +133,7 @@ class SavedGeneration:
 class UnsavedKeys:
     """Deduplication keys that have yet to be appended to a file.
 
-    `start_index` identifies the file, and `from_row` is the number of keys that precede them in it.
+    `start_index` identifies the file. `from_row` is the row of the file at which to write the first key.
     """
 
     start_index: int
@@ -227,9 +228,10 @@ class DedupWindow:
         return age_ms <= self.window_ms and (self._noted[-1][0] - noted_s) * 1000 < self.window_ms
 
     def note_waited(self, since_s: float, positions: Sequence[int]) -> None:
-        """Mark sends as late (see `was_late`) if they waited over 2.5 s to be appended to the log.
+        """Record that the producers of these messages may have timed out, if the messages waited over 2.5 s.
 
-        `since_s` is the monotonic time at which they began to wait, and `positions` holds their log positions.
+        The wait began at monotonic time `since_s`, and ended when they were appended to the log at `positions`.
+        `was_late` reads the result.
         """
         if positions and self.now_s() - since_s > IN_TIME_S:
             self.late_before = positions[-1] + 1
@@ -265,9 +267,10 @@ class DedupWindow:
         return free_key(self.current, key)
 
     def enter(self, rows: array[int]) -> array[int]:
-        """Add the keys of uncommitted messages. `rows` alternates deduplication keys and log positions.
+        """Add the deduplication keys of uncommitted messages. `rows` is a flat array: key, log position, key, ...
 
-        If a key is already in use, it is replaced in `rows` by an unused key. Returns `rows`.
+        After a hash collision, a message is stored under a different key. Returns `rows`, updated in place to hold the
+        keys actually used.
         """
         self.current.enter(rows)
         return rows
@@ -319,10 +322,10 @@ class DedupWindow:
             self._unsaved = [self._unsaved[1], array("Q")]
 
     def forget_old(self, now_ms: int, now_s: float, last_store_ms: int) -> None:
-        """Free all keys if no message was stored for the length of the deduplication window.
+        """Free all deduplication keys if the newest message is older than `window_ms`.
 
         Call this only when no log entry is waiting to be applied. The wall clock (`now_ms`) can jump ahead, so the
-        monotonic clock (`now_s`) must confirm that this much time has passed.
+        monotonic clock (`now_s`) must confirm the message's age.
         """
         if last_store_ms != self._newest_ms:
             self._newest_ms, self._newest_since_s = last_store_ms, now_s
@@ -346,9 +349,9 @@ class DedupWindow:
         return saved, unsaved
 
     def requeue(self, unsaved: list[UnsavedKeys]) -> None:
-        """Put back the `unsaved` keys from `collect` after a failed checkpoint, so that the next one writes them.
+        """Make the next checkpoint write the keys in `unsaved`, except those that have expired.
 
-        Keys that have expired meanwhile are dropped.
+        Call this with the keys that `collect` returned if a checkpoint fails.
         """
         starts = self.previous_start_index, self.current_start_index
         for part in unsaved:
@@ -387,7 +390,7 @@ class DedupFiles:
         return f"{self.folder}/{start_index:020d}"
 
     async def append(self, unsaved: list[UnsavedKeys], run_in_thread: Callable[..., Awaitable[Any]]) -> None:
-        """Append the keys from `DedupWindow.collect` to their files, and fsync them. Raises OSError."""
+        """Append unsaved deduplication keys to their files, and fsync the files. Raises OSError."""
         await trio.lowlevel.checkpoint()
         for part in unsaved:
             self._files.make_dirs(self.folder)
@@ -432,7 +435,7 @@ class DedupFiles:
             file.close()
 
     def unused(self, saved: list[SavedGeneration]) -> list[str]:
-        """Return the paths of the deduplication files that are not in `saved`, the latest checkpoint's list."""
+        """Return the paths of obsolete deduplication files. `saved` lists the files that are still needed."""
         wanted = {f"{one.start_index:020d}" for one in saved}
         return [f"{self.folder}/{name}" for name in self._files.listdir(self.folder) if name not in wanted]
 

@@ -211,7 +211,7 @@ class KeyIndex:
 
     @property
     def has_sealed(self) -> bool:
-        """True if full segments are waiting for `persist` to write them."""
+        """Whether any segment of the key index is full but not yet written to its file."""
         return bool(self._sealed)
 
     async def persist(self, run_in_thread: Callable[..., Awaitable[Any]]) -> None:
@@ -295,9 +295,9 @@ class KeyIndex:
     def _search_all(
         self, found: list[int], topic: str, key: str, max_num: int, begin_ms: int, end_ms: int
     ) -> Iterator[None]:
-        """Append the log positions of the messages with this key to `found`, newest first.
+        """Find the messages with this key, newest first, and append their log positions to `found`.
 
-        This generator yields after each index segment, so that the caller can let other tasks run.
+        This generator pauses after each index segment, so that the caller can let other tasks run.
         """
         limit = max(0, min(max_num, MAX_LOOKUP))
         hash_ = index_key(topic.encode(), key.encode())
@@ -441,5 +441,5 @@ class KeyIndex:
         return dropped
 
     def requeue_dropped(self, dropped: list[str]) -> None:
-        """Schedule the obsolete segment files in `dropped` for deletion again, after a checkpoint has failed."""
+        """Make the next checkpoint delete the obsolete segment files in `dropped`. Call this if a checkpoint fails."""
         self._dropped = dropped + self._dropped

@@ -329,9 +329,9 @@ class QueueFiles:
         return self._files.listdir(self.folder)
 
     def shorten_folder(self, topic: str) -> None:
-        """Rename the directory of a topic with a very long name to the shortened name from `folder_name`.
+        """Rename a topic's directory from the full topic name to the shortened name that `folder_name` returns.
 
-        Earlier releases used the full topic name.
+        Earlier releases did not shorten very long topic names.
         """
         self._files.rename(f"{self.folder}/{topic}", f"{self.folder}/{folder_name(topic)}")
 
@@ -339,7 +339,7 @@ class QueueFiles:
         """Roll a topic's directory back to a checkpoint. `queues` holds the topic's queues as of that checkpoint.
 
         The files of these queues are truncated, and the directories of all other queues are deleted. Returns the queues
-        that have a file entirely below their minimum offset, which can be deleted.
+        that have obsolete files. A file is obsolete if it holds only offsets below its queue's minimum.
         """
         shrunk = []
         for name in self._files.listdir(f"{self.folder}/{folder}"):

@@ -91,7 +91,7 @@ async def read_records(log: Log, start: int, end: int, visit: Visitor) -> bool:
 
 
 def _visit_records(data: bytes, base: int, visit: Visitor) -> int:
-    """Call `visit` for each complete record in `data`. Return the index at which the unprocessed bytes begin."""
+    """Call `visit` for each complete message record in `data`. Return the number of bytes consumed."""
     at = 0
     while True:
         # Skip the framing between entries. A real record contains its own position.

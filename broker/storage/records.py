@@ -145,7 +145,10 @@ The body length is correct only if the record's producer and broker addresses ar
 
 
 def properties_start(data: bytes, start: int) -> int:
-    """Return the index at which the properties of the record at `start` begin. They extend to the end of the record."""
+    """Return the byte offset in `data` of a message record's properties, which are the record's last field.
+
+    The record begins at `data[start]`.
+    """
     magic, flags, body_bytes = _LENGTHS.unpack_from(data, start)
     at: int = start + HEAD_BYTES
     if flags & (SYS_BORN_IPV6 | SYS_STORE_IPV6):

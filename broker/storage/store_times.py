@@ -23,7 +23,10 @@ class NotCached(Exception):
 
 
 def store_time_at(queues: QueueTable, topic: str, queue_id: int, offset: int) -> int:
-    """Return the store time (ms) of the message at a queue offset, or -1 if it is absent or not in memory."""
+    """Return the store time (ms) of the message at a queue offset.
+
+    Returns -1 if there is no such message, or if the message would have to be read from disk.
+    """
     queue = queues.get(topic, queue_id)
     if queue is None or not queue.min_offset <= offset < queue.max_offset:
         return -1
@@ -34,7 +37,10 @@ def store_time_at(queues: QueueTable, topic: str, queue_id: int, offset: int) ->
 
 
 def earliest_store_time(queues: QueueTable, topic: str, queue_id: int) -> int:
-    """Return the store time (ms) of a queue's first message, or -1 if it is absent or not in memory."""
+    """Return the store time (ms) of a queue's first message.
+
+    Returns -1 if the queue is empty, or if the message would have to be read from disk.
+    """
     return store_time_at(queues, topic, queue_id, queues.min_offset(topic, queue_id))
 
 

@@ -75,7 +75,7 @@ class GroupClock:
 
     @property
     def is_known(self) -> bool:
-        """Whether this node has received the time from a leader, or has been the leader itself."""
+        """Whether this node knows the Raft group's shared time, from a leader or from having been the leader."""
         return self._ahead_ms is not None
 
     def now_ms(self) -> int:
@@ -87,7 +87,8 @@ class GroupClock:
     def lead(self, term: int, passed_ms: Callable[[], int], lag_ms: int = 0) -> None:
         """Take over the Raft group's shared clock, because this node has become the leader of `term`.
 
-        If this node does not know the shared time, it uses its wall clock minus `lag_ms`, but at least `passed_ms()`.
+        If this node does not know the shared time, it guesses its wall time minus `lag_ms`. The guess is never earlier
+        than `passed_ms()`, a time that the shared clock is known to have reached.
 
         If this node's time was ahead of the previous leader's, it sets its time back to match. Otherwise it would
         deliver existing timer messages early.
@@ -121,17 +122,19 @@ class GroupClock:
         self._term, self._ahead_ms = term, self._without_latency(received_ms, self._ahead_ms)
 
     def _without_latency(self, received_ms: float, known_ms: float | None) -> float:
-        """Estimate the Raft group's shared time, correcting for the latency of a message that reported it.
+        """Correct a time received from another node for network latency, which makes it slightly old.
 
-        The arguments and the result are offsets from this node's monotonic clock. `received_ms` comes from the message,
-        so it is slightly too small. This node's earlier estimate (`known_ms`) or its wall clock is used instead if it
-        is ahead by less than 20 ms (`BEHIND_MS`).
+        If this node's previous estimate (`known_ms`) or its wall clock is less than 20 ms ahead of `received_ms`,
+        return that time instead. The arguments and the result are all relative to this node's monotonic clock.
         """
         wall_ms = self._clock.wall_ms() - self._clock.monotonic() * 1000
         return max(ms for ms in (received_ms, known_ms, wall_ms) if ms is not None and ms - received_ms < BEHIND_MS)
 
     def from_follower(self, payload: bytes | memoryview) -> None:
-        """Adopt the shared time that a follower sent, if this new leader had to guess the time from its wall clock."""
+        """On a new leader, adopt the Raft group's shared time from a follower's message.
+
+        Does nothing unless the leader lacks that time, or has just guessed it from its wall clock.
+        """
         now_s = self._clock.monotonic()
         if self._ahead_ms is None or now_s < self._guess_until_s:
             _kind, _version, _term, sent_ms = _MESSAGE.unpack(payload)

@@ -60,7 +60,10 @@ class Arrivals:
     """
 
     def waited_s(self, store_ms: int) -> float:
-        """Return a lower bound on the age in seconds of a message stored at `store_ms`, when this node first saw it."""
+        """Return the minimum number of seconds that a message had already waited before this node first saw it.
+
+        `store_ms` is the message's store time.
+        """
         waited = (self.wall_ms - store_ms - 1) / 1000  # both times are rounded down to milliseconds
         if self.within_s is None:
             return max(0.0, waited)
@@ -108,7 +111,7 @@ class DelayTimes:
         *,
         is_own: bool,
     ) -> None:
-        """Record that this node first saw the delayed messages added since the last call at time `now_s`.
+        """Record `now_s` as the arrival time of the delayed messages that are new since the last call.
 
         `end_offsets` holds the end offset of each delay level's queue. `next_offsets` holds the offset of each level's
         next message to deliver. `store_ms` is the newest store time in the log. `is_own` is true if this node stored
@@ -151,7 +154,7 @@ class DelayTimes:
     def due_s(self, level: int, offset: int, store_ms: int) -> float | None:
         """Return when the message at `offset` of a delay level's queue is due, in monotonic seconds.
 
-        Returns None if `record` has not seen the message yet.
+        Returns None if the message's arrival has not been recorded yet.
         """
         found = self._levels[level - 1]
         for row in found.rows:
@@ -205,15 +208,15 @@ class DelayService:
                 await self._wake.wait()
 
     def _role_changed(self, _role: Role, _term: int, _leader: str | None, is_ready: bool) -> None:
-        """Scan the delay queues when this node becomes the leader.
+        """When this node becomes the leader, record the arrival of the delayed messages that earlier leaders stored.
 
-        This separates the messages of earlier leaders from those that this node will store, whose age it knows.
+        Any message that arrives afterwards was stored by this node, so its age is known.
         """
         if is_ready and self._led_term is None:
             self._scan()
 
     def _scan(self) -> float:
-        """Record the delayed messages that have arrived since the last scan. Return the current monotonic time."""
+        """Record the arrival time of any new delayed messages. Return the current monotonic time."""
         state = self._state
         # Read the wall clock first: in the other order, a pause between the two would make messages due early.
         wall_ms = state.env.clock.wall_ms()

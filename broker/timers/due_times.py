@@ -46,7 +46,7 @@ The offset is added to requested delivery times. Lowering it can make a later me
 
 
 class DueTimes:
-    """Assigns due times to delayed messages, and synchronizes the clock that the Raft group's nodes share for them.
+    """Assigns due times to delayed messages, and keeps the Raft group's shared clock synchronized between nodes.
 
     `levels` holds the delays of `messageDelayLevel` in milliseconds.
     """
@@ -143,7 +143,7 @@ class DueTimes:
             self.clock.from_follower(payload)
 
     def _last_ms(self) -> int:
-        """Return a lower bound for the Raft group's shared clock: its latest value that appears in the log."""
+        """Return the latest time that the Raft group's shared clock is known to have reached, according to the log."""
         last_ms = max(self._timers.delivered[0], self._timers.clock[0])
         try:
             units = self._queues.units(TIMER_TOPIC, 0, self._queues.max_offset(TIMER_TOPIC, 0) - 1, 1)
@@ -236,7 +236,10 @@ class DueTimes:
         return number * factor if factor else number - self._clock.wall_ms()
 
     def target_of(self, topic: bytes, queue_id: int, pairs: dict[bytes, bytes]) -> Target | None:
-        """Return the system queue and properties under which to store a delayed message. None if it is not delayed."""
+        """Return where a delayed message waits until it is due: the system queue, and the properties to store.
+
+        Returns None if the message is not delayed.
+        """
         level = int_or_zero(pairs.get(b"DELAY"))
         if level > 0:
             # A delay level wins over a due time.

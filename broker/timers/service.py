@@ -291,10 +291,10 @@ class TimerService:
         return max(self._act_at, now_s + (self._wheel.next_due_ms() - now_ms) / 1000)
 
     def _log_clock(self) -> bool:
-        """Write the offset between the Raft group's shared clock and the wall clock to the log, if it has changed.
+        """Record in the log how far the Raft group's shared clock is ahead of the wall clock, if that has changed.
 
-        The offset lets the shared clock survive a leader change or a restart of all nodes. Returns whether a log entry
-        is now waiting to be committed.
+        This lets the shared clock survive a leader change or a restart of all nodes. Returns whether a log entry is now
+        waiting to be committed.
         """
         state, due_times = self._state, self._due_times
         if not (self.waiting and due_times.offset_ms() != self._timers.clock[1]):
@@ -304,9 +304,10 @@ class TimerService:
         return self._timers.is_pending
 
     def _note_staged(self, now_ms: int) -> None:
-        """Advance `_complete_ms`, the latest due time that the leader may deliver.
+        """Advance `_complete_ms`. The leader delivers only the messages that are due by that time.
 
-        It advances to a given time only once all messages appended by then have been loaded into the timer wheel.
+        `_complete_ms` reaches time T only after the timer wheel has loaded every message that was appended before T.
+        This ensures that no message is skipped.
         """
         queue = self._state.queues.pending.get(TIMER_TOPIC.encode(), {}).get(0)
         end = queue.next_offset if queue is not None else 0
@@ -319,7 +320,10 @@ class TimerService:
         self._staged = now_ms, end
 
     def _drop_delivered(self) -> None:
-        """Remove the messages whose delivery has been committed from `_taken`, the list of messages to deliver next."""
+        """Remove delivered messages from `_taken`, the list of messages to deliver next.
+
+        A message counts as delivered once its delivery is committed.
+        """
         delivered = self._timers.delivered
         while self._taken and (self._taken[0][2], self._taken[0][0]) <= delivered:
             self._taken.pop(0)
@@ -397,7 +401,7 @@ class TimerService:
 
     @property
     def _is_long(self) -> bool:
-        """Whether the timer queue is much longer than the number of undelivered messages in it."""
+        """Whether the timer queue holds far more delivered messages than undelivered ones."""
         return (
             self._wheel.complete_to == NEVER_MS
             and self._read_to - self._begin > _SPAN_SHARE * self.waiting + _SPAN_FREE
@@ -451,9 +455,10 @@ class TimerService:
 
 
 async def _watch_capacity(state: BrokerState) -> None:
-    """Periodically check whether undelivered timer messages take up all of `retention_bytes`. Runs until cancelled.
+    """On the leader, periodically update `DueTimes.is_full`. Runs until cancelled.
 
-    The leader stores the result in `DueTimes.is_full`, and rejects new timer messages while it is true.
+    The flag is set while undelivered timer messages take up all of `retention_bytes`. It makes the leader reject new
+    timer messages.
     """
     limit, due_times = state.config.group.retention_bytes, state.due_times
     while limit is not None:

@@ -59,17 +59,20 @@ class TimerTable:
 
     @property
     def begin(self) -> tuple[int, int]:
-        """The (queue offset, log position) before which all timer messages have been delivered or re-appended."""
+        """The (queue offset, log position) of the oldest timer message that is still needed.
+
+        All earlier timer messages have been delivered, or copied to the end of the log.
+        """
         return self._progress.get(_BEGIN) or (0, 0)
 
     @property
     def clock(self) -> tuple[int, int]:
-        """The Raft group's shared clock as last recorded in the log: (time in ms, offset from the wall clock in ms)."""
+        """The last reading of the Raft group's shared clock in the log: (time in ms, ms ahead of the wall clock)."""
         return self._progress.get(_CLOCK) or (0, 0)
 
     @property
     def is_pending(self) -> bool:
-        """Whether the delivery progress, the timer queue's start or the shared clock has an uncommitted change."""
+        """Whether `delivered`, `begin` or `clock` has an uncommitted change."""
         return any(map(self._progress.is_pending, (_DELIVERED, _BEGIN, _CLOCK)))
 
     @property

@@ -58,7 +58,7 @@ class _Level:
         self.count += 1
 
     def _close_gap(self) -> None:
-        """Delete the messages that `take` has already returned from the earliest bucket.
+        """Shrink the earliest bucket by deleting the messages that `take` has already returned.
 
         Call this before adding an even earlier bucket, because only the earliest bucket has a read position.
         """
@@ -166,7 +166,7 @@ class TimerWheel:
         self.complete_to = self._loaded_to
 
     def prepare(self, now_ms: int, most: int) -> bool:
-        """Move up to `most` messages that are due soon to the wheel's next finer level.
+        """Move up to `most` messages that are due soon into buckets with a shorter time span.
 
         Returns whether there may be more to move.
         """
@@ -207,7 +207,10 @@ class TimerWheel:
             self._levels[2].put_back(unit[2], UNIT.pack(*unit))
 
     def next_due_ms(self) -> int:
-        """Return the earliest due time of the messages that `prepare` has made ready, or NEVER_MS if there are none."""
+        """Return the earliest due time in the wheel's one-millisecond buckets, or NEVER_MS if they are empty.
+
+        A message is in those buckets only after `prepare` has moved it there.
+        """
         numbers = self._levels[2].numbers
         return numbers[0] if numbers else NEVER_MS
 

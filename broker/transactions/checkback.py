@@ -75,7 +75,7 @@ class TransactionAges:
         self._has_scanned = False
 
     def scan(self, end: int, oldest: int, now_s: float, wall_ms: int) -> None:
-        """Record the arrival of new half messages, and forget those of finished transactions.
+        """Record the arrival time of new half messages, and forget the arrival times that are no longer needed.
 
         `end` is the end offset of the half-message queue, and `oldest` is the id of the oldest open transaction.
         """
@@ -90,10 +90,7 @@ class TransactionAges:
         del rows[: bisect_right(rows, oldest, key=_end_of)]
 
     def end_before(self, now_s: float, age_s: float) -> int:
-        """Return the end of the range of half messages that may be at least `age_s` seconds old.
-
-        The result is a queue offset. All half messages from that offset on are certainly younger.
-        """
+        """Return the first queue offset from which all half messages are certainly younger than `age_s` seconds."""
         end = 0
         for row in self._rows:
             if row.wall_ms is None and now_s - row.seen_s < age_s:
@@ -249,8 +246,8 @@ class CheckBackScheduler:
     async def _is_logged(self, checks: list[CheckBack], far: list[tuple[int, Record]]) -> bool:
         """Write check-back counts to the log, and return whether the log entry was committed.
 
-        `checks` holds (transaction id, check-back count). `far` holds (transaction id, half message) for old half
-        messages. The entry also stores copies of those messages, so that retention can delete the originals.
+        `checks` holds (transaction id, check-back count) pairs. The same entry stores copies of old half messages, so
+        that retention can delete the originals. `far` lists these as (transaction id, half message).
         """
         state = self._state
         ops: list[tuple[str, list[tuple[int, int]]]] = [("half_checked", checks)] if checks else []

@@ -88,7 +88,7 @@ class CheckBackSender:
             self._reported.update(check for check in _decode(payload) if table.is_open(check[0]))
 
     def take_reported(self) -> list[CheckBack]:
-        """Return the check-backs that other nodes have sent since the last call."""
+        """Return and clear the list of check-backs that followers have sent to producers on the leader's behalf."""
         reported, self._reported = self._reported, {}
         return list(reported.items())
 

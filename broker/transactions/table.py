@@ -87,7 +87,10 @@ class TransactionTable:
         return given_up in self.resumed or given_up in self._resuming
 
     def open_before(self, end: int) -> Iterator[int]:
-        """Yield the ids below `end` of the open transactions, oldest first. Do not change the table while iterating."""
+        """Yield the id of each open transaction, oldest first, stopping before the id `end`.
+
+        Do not change the table while iterating.
+        """
         for transaction in self.checks:
             if transaction >= end:
                 return
@@ -99,7 +102,10 @@ class TransactionTable:
         return len(self.checks) + max(0, end - self.frontier)
 
     def oldest_copy(self) -> int:
-        """Return the queue offset of the oldest half message that an open transaction needs."""
+        """Return the lowest queue offset that holds the half message of an open transaction.
+
+        If a half message was copied to the end of the log, only its newest copy counts.
+        """
         first = next((transaction for transaction in self.checks if transaction not in self.moved), self.frontier)
         return min(first, min(self.moved.values(), default=first))
 
@@ -141,9 +147,9 @@ class TransactionTable:
         self.moved.pop(transaction, None)
 
     def _track(self, transaction: int) -> None:
-        """List all new transactions up to this id in `checks`, each with a check-back count of 0.
+        """Start counting check-backs for every transaction up to and including this id.
 
-        New transactions are those with an id of at least `frontier`, which this method then advances.
+        `frontier` is the first id that has no count yet. Each new count in `checks` starts at 0.
         """
         if transaction >= self.frontier:
             self.checks.update(dict.fromkeys(range(self.frontier, transaction + 1), 0))

@@ -35,8 +35,7 @@ class Locations:
         self._places[message] = _REMOVED
 
     def second(self, event: Received | Stored) -> str | None:
-        """Record a message's topic, queue and offset. If they differ from before, return a description of the
-        violation."""
+        """Record where a message was seen. Return an error text if it was seen elsewhere before, else None."""
         place = self._topics.pack(event.topic, event.queue, event.offset)
         first = self._places[event.message]
         if first == EMPTY:
