@@ -66,7 +66,7 @@ class Settings:
         return {attribute.metadata["key"]: _text(getattr(self, attribute.name)) for attribute in attrs.fields(Settings)}
 
     def blocked(self, properties: Mapping[str, str]) -> list[str]:
-        """Return the sorted names in `properties` that may not be changed remotely, as set by `configBlackList`."""
+        """Return the names in `properties` that `configBlackList` protects from remote changes, sorted."""
         listed = {name.strip() for name in self.config_blacklist.split(";") if name.strip()}
         return sorted(listed & set(properties))
 

@@ -1,7 +1,8 @@
-"""The file in which PySyncObj (a Raft library) stores its log, term and vote when name servers replicate settings.
+"""The journal file that stores a name server's Raft log, term and vote.
 
-It replaces PySyncObj's own journal, a memory map that is never synced. With that journal, a full disk kills the process
-at the next write, a power loss can undo acknowledged changes, and a torn record breaks the next start.
+Name servers replicate their settings with the Raft library PySyncObj. This file replaces the library's own journal, a
+memory map that is never synced. With that journal, a full disk kills the process at the next write, a power loss can
+undo acknowledged changes, and a torn record breaks the next start.
 
 This journal appends checksummed records with ordinary writes, and `sync` makes them durable. Outgoing Raft messages
 wait for that sync (see `registry_pysyncobj`). A power loss therefore cannot undo an entry or a vote that another name
@@ -10,7 +11,7 @@ server has seen.
 There are three kinds of record:
 - ("entry", command, index, term) appends a Raft log entry.
 - ("keep", first, end) drops all entries except the slice `[first:end]`.
-- ("vote", term, name) stores the current term and the node voted for.
+- ("vote", term, name) stores the current term and this node's vote.
 
 Once most of the file is obsolete, it is rewritten to hold only the current state.
 """

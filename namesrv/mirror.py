@@ -22,7 +22,7 @@ def pack(snapshot: bytes) -> bytes:
 
 
 def unpack(data: bytes, path: str) -> bytes:
-    """Verify the content of a mirror file and return its snapshot. Raises MirrorDamaged."""
+    """Verify `data`, the content of a snapshot file, and return the snapshot. Raises MirrorDamaged."""
     if len(data) < 8 or data[:4] != _MAGIC or zlib.crc32(data[8:]) != int.from_bytes(data[4:8], "big"):
         raise MirrorDamaged(
             f"{path} is damaged: restore it from another name server, or move it aside to start without its settings"

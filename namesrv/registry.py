@@ -148,7 +148,7 @@ class Registry(Protocol):
         """Whether `state` may be out of date because this name server cannot reach a quorum."""
 
     def listen(self, listener: Listener) -> None:
-        """Call `listener` with the current state now, and again, in the event loop, after each change."""
+        """Call `listener` with the current state now and after each change. Later calls run in the event loop."""
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Load the saved operator settings, call `task_status.started`, and keep the registry running until

@@ -389,8 +389,10 @@ class ReplicatedRegistry:
             raise RegistryUnavailable(f"the disk that holds {self._config.data_dir} is full")
 
     async def _propose_once(self, request_id: bytes, data: bytes) -> tuple[Any, int]:
-        """Propose the encoded command `data` once, without retries. Return the result of applying it (None on failure)
-        and PySyncObj's `FAIL_REASON` status code."""
+        """Propose the encoded command `data` to the Raft group, without retries.
+
+        Returns (the command's result, PySyncObj's `FAIL_REASON` code). The result is None on failure.
+        """
         library = self._library
         if library is None or not library.hasQuorum:
             return None, FAIL_REASON.MISSING_LEADER

@@ -83,7 +83,10 @@ class Ignored:
 
 @frozen
 class Rejected:
-    """Result of a registration that breaks a rule. The broker's operator has to fix the cause."""
+    """Result of an invalid registration, such as one that uses another Raft group's broker name.
+
+    The broker's operator has to fix the cause.
+    """
 
     reason: str
 
@@ -138,7 +141,10 @@ class RouteManager:
     def register(
         self, registration: Registration, now: float, *, drop_missing_topics: bool = False
     ) -> Registered | DeltaMismatch | Ignored | Rejected:
-        """Process a registration. With `drop_missing_topics`, topics that the leader no longer lists are removed."""
+        """Update the routes from a broker's registration.
+
+        With `drop_missing_topics`, a leader's registration also removes the topics that it no longer lists.
+        """
         problem = self._check(registration) or self._delta_mismatch(registration)
         if problem is not None:
             return problem
@@ -436,7 +442,10 @@ class RouteManager:
         self._wiped = broker_names
 
     def add_write_perm(self, broker_name: str) -> int:
-        """Make all topics of a broker name readable and writable, as RocketMQ does, and return their count."""
+        """Make every topic readable and writable on the broker group `broker_name`, as RocketMQ does.
+
+        Returns the number of topics on that broker group.
+        """
         for queues in self._topics.values():
             if broker_name in queues:
                 queues[broker_name] = _with_perm(queues[broker_name], PERM_READ_WRITE)

@@ -368,7 +368,7 @@ class GroupAdmin(TopicAdmin):
     # ---------------------------------------------------------------------------------------------------- offset resets
 
     async def reset_offsets(self, group: str, topic: str, to: ResetTo, *, preview: bool = False) -> list[OffsetReset]:
-        """Reset a consumer group's offsets in a topic, and return how many messages that skips or repeats per queue.
+        """Reset a consumer group's offsets in a topic. Return the number of skipped or repeated messages per queue.
 
         `to` is "earliest", "latest", a time, or a mapping from queues to offsets such as `{0: 1200}`. A time is a
         datetime or Unix milliseconds, and selects the first message stored at or after it. With `preview`, nothing is
@@ -409,11 +409,10 @@ class GroupAdmin(TopicAdmin):
         return resets
 
     async def _reset(self, group: str, reset: OffsetReset, *, is_connected: bool) -> None:
-        """Reset the group's offset in one queue. The broker stores the offset, and the consumer learns of it at its
-        next pull.
+        """Ask the broker to reset the group's offset in one queue. The consumer gets the new offset at its next pull.
 
-        Older brokers reject the request if the group has no connected consumer (`is_connected` is False). In that case,
-        this method commits the new offset itself.
+        `is_connected` says whether the group has a connected consumer. If it has none, older brokers reject the
+        request, and this method commits the new offset itself.
         """
         queue = MessageQueue(reset.topic, reset.broker_name, reset.queue_id)
         response = await self._call_group(
@@ -476,7 +475,7 @@ def _place_of(to: object) -> Literal["last", "first"] | int:
 
 
 def _offsets_of(to: Offsets, queues: Iterable[MessageQueue]) -> dict[MessageQueue, int]:
-    """Convert the mapping `to`, from queues to target offsets, so that every key is a `MessageQueue`.
+    """Return a copy of the {queue: offset} mapping `to` in which every key is a `MessageQueue`.
 
     Each key must be one of the topic's `queues`, or a queue id that identifies exactly one of them. Raises
     InvalidArgument otherwise.

@@ -108,7 +108,10 @@ class MessageLookup(AdminRequests):
         return sorted(found.values(), key=lambda message: (message.store_timestamp, message.physical_offset))
 
     async def _query(self, broker_name: str, fields: Mapping[str, object]) -> list[MessageExt]:
-        """Send QUERY_MESSAGE to one broker group. The result may include hash collisions."""
+        """Look up messages by key in one broker group (QUERY_MESSAGE).
+
+        The result may include messages whose key is different but has the same hash.
+        """
         response = await self._client.call_group(
             broker_name,
             str(fields["topic"]),

@@ -60,14 +60,14 @@ class RaftAdmin:
         return await self._change(address, "promote", node, "")
 
     async def remove(self, address: str, node: str) -> dict[str, Any]:
-        """Remove a voter or learner from the group. Returns the voters and learners."""
+        """Remove a voter or learner from the group. Returns the remaining voters and learners."""
         return await self._change(address, "remove", node, "")
 
     async def accept_loss(self, address: str) -> dict[str, Any]:
-        """Tell a node to continue although it may have lost data.
+        """Tell a node to rejoin its Raft group although it may have lost data.
 
-        The node rejoins its Raft group with the log entries that it has, or discards damaged entries that no peer can
-        supply. Entries that the node had acknowledged may be lost permanently.
+        If the node's log has damaged entries that no peer can supply, the log is truncated before the first of them.
+        Entries that the node had acknowledged may be lost permanently.
         """
         return await self._ask(address, RequestCode.RAFT_ACCEPT_LOSS, {}, CHANGE_WITHIN_S)
 

@@ -34,10 +34,7 @@ class AsyncioPortal(Portal[T]):
         self._user_calls: set[_UserCall] = set()
 
     async def open(self) -> T:
-        """Start the trio thread, and return the value of the context manager that the thread enters at startup.
-
-        An error from entering the context manager propagates to the caller.
-        """
+        """Start the trio thread, and return the trio client that it opens. An error from opening is raised here."""
         try:
             await self.call(trio.lowlevel.checkpoint)
         except asyncio.CancelledError:

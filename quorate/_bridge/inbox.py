@@ -66,7 +66,7 @@ def like(method: Any) -> Any:
 class BridgedMessage(ReceivedMessage):
     """A received message of the asyncio or blocking client.
 
-    User code handles the message in its own thread. Acknowledgements and redelivery requests are passed to the client's
+    The message is handled in the user's thread. Acknowledgements and redelivery requests are passed to the client's
     trio thread, which sends them.
     """
 
@@ -199,8 +199,8 @@ class InboxHost(Generic[M]):
 
 
 class InboxProxy(Generic[M]):
-    """Base class of the asyncio and blocking `Inbox` (consumer). Holds the methods that never wait, and runs in the
-    user's thread."""
+    """Base class of the asyncio and blocking `Inbox` (consumer). Its methods run in the user's thread and never
+    wait."""
 
     def __init__(self, portal: Portal[Any], host: InboxHost[M], prefetch: PrefetchBuffer[M]) -> None:
         self._host = host
@@ -236,9 +236,9 @@ class InboxProxy(Generic[M]):
 
     @property
     def _stopped_at(self) -> float:
-        """The monotonic time at which `stop` was called.
+        """The monotonic time at which the consumer was stopped, or infinity while it is running.
 
-        It is infinity while the consumer is running, and 0 if the consumer was closed without `stop`.
+        A consumer that was closed without a call to `stop` counts as stopped at time 0.
         """
         stopped_at = self._host.stopped_at
         return 0.0 if stopped_at == math.inf and self._prefetch.is_closed else stopped_at
@@ -281,8 +281,7 @@ class InboxProxy(Generic[M]):
         return True
 
     def _mark_delivered(self, messages: Sequence[M]) -> None:
-        """Mark `messages` as passed to user code, and notify the user's hooks that handling of each message has
-        begun."""
+        """Mark `messages` as passed to user code, and start the user's `handling` hooks for each one."""
         hooks = self._inner._client.hooks
         for message in messages:
             message._is_taken = True
@@ -340,7 +339,8 @@ class InboxIterator(Generic[M]):
     def _done_with(self) -> M | None:
         """Return the message that the user's `for` loop has just finished, or None. The caller must acknowledge it.
 
-        When a loop starts, this is the last message of the previous loop in the same task or thread.
+        If an earlier loop in the same task or thread ended with `break` or `return`, its last message may still be
+        unacknowledged. The first call returns that message.
         """
         done, self.current = self.current, None
         if not self._has_begun:

@@ -67,7 +67,7 @@ class Call(ABC):
         self.error: BaseException | None = None
 
     def begin(self, portal: Portal[Any]) -> None:
-        """Start the call's task with the caller's context variables."""
+        """Start this call as a trio task. The task sees the caller's context variables."""
         self._scope = trio.CancelScope()
         context, self._context = self._context, None
         assert context is not None
@@ -156,8 +156,7 @@ class Portal(ABC, Generic[T]):
         self.post(call.begin, self)
 
     def stop(self) -> None:
-        """Ask the trio thread to cancel the calls in flight, exit its context manager and end. Use `join` to wait for
-        it."""
+        """Ask the trio thread to cancel the calls in flight and shut down. Use `join` to wait for the shutdown."""
         with self._lock:
             if self._thread is None:
                 self.has_ended = True
@@ -259,14 +258,17 @@ class Portal(ABC, Generic[T]):
         self.nursery.cancel_scope.cancel()
 
     def begun(self) -> None:
-        """Hook that runs in the trio thread before the first call."""
+        """Hook for subclasses. Runs in the trio thread at startup, before it serves calls from other threads."""
 
     def ended(self) -> None:
-        """Hook that runs in the trio thread after the last call."""
+        """Hook for subclasses. Runs in the trio thread after its event loop has ended."""
 
     @abstractmethod
     def post_back(self, function: Callable[..., object], *args: Any) -> None:
-        """Schedule `function(*args)` for the user's thread, in FIFO order. Never blocks."""
+        """Pass the callback `function(*args)` from the trio thread back to the user's side. Never blocks.
+
+        Callbacks run in FIFO order.
+        """
 
     @abstractmethod
     async def call_out(self, function: Callable[[], Any]) -> None:
@@ -382,8 +384,8 @@ class PrefetchBuffer(ABC, Generic[T]):
     def take(self) -> T | None:
         """Return the next buffered item, or None if there is none.
 
-        If the items were fetched more than `MAX_AGE_S` seconds ago, they all go back to the trio thread and the result
-        is None.
+        Items that have been buffered for more than `MAX_AGE_S` seconds may be stale. They are handed back to the trio
+        thread instead of being returned.
         """
         if not self._items:
             return None
@@ -396,9 +398,9 @@ class PrefetchBuffer(ABC, Generic[T]):
         return self._items.popleft()
 
     def effective_timeout(self, timeout: float) -> float:
-        """Return `timeout`, but at least `MIN_WAIT_S` seconds if no fetch from the trio thread is in flight.
+        """Return `timeout`, extended if necessary to leave time for a fetch from the trio thread.
 
-        A shorter wait could time out during the cross-thread call, even though a message is available.
+        Otherwise, a very short wait could time out even though that thread has a message ready.
         """
         return timeout if self._is_fetching else max(timeout, MIN_WAIT_S)
 
@@ -414,7 +416,7 @@ class PrefetchBuffer(ABC, Generic[T]):
             self._limit = min(BATCH, self._limit * 2)
 
     def arrive(self, items: Sequence[T]) -> None:
-        """Add the `items` that the trio thread has fetched to the buffer, and wake the waiting receivers."""
+        """Buffer the `items` fetched by the trio thread, and wake the waiting receivers."""
         self._fetched_at = _both_clocks()
         self._items.extend(items)
         self._is_fetching = False

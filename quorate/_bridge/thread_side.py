@@ -29,9 +29,9 @@ class ThreadPortal(Portal[T]):
     _is_open = False
 
     def open(self) -> T:
-        """Start the trio thread, and return the value of the context manager that the thread enters at startup.
+        """Start the trio thread, and return the trio client that it opens. An error from opening is raised here.
 
-        Later calls return the same value. An error from entering the context manager propagates to the caller.
+        Later calls return the same client.
         """
         if not self._is_open:
             self.call(trio.lowlevel.checkpoint)
@@ -72,7 +72,7 @@ class ThreadPortal(Portal[T]):
     ) -> R:
         """Await `function(*args, **kwargs)` in the trio thread and return its result.
 
-        Ctrl-C does not cancel the function. It calls `stop` in the trio thread, and the wait continues.
+        On Ctrl-C, this method calls `stop` in the trio thread and keeps waiting. The function is not cancelled.
         """
         value: R = self._wait(_LockCall(partial(function, *args, **kwargs)), stop, is_patient=True)
         return value
@@ -91,7 +91,7 @@ class ThreadPortal(Portal[T]):
         return call.value
 
     def post_back(self, function: Callable[..., object], *args: Any) -> None:
-        """Call the function directly in the trio thread, since plain threads have no event loop to post to."""
+        """Call `function(*args)` at once, in the trio thread. The user's threads have no event loop to run it."""
         function(*args)
 
     async def call_out(self, function: Callable[[], Any]) -> None:
@@ -223,7 +223,7 @@ class ThreadContextProxy(Generic[T]):
 
 
 def _is_called_by_client() -> bool:
-    """Return whether the call stack has user code running on top of Quorate code.
+    """Return whether the current call comes from user code that is itself running inside a Quorate function.
 
     This is true in a message handler, and in a signal handler that interrupted Quorate code.
     """

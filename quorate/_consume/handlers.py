@@ -33,7 +33,7 @@ then be redelivered.
 
 
 def awaitable(handler: Callable[[T], object]) -> Callable[[T], Awaitable[object]]:
-    """Return `handler` as an async function. A plain function may do the work itself or return an awaitable."""
+    """Wrap `handler` in an async function, unless it is one. If `handler` returns an awaitable, it is awaited."""
     if iscoroutinefunction(handler):
         return handler
 
@@ -60,7 +60,7 @@ class Source(Protocol[M]):
 
     @property
     def _order_lock(self) -> AbstractContextManager[object]:
-        """The lock for `Lanes`, which makes messages with the same ordering key wait for each other."""
+        """The lock that guards `Lanes`, the per-key queues of messages that are waiting to be handled."""
 
     async def _next(self, timeout: float | None = None, admit: Callable[[M], bool] | None = None) -> M | None:
         """Return the next message, or None on timeout or once the consumer is stopped.
@@ -69,7 +69,7 @@ class Source(Protocol[M]):
         """
 
     async def _next_batch(self, max_messages: int, timeout: float | None) -> list[M]:
-        """Return up to `max_messages` ready messages, or an empty list on timeout or after a stop."""
+        """Return up to `max_messages` ready messages. The list is empty on timeout or once the consumer is stopped."""
 
     async def _finish(self, message: M, *, has_failed: bool = False) -> None:
         """Acknowledge the message, or send it back to the broker if it failed.
@@ -169,10 +169,10 @@ class Handlers(Generic[M]):
             self._source._put_back(messages)
 
     def _following(self, message: M, lanes: Lanes[M]) -> M | None:
-        """Mark `message` as handled, and return the next waiting message with the same ordering key, or None.
+        """Mark `message` as handled, and return the next message with the same ordering key, or None.
 
-        `lanes` holds the waiting messages of each key. Messages whose queue now belongs to another consumer are
-        skipped.
+        `lanes` holds the messages that are waiting, by key. A message is skipped if its queue has been reassigned to
+        another consumer.
         """
         source = self._source
         if source._now() > source._stopped_at + OVERTAKEN_S:
@@ -232,7 +232,7 @@ class Lanes(Generic[M]):
         return False
 
     def leave(self, message: M) -> M | None:
-        """Mark `message` as handled, and return the next waiting message with its key, if any."""
+        """Mark `message` as handled, and return the next waiting message that has the same key, or None."""
         lane = self._lanes.get(message._key)
         if lane is None:
             return None

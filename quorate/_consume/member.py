@@ -140,7 +140,7 @@ class Member(ABC):
     def expect_retry(self) -> None:
         """Request a rebalance if the group's retry topic has no cached route yet.
 
-        Called after a message was sent back for redelivery, because the broker may have just created that topic.
+        Call this after sending a message back for redelivery, which may have made the broker create the retry topic.
         """
         if self.wants(self.retry_topic) and self._client.routes.known(self.retry_topic) is None:
             self.rebalance_soon()
@@ -176,7 +176,7 @@ class Member(ABC):
     # ------------------------------------------------------------------------------------------------ offsets and locks
 
     async def _start_offset(self, queue: MessageQueue) -> int:
-        """Return the group's committed offset in the queue. Without one, use the `start` option to choose an offset."""
+        """Return the group's committed offset in `queue`. If there is none, the `start` option decides the offset."""
         stored = await query_offset(self._client, self.group, queue)
         if stored is not None:
             return stored

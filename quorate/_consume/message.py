@@ -24,9 +24,9 @@ DEAD_LETTER = -1
 
 
 class Settled:
-    """The result of `ack` and `nak`. Awaiting it is optional.
+    """The awaitable that `ack` and `nak` return. Awaiting it is optional.
 
-    The result of `nak` completes once the broker has accepted the message for redelivery, or has proved unreachable.
+    For `nak`, it completes once the broker has accepted the message for redelivery, or has proved unreachable.
     """
 
     __slots__ = ("_done",)
@@ -171,7 +171,7 @@ class ReceivedMessage:
         Without `delay`, the broker waits 10 s at first and longer each time, until the message becomes a dead letter.
         If you subscribed with `orderly=True`, the message's whole queue pauses instead, for `delay` or by default 1 s.
 
-        The message is sent back to the broker in the background. Await the result to wait until that is done. Raises
+        The message is sent back to the broker in the background. To wait for that, use `await message.nak()`. Raises
         ValueError if the message was already acknowledged or sent back.
         """
         if delay is None:

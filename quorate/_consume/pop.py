@@ -241,7 +241,7 @@ class LeaseOwner(Protocol):
         """
 
     def release(self, batch: PopBatch, leases: Iterable[Lease]) -> None:
-        """Make popped messages that user code has not seen visible to other consumers again."""
+        """Make the popped messages in `leases` visible to other consumers again. User code must not have seen them."""
 
 
 class PopBatch:

@@ -52,7 +52,7 @@ just lost leadership."""
 class PopPoller:
     """Sends POP requests for one topic to one broker group, one at a time, while the consumer wants messages.
 
-    Its task belongs to the client, not to the consumer. Closing the consumer therefore does not cancel a request whose
+    The poller runs as a background task of the client. Closing the consumer therefore does not cancel a request whose
     response may carry messages.
     """
 
@@ -251,10 +251,9 @@ class PopMember(Member):
         return all(outcomes)
 
     async def _update_pollers(self, topic: str, wanted: set[tuple[str, str]]) -> bool:
-        """Start a `PopPoller` for each broker group that hosts `topic`. Return False if some queue cannot be popped
-        yet.
+        """Start a `PopPoller` for each broker group that hosts `topic`. Return False if some queue is not ready yet.
 
-        Also adds (topic, broker name) to the set `wanted` for each poller that should keep running.
+        `wanted` is an output: it collects the (topic, broker name) of each poller that should keep running.
         """
         try:
             route = await self._client.routes.get(topic)
@@ -305,10 +304,10 @@ class PopMember(Member):
             self._progress.unpark_all()
 
     async def _begin(self, queues: list[MessageQueue]) -> bool:
-        """Store a start offset for each of `queues` in which the consumer group has no offset yet.
+        """Store the consumer group's start offset in each of `queues` that has no committed offset yet.
 
-        Returns False if some offset cannot be stored yet. The queues are locked on the broker while their offsets are
-        stored. Without the lock, a member that joins at the same time could overwrite an offset that is already in use.
+        Returns False if this has to be retried. The queues are locked on the broker meanwhile. Without the lock, a
+        member that joins at the same time could overwrite an offset that is already in use.
         """
         if self._start == "first" or (queues and queues[0].topic == self.retry_topic):
             self._begun.update(queues)
@@ -534,7 +533,7 @@ class PopMember(Member):
         """Do nothing, because the broker tracks the offsets in POP mode."""
 
     def offsets_body(self) -> bytes:
-        """Return the GET_CONSUMER_STATUS_FROM_CLIENT response body. It is empty, as only the broker has offsets."""
+        """Return an empty GET_CONSUMER_STATUS_FROM_CLIENT response body, because a POP consumer tracks no offsets."""
         return encode_body(GetConsumerStatusBody(message_queue_table={}))
 
     def running_info_body(self, failed: int) -> bytes:

@@ -63,8 +63,7 @@ class ProcessQueue:
 
     @property
     def cached(self) -> int:
-        """The number of pulled messages from the oldest unacknowledged one onwards, including later acknowledged
-        ones."""
+        """The number of cached messages: the oldest unacknowledged message and all that were pulled after it."""
         return len(self._order)
 
     @property

@@ -145,9 +145,10 @@ class QueuePuller:
         return ordered[self._suggested_id % len(ordered)] if ordered else None
 
     async def _pull_from(self, address: str) -> float | None:
-        """Send one pull request to `address`, and return the seconds to wait before the next pull, or None for no wait.
+        """Send one pull request to `address`.
 
-        Unless the result is None, the caller also refreshes the topic's route.
+        Returns None if the caller should pull again at once. Otherwise, returns a backoff in seconds, and the caller
+        also refreshes the topic's route.
         """
         client, state = self._client, self.state
         queue, offset = state.queue, state.next_pull

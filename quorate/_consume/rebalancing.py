@@ -116,9 +116,9 @@ class PullMember(Member):
         self.rebalance_soon()
 
     def connection_lost(self, address: str) -> None:
-        """Mark the queues whose leader is the broker at `address` as possibly reassigned to another consumer.
+        """Handle a closed connection to the broker at `address`: mark the queues that it leads as possibly reassigned.
 
-        A broker removes a consumer from its group when the connection closes.
+        When a consumer's connection closes, the broker removes the consumer from its group.
         """
         for queue, assignment in self._assignments.items():
             route = self._client.routes.known(queue.topic)
@@ -157,8 +157,8 @@ class PullMember(Member):
     async def _rebalance_topic(self, topic: str, pauses: int) -> bool:
         """Rebalance the queues of one topic. Return False if this has to be retried.
 
-        `pauses` counts this process's suspensions up to the start of the rebalance. Another suspension aborts the
-        rebalance, because the computed assignment may be stale.
+        The rebalance is aborted if this process is suspended meanwhile (by SIGSTOP, for example), because the computed
+        assignment may be stale. To detect that, `pauses` holds the value of `_pauses` when the rebalance began.
         """
         try:
             route = await self._client.routes.get(topic)
@@ -229,8 +229,9 @@ class PullMember(Member):
     async def _hold(self, queues: list[MessageQueue], pauses: int) -> None:
         """Start or resume consuming `queues`, which are all in one broker group.
 
-        A queue is skipped if its offset cannot be fetched. `pauses` counts this process's suspensions so far. After
-        another suspension, the remaining queues are skipped, because they may have been reassigned.
+        A queue is skipped if its offset cannot be fetched. If this process is suspended meanwhile (by SIGSTOP, for
+        example), the remaining queues are skipped, because they may have been reassigned. To detect that, `pauses`
+        holds the value of `_pauses` when the caller began.
         """
         log = self._client.log.bind(group=self.group, topic=queues[0].topic)
         granted_until = await self._lock(queues) if self.orderly else {}

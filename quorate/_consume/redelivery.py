@@ -49,7 +49,7 @@ class Redelivery:
         self._orderly = orderly
 
     def is_exhausted(self, message: MessageExt) -> bool:
-        """Return whether the message has been redelivered as often as the consumer's `max_reconsume_times` allows.
+        """Return whether the message has reached the consumer's redelivery limit, `max_reconsume_times`.
 
         Returns False if that option is not set.
         """

@@ -18,7 +18,7 @@ MAX_PER_POP: Final = 32
 
 
 class QueueState(Protocol):
-    """The local delivery state of one queue's messages, which are kept in offset order."""
+    """Tracks which of one queue's fetched messages are undelivered or in flight. Delivery is in offset order."""
 
     paused_until: float
     last_consumed_at: int
@@ -41,7 +41,7 @@ class QueueState(Protocol):
     def in_flight(self) -> int: ...
     @property
     def locked_until(self) -> float:
-        """The monotonic time until which no other consumer can receive from this queue, in orderly consumption."""
+        """The monotonic time at which this consumer's exclusive access to the queue ends. For orderly consumers."""
 
     def take(self) -> MessageExt:
         """Return the next message to deliver, and count it as in flight."""
@@ -57,8 +57,10 @@ class QueueState(Protocol):
 
 
 class MessageSource(Protocol):
-    """Supplies a consumer with messages and takes their acknowledgements. Implemented by `QueuePuller` and
-    `PopBatch`."""
+    """Supplies messages to a consumer, and accepts the consumer's acknowledgements.
+
+    Implemented by `QueuePuller` and `PopBatch`.
+    """
 
     queued: bool
     """Whether the consumer has already listed this object as having messages ready for delivery."""
@@ -89,7 +91,7 @@ class Demand:
         self._idle = trio.lowlevel.ParkingLot()
 
     def count(self) -> int:
-        """Return how many messages to request from a broker, which may be 0."""
+        """Return how many messages to request from a broker. The result may be 0."""
         now = self._clock.monotonic()
         if now >= self._window_start + RATE_WINDOW_S:
             is_next = now < self._window_start + 2 * RATE_WINDOW_S
@@ -103,7 +105,7 @@ class Demand:
         return min(waiting + max(0, rate - self.ready), self._batch_size)
 
     def finished(self) -> None:
-        """Record that the program has finished a message."""
+        """Record that user code has finished handling a message."""
         self._finished += 1
         self.grows()
 
@@ -122,5 +124,5 @@ class Demand:
             self._idle.unpark_all()
 
     async def wait(self) -> None:
-        """Wait for the signal (`grows`) that the consumer may need another POP request. Cancel-safe."""
+        """Wait until the consumer may need more messages, which a call to `grows` signals. Cancel-safe."""
         await self._idle.park()

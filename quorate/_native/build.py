@@ -31,8 +31,8 @@ class ExtensionBuildHook(BuildHookInterface[Any]):
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
         """Compile the extension and add it to the wheel.
 
-        Even an editable install gets the extension from the wheel, because uv does not cache files that were built in
-        the source tree.
+        An editable install does the same instead of building in the source tree, because uv would not cache an
+        extension that was built there.
         """
         self._build_dir = TemporaryDirectory()
         module = Path(self._build_dir.name, f"{MODULE}{sysconfig.get_config_var('EXT_SUFFIX')}")

@@ -302,11 +302,9 @@ class SendBuffer:
         return None
 
     def _expire_waiting(self, lane: _Lane, count: int, timeout: float) -> None:
-        """Fail the oldest messages in the FIFO `lane` without sending them, after `timeout` seconds without a
-        successful request.
+        """Fail the oldest unsent messages in the FIFO `lane`, because no request has succeeded for `timeout` seconds.
 
-        Whole batches fail until at least `count` messages have failed. Stops early at a message whose own timeout is
-        longer than `timeout`.
+        Fails `count` messages, rounded up to whole batches. Stops early at a message that was given a longer timeout.
         """
         late: list[BufferedMessage] = []
         while len(late) < count and lane.waiting and lane.waiting[0]._timeout <= timeout:
@@ -314,9 +312,9 @@ class SendBuffer:
         self._fail(late, [f"no request to this topic got a response within {timeout:g} s"], maybe_stored=False)
 
     async def _has_fewer_queues(self, lane: _Lane, deadline: float) -> bool:
-        """Return whether `lane.queue`, the destination of some buffered messages, has been removed from its topic.
+        """Poll the topic's route, and return True as soon as the queue `lane.queue` is no longer in it.
 
-        Polls the topic's route. Returns True as soon as the queue is gone, or False at `deadline`.
+        Returns False at `deadline`.
         """
         while self._clock.monotonic() < deadline:
             with self._clock.move_on_at(deadline):

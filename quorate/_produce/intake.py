@@ -1,4 +1,4 @@
-"""The entry to the send buffer: validates messages, applies backpressure and passes them to `SendBuffer`.
+"""Validates outgoing messages, applies backpressure, and passes the messages to `SendBuffer`.
 
 This code runs in the caller's thread. For asyncio and blocking clients, `SendBuffer` runs in a background trio thread.
 """
@@ -67,9 +67,9 @@ class Intake(Generic[B]):
         delay: float | timedelta | None = None,
         at: datetime | None = None,
     ) -> B:
-        """Build a buffered message from the arguments of `Client.send_soon`.
+        """Build a buffered message from the arguments of `Client.send_soon`. Raises InvalidArgument.
 
-        Raises InvalidArgument for a message that would make its whole batch fail.
+        Messages are sent in batches, so an invalid one is rejected here, before it can make the others fail.
         """
         message = self._producer.message(topic, body, tag, key, keys, properties, delay_level, flag)
         if delay is not None or at is not None:
@@ -85,7 +85,7 @@ class Intake(Generic[B]):
         return self._receipt_type(message, queue, choice, timeout)
 
     def _enter(self, pending: B) -> None:
-        """Start the user's `sending` hooks in the caller's context, and pass the message to the send buffer.
+        """Start the user's `sending` hooks, and pass the message to the send buffer.
 
         The caller must already have reserved buffer capacity for the message.
         """
@@ -156,7 +156,7 @@ class TaskIntake(Intake[P]):
         return pending
 
     async def send(self, *args: Any, timeout: float = 3.0, **kwargs: Any) -> SendReceipt:
-        """Buffer a message and wait for its receipt, as `Client.send` does with an `order_key`."""
+        """Implement `Client.send` with an `order_key`: buffer the message and wait for its receipt."""
         pending = await self.put(*args, timeout=timeout, **kwargs)
         pending._watchers = 1  # `flush` must not report a failure, even if this call is cancelled
         return await pending
@@ -211,7 +211,7 @@ class ThreadIntake(Intake[R]):
                     self._capacity.cancel_waiter(waiter)
 
     def send(self, *args: Any, timeout: float = 3.0, **kwargs: Any) -> SendReceipt:
-        """Buffer a message and block for its receipt, as `Client.send` does with an `order_key`."""
+        """Implement `Client.send` with an `order_key`: buffer the message and block until its receipt arrives."""
         pending = self.put(*args, timeout=timeout, **kwargs)
         pending._watchers = 1  # `flush` must not report a failure, even after Ctrl-C
         return self.result_of(pending, None)

@@ -145,7 +145,7 @@ class BufferedMessage:
                 self._sending.end(outcome)
 
     def _own(self, error: Exception) -> Exception:
-        """Return this message's own copy of `error`, which failed its whole batch.
+        """Return a copy of `error` for this message. The original is shared by all messages of the failed batch.
 
         Only SendRefused and SendFailed are copied. Any other error is returned unchanged.
         """

@@ -58,7 +58,7 @@ class Transaction:
         return self.receipt.message_id
 
     def roll_back(self) -> None:
-        """Discard the message when the block exits, even if the block raises no error."""
+        """Discard the message when the transaction's `with` block exits, even if the block raises no error."""
         self.is_rolled_back = True
 
 

@@ -101,10 +101,10 @@ def messages_of(given: object) -> list[Message]:
 
 
 def filters_of(topic: object, expression: object) -> dict[str, Filter]:
-    """Return a mapping from each topic name to its filter.
+    """Return {topic name: filter}.
 
-    `topic` is either such a mapping already, or one or more topic names. In the second case, every topic gets the
-    filter `expression`.
+    If `topic` is a name or a list of names, each gets the filter `expression`. `topic` may also be a mapping that gives
+    each name its own filter.
     """
     if isinstance(topic, Mapping):
         return {text_of("a topic", name): _filter_of(each) for name, each in topic.items()}
@@ -154,7 +154,10 @@ def invisible_time_of(given: object, *, pop: object) -> float | None:
 
 
 def due_of(delay: object, at: object) -> tuple[str, str]:
-    """Return the name and value of the message property that schedules delivery after `delay` or at `at`."""
+    """Return the (name, value) of the message property that schedules delivery.
+
+    The time is either relative (`delay`) or absolute (`at`).
+    """
     if at is None:
         seconds = delay.total_seconds() if isinstance(delay, timedelta) else delay
         if isinstance(seconds, int | float) and 0 <= seconds < math.inf:

@@ -109,9 +109,9 @@ class Tries:
         return [each.broker_name for each in self._open]
 
     def next_of(self, members: Iterable[str]) -> str | None:
-        """Return the first address in `members` to which the request can be sent next, or None.
+        """Return the first address in `members` that this request has not tried yet, or None.
 
-        An address is skipped if it was tried since the last `start_over`, or if an attempt to it is still in flight.
+        After a call to `start_over`, addresses can be tried again, except those with an attempt still in flight.
         """
         return next((each for each in members if each not in self._tried and not self._is_asked(each)), None)
 
@@ -123,10 +123,11 @@ class Tries:
         return any(each.address == address for each in self._open)
 
     async def ask(self, broker_name: str, address: str, request: Command, timeout: float) -> tuple[str, Command]:
-        """Send the request to one more node, and wait up to `timeout` seconds for a response to any attempt.
+        """Send `request` to `address`, and wait up to `timeout` seconds for a response to this or an earlier attempt.
 
-        Returns (address of the responding node, response). Raises ConnectFailed or ConnectionLost if the request could
-        not be sent, and RequestTimeout if no response arrives. Also raises the same errors as `take`. Cancel-safe.
+        Returns (address of the responding node, response). Raises ConnectFailed if connecting fails, ConnectionLost if
+        a connection closes, LeaderChanged if a node loses leadership before it responds, and RequestTimeout.
+        Cancel-safe.
         """
         clock = self._attempts.clock
         deadline = clock.monotonic() + timeout
@@ -238,7 +239,7 @@ class Attempts:
     def reachable_first(self, addresses: list[str]) -> list[str]:
         """Return `addresses` with the unreachable nodes last, and reconnect to those nodes in the background.
 
-        Even the leader comes last if it is unreachable, because followers forward requests to it.
+        An unreachable leader also comes last, because a follower can forward the request to the leader.
         """
         if not addresses or (addresses[0] not in self._silent and self.remoting.failure(addresses[0]) is None):
             return addresses

@@ -278,9 +278,8 @@ class OutageMonitor:
     def _check(self, target: str, addresses: Sequence[str], *, is_tried: bool) -> None:
         """Log when `target`, a broker group or the name servers, becomes unreachable or reachable again.
 
-        `addresses` are the nodes of `target`. The warning comes `WARN_AFTER_S` seconds after the first failed
-        connection attempt. If the client is still trying to connect (`is_tried`), the attempts must also have kept
-        failing throughout those seconds.
+        `addresses` are the nodes of `target`, and `is_tried` says whether the client is still trying to connect to
+        them. An outage is logged only after it has lasted `WARN_AFTER_S` seconds.
         """
         now = self._clock.monotonic()
         reached_at = self._reached_at.get(target)
