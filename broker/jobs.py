@@ -1,4 +1,4 @@
-"""Runs requests that must wait for a disk or a client in background tasks, and limits their number."""
+"""Runs a limited number of background jobs, for requests that must wait for a disk or a client."""
 
 from __future__ import annotations
 

@@ -93,7 +93,7 @@ class Operation(Protocol):
 
     @property
     def time_limits_s(self) -> tuple[float, float]:
-        """The timeouts (for finding a leader, for getting its response), both counted from the request's arrival."""
+        """The pair (timeout for finding a leader, timeout for its response). Both start when the request arrives."""
 
     def is_retryable(self, response: bytes) -> bool:
         """Return whether to retry the operation instead of passing this response to the client."""

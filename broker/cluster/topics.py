@@ -104,9 +104,9 @@ class ClusterTopics:
     def is_outdated(self, name: str, age_ms: int) -> bool:
         """Return whether another Raft group's request to create the topic `name` would undo a deletion in this group.
 
-        `age_ms` is the time since the other group created the topic. A deletion counts if it happened after that
-        creation. It also counts if it happened in the last few seconds, because an operator may be deleting the topic
-        from one group after another.
+        The other group created the topic `age_ms` ago. The result is True if this group deleted it since then. It is
+        also True if this group deleted it in the last few seconds, because an operator may be deleting it from each
+        group in turn.
         """
         deleted_s = self._deleted.get(name)
         return deleted_s is not None and deleted_s > self._clock.monotonic() - max(JUST_DELETED_S, age_ms / 1000)
@@ -143,7 +143,7 @@ class ClusterTopics:
         return {name: created for name, created in self._created.items() if created.until > now}
 
     async def _announce(self, route_of: RouteOf, invoke: Invoke) -> bool:
-        """Announce recently auto-created topics to the other Raft groups. Return whether all have been notified."""
+        """Announce recently auto-created topics to the other Raft groups. Return False if a retry is needed."""
         self._refresh()
         if not self._unexpired():
             return True

@@ -42,8 +42,8 @@ class Member:
 class ConsumerGroup:
     """The members of one consumer group and the subscriptions that they share.
 
-    If members disagree, the change that reached this node last applies to all of them. Subscription versions cannot
-    decide this, because each client takes them from its own clock.
+    If members subscribe differently, the whole group uses the subscription change that this node received last.
+    Subscription versions do not show which change is newer, because they are timestamps from different clients' clocks.
     """
 
     name: str

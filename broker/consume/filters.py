@@ -143,5 +143,8 @@ class PropertyScan:
 
 
 def units_scanned(wanted: Filter) -> int:
-    """Return how many messages one request may check against the SQL92 filter `wanted`. Larger filters get fewer."""
+    """Return how many messages one request may scan with the SQL92 filter `wanted`.
+
+    The limit is lower for longer filter expressions.
+    """
     return max(1, min(UNITS_SCANNED_MAX, TERMS_SCANNED_MAX // wanted.size))

@@ -91,12 +91,12 @@ class PendingResets:
         return self._offsets.pop((group, topic, queue_id), None)
 
     def forget(self, *, group: str | None = None, topic: str | None = None) -> None:
-        """Drop the resets of a deleted group or topic."""
+        """Drop the pending offset resets of a deleted group or topic."""
         for key in [key for key in self._offsets if group == key[0] or topic == key[1]]:
             del self._offsets[key]
 
     def clear(self) -> None:
-        """Drop all resets, when this node loses leadership."""
+        """Drop all pending offset resets. Call this when the node loses leadership."""
         self._offsets.clear()
 
 
@@ -163,8 +163,8 @@ class OffsetService:
     ) -> None:
         """Commit a consumer offset.
 
-        `done` receives True once the offset is replicated, or False if `update` ignores it as outdated. If `done` is
-        None, the offset is only buffered, and is written to the log with the next periodic batch.
+        `done` receives True once the offset is replicated, or False if the offset is outdated and was ignored. If
+        `done` is None, the offset is kept in memory until the next periodic write of offsets to the log.
         """
         state = self._state
         outcome: bool | Failure
@@ -197,12 +197,12 @@ class OffsetService:
         is_held: bool = False,
         zero_if_new: bool = True,
     ) -> None:
-        """Look up a group's committed offset in a queue, after writing any pending update of it to the log.
+        """Look up a group's committed offset in a queue. A buffered offset commit is written to the log first.
 
         A group without an offset gets OFFSET_NOT_FOUND, or 0 if `zero_if_new` is set and `is_new_queue` is true.
 
-        Set `is_held` if the caller will keep consuming from its current offset, whatever the result. The broker must
-        then still redirect the caller if the topic was deleted and recreated.
+        Normally the broker assumes that the consumer continues from the returned offset. Set `is_held` if the consumer
+        keeps its current offset instead, so that the broker still corrects that offset if the topic was recreated.
         """
         offsets = self._state.offsets
 
@@ -292,10 +292,11 @@ class OffsetService:
     # ---------------------------------------------------------------------------------------------------- resetting
 
     def reset(self, caller: Caller, request: ResetRequest, done: Callback[Reset]) -> None:
-        """Move a group's offsets.
+        """Reset a consumer group's offsets in one topic.
 
-        As in RocketMQ 5.3, the broker stores the offsets and redirects the next pull of each queue, so the group need
-        not be connected. With useServerSideResetOffset=false it only computes them, as in 4.9.
+        As in RocketMQ 5.3, the broker stores the new offsets, so the group need not be connected. A running consumer
+        learns a queue's new offset from its next pull. With useServerSideResetOffset=false, the new offsets are
+        returned without being stored, as in RocketMQ 4.9.
         """
         # Results are kept between attempts. With hundreds of queues, searching them all again would take minutes.
         found: dict[int, int] = {}
@@ -342,10 +343,11 @@ class OffsetService:
         return config
 
     def _reset_target(self, request: ResetRequest, queue_id: int, found: dict[int, int], known: dict[int, int]) -> int:
-        """Return the new offset of one queue, for a request to reset offsets to a timestamp.
+        """Return the offset to which `request` resets one queue.
 
-        Raises NotCached if a message's store time must be read from disk. The caller then adds that time to `known` (by
-        log position) and calls again. `found` keeps the offset found for each queue id between such calls.
+        Two caches speed up the search by timestamp: `found` maps queue ids to earlier search results, and `known` maps
+        log positions to message store times. Raises NotCached if a store time must be read from disk. The caller must
+        then add it to `known` and call again.
         """
         if request.timestamp_ms == -1:
             offset = self._queues.max_offset(request.topic, queue_id)
@@ -425,8 +427,8 @@ def is_new_queue(state: BrokerState, topic: str, queue_id: int) -> bool:
 def validate_queue(state: BrokerState, topic: str, queue_id: int) -> str | None:
     """Return an error message if the queue does not exist, else None.
 
-    A queue beyond the topic's current queue count is still accepted if it has held messages. RocketMQ accepts offsets
-    and locks for any queue. Quorate does not, because clients could then make its replicated tables grow without bound.
+    A queue that has held messages stays valid after the topic's queue count is reduced. RocketMQ accepts offsets and
+    locks for any queue. Quorate does not, because clients could then make its replicated tables grow without bound.
     """
     config = state.topics.get_pending(topic)
     count = max(config.read_queue_nums, config.write_queue_nums) if config is not None else 0

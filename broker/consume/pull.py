@@ -94,7 +94,7 @@ class PullResult(Struct, gc=False):
 
 
 class Scope(Enum):
-    """Says which kind of setting caused a pull to be rejected as FORBIDDEN."""
+    """The kind of setting (broker, group, topic or broadcasting) that forbids a pull."""
 
     BROKER = auto()
     GROUP = auto()
@@ -457,7 +457,7 @@ class PullService:
     # ---------------------------------------------------------------------------------------------------- cold data
 
     async def run_cold_reader(self) -> None:
-        """Serve pulls that need disk reads in the background, so they do not block other pulls. Cancel-safe."""
+        """Run the background task that reads from disk for pulls, so that other pulls need not wait. Cancel-safe."""
         async for pull, read in self._cold_receive:
             try:
                 result = await read()

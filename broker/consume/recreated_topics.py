@@ -72,10 +72,10 @@ class RecreatedTopics:
                 self._pulled[key] = None
 
     def _owner(self, group: str, caller: Caller) -> str:
-        """Return a string that identifies whose offset `caller` uses.
+        """Return the owner of the consumer offset that `caller` uses.
 
-        In a broadcasting group each client has its own offset, so this is the client's id or address. In other groups
-        the offset is shared, and the result is "".
+        In a broadcasting group each client has its own offset, so the owner is the client's id or address. Other groups
+        share one offset per queue, and the result is "".
         """
         connected = self._clients.consumer_group(group)
         if connected is None or connected.message_model != "BROADCASTING":
@@ -95,7 +95,10 @@ class RecreatedTopics:
         return not owner and self._has_never_asked(key)
 
     def _has_never_asked(self, key: Key) -> bool:
-        """Return whether a group of push consumers has yet to query its offset since the topic was recreated."""
+        """Return whether the topic was recreated and the consumer group has not queried its offset since.
+
+        `key` is (group, topic, queue id). The result is True only for groups of push consumers.
+        """
         group, topic, _ = key
         return self._offsets.was_recreated(topic) and self._asks_first(group) and not self._offsets.has_begun(*key)
 
@@ -120,8 +123,8 @@ class RecreatedTopics:
     def asked(self, group: str, topic: str, queue_id: int, caller: Caller) -> None:
         """Record that `caller` has queried the group's offset in this queue.
 
-        A consumer continues from the result of such a query, so it needs no redirect even if the topic was recreated.
-        Queries from clients that are known not to be members of the group are ignored.
+        The consumer continues from the returned offset, so the broker need not correct its offset even if the topic was
+        recreated. Queries from clients that are known not to be members of the group are ignored.
         """
         connected = self._clients.consumer_group(group)
         if connected is None or caller in connected.members or caller.is_forwarded:
@@ -134,7 +137,10 @@ class RecreatedTopics:
         return config is not None and 0 <= queue_id < config.read_queue_nums
 
     def move(self, group: str, topic: str, queue_id: int, caller: Caller, offset: int) -> None:
-        """Record that the consumer was redirected to `offset` in a recreated topic, to prevent a second redirect."""
+        """Record that the broker told the consumer to continue at `offset`, because its topic was recreated.
+
+        This prevents the broker from moving the consumer a second time.
+        """
         key = group, topic, queue_id
         if self._offsets.is_former(*key) or self._has_never_asked(key):
             # Logging the offset also informs the next leader.

@@ -40,7 +40,7 @@ _DAY_MS: Final = 86_400_000
 
 @frozen
 class Snapshot:
-    """The sum, rate per second and average per call of one statistic over one period."""
+    """One statistic over one period: its sum, its rate per second, and its average per operation (such as a pull)."""
 
     sum: int = 0
     tps: float = 0.0
@@ -53,10 +53,10 @@ def _samples() -> array[float]:
 
 @define(eq=False)
 class Item:
-    """The counters of one key (such as a topic) and their past samples.
+    """The counters of one topic or other statistics key, and periodic samples of those counters.
 
-    Samples are stored in flat arrays, as four consecutive numbers each: time, total, calls and bytes. With thousands of
-    topics, one Python object per sample would take most of a broker's memory.
+    A sample is four consecutive numbers in a flat array: a timestamp, `value`, `times` (the number of operations) and
+    `nbytes`. With thousands of topics, one Python object per sample would take most of a broker's memory.
     """
 
     value: int = 0
@@ -68,7 +68,7 @@ class Item:
 
 
 def _add_sample(samples: array[float], entry: tuple[float, int, int, int], interval_s: int, kept: int) -> None:
-    """Append the sample `entry` (time, total, calls, bytes), and keep only the last `kept` samples.
+    """Append the sample `entry` to `samples`, and keep only the last `kept` samples. See `Item` for the format.
 
     If `samples` is empty, an all-zero sample from `interval_s` earlier is added first, so that a rate can be computed.
     """
@@ -79,9 +79,10 @@ def _add_sample(samples: array[float], entry: tuple[float, int, int, int], inter
 
 
 def _summarize(samples: array[float], total_at: int, newest: array[float] | None = None) -> Snapshot:
-    """Return the sum, rate and average of a counter between its first and last sample.
+    """Return how much a counter grew from the first sample to the last: in total, per second and per operation.
 
-    `total_at` is the counter's index within a sample. If `newest` is given, it is used as the last sample.
+    Each sample holds several counters, and `total_at` is the index of the one to use. If `newest` is given, it is used
+    as the last sample.
     """
     if not samples:
         return Snapshot()
@@ -249,7 +250,10 @@ class BrokerStats:
     # --------------------------------------------------------------------------------------------------------- reading
 
     def view(self, name: str, key: str) -> tuple[Snapshot, Snapshot, Snapshot] | None:
-        """Return the minute, hour and day statistics of one key, or None if it was never counted."""
+        """Return the minute, hour and day values of the statistic `name` for `key`, such as a topic.
+
+        Returns None if nothing was counted for `key`.
+        """
         item, total_at = self._find(name, key)
         if item is None:
             return None
@@ -261,12 +265,12 @@ class BrokerStats:
         )
 
     def minute_rate(self, name: str, key: str) -> float:
-        """Return a key's rate per second over the last minute, or 0.0 if it was never counted."""
+        """Return the last minute's rate per second of the statistic `name` for `key` (such as a topic), or 0.0."""
         item, total_at = self._find(name, key)
         return _summarize(item.minute, total_at).tps if item is not None else 0.0
 
     def _find(self, name: str, key: str) -> tuple[Item | None, int]:
-        """Return the `Item` that counts statistic `name` for `key`, and the index of that counter in its samples."""
+        """Return the `Item` that holds the statistic `name` for `key`, and the statistic's index within each sample."""
         counted_with = COUNTED_WITH.get(name)
         return self._items.get(counted_with or name, {}).get(key), 3 if counted_with else 1
 

@@ -24,7 +24,7 @@ class Receipt(NamedTuple):
 
 
 class BatchReceipt(NamedTuple):
-    """Identifies several messages of one pop. Bit N of the bitmap `bits` selects queue offset `key.start + N`."""
+    """Identifies several messages of one pop. Bit N of `bits` stands for the pop's first queue offset plus N."""
 
     key: BatchKey
     bits: int

@@ -44,7 +44,7 @@ class _Request(NamedTuple):
 class PopBatcher:
     """Combines pops and acknowledgements into log entries on the leader.
 
-    Its query methods already reflect the changes that are not committed yet.
+    Methods such as `next_offset` and `in_flight` take uncommitted pops and acknowledgements into account.
     """
 
     def __init__(self, state: BrokerState) -> None:
@@ -195,9 +195,10 @@ class PopBatcher:
         return kept
 
     def _rewind_offsets(self, requests: list[_Request]) -> None:
-        """Move consumer offsets back to the messages of the failed pops in `requests`, so that they are popped again.
+        """Rewind consumer offsets after the pops in `requests` have failed, so that their messages can be popped again.
 
-        While those pops were pending, another pop with a filter may have moved the group's offset past their messages.
+        This is needed because a later pop with a filter may already have advanced the group's offset past those
+        messages.
         """
         offsets = self._state.offsets
         for request in requests:

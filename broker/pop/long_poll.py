@@ -104,7 +104,7 @@ class PopWaits:
         self._timers[key] = min(opens_at, self._timers.get(key, opens_at))
 
     def fire_timers(self, now: float) -> None:
-        """Run the wake-ups that `wake_at` scheduled up to `now`."""
+        """Retry the waiting pops whose timers are due at `now`. The timers are set by `wake_at`."""
         for key in [key for key, opens_at in self._timers.items() if opens_at <= now]:
             del self._timers[key]
             self.wake(*key)

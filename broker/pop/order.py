@@ -21,7 +21,7 @@ _NEXT: Final = 3
 
 @define(eq=False)
 class Delivery:
-    """The state of one message of an ordered pop."""
+    """The delivery state of one message that was popped for ordered consumption."""
 
     offset: int
     times: int
@@ -48,12 +48,12 @@ class Window:
 
     @property
     def visible_at(self) -> float:
-        """The time at which the last invisible time among the unacknowledged messages expires."""
+        """The monotonic time at which all of the unacknowledged messages are visible again."""
         return max((message.visible_at for message in self.messages if not message.is_acknowledged), default=0.0)
 
     @property
     def next_offset(self) -> int:
-        """The offset of the first unacknowledged message, or the offset after the last message if there is none."""
+        """The offset of the first unacknowledged message. If all are acknowledged, the offset after the last one."""
         waiting = (message.offset for message in self.messages if not message.is_acknowledged)
         return next(waiting, self.messages[-1].offset + 1)
 

@@ -37,8 +37,8 @@ class RequestModes:
     def operations(self) -> dict[str, Operation]:
         """Return the handlers of the log operations that change this table, by operation name.
 
-        The `request_mode` operation switches a group to POP for a topic, or back to pull if its last argument is None.
-        Deleting a topic or a group removes its entries.
+        ["request_mode", topic, group, share] switches a group to POP for a topic, or back to pull if `share` is None.
+        Deleting a topic or a group also deletes the modes that were set for it.
         """
         return {
             "request_mode": Operation(apply=lambda _term, topic, group, share: self._set(topic, group, share)),

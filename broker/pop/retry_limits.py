@@ -1,7 +1,7 @@
 """The replicated table of redelivery limits that POP consumers have requested.
 
-A consumer may request a higher limit than its group's. The broker must remember that limit, because it may have to
-redeliver an expired message while no consumer is connected.
+A consumer may request a higher limit than its group's. The broker must remember that limit, because a message's
+invisible time may expire while no consumer is connected.
 """
 
 from __future__ import annotations

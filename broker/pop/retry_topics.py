@@ -47,7 +47,7 @@ def is_shared(state: BrokerState, group: str, name: str) -> bool:
 def holds_pull_retries(state: BrokerState, name: str) -> bool:
     """Return whether the POP retry topic `name` is also the retry topic of some group's pull consumers.
 
-    The two kinds of messages can then be told apart by the property RETRY_TOPIC, which only pull retries have.
+    Such a topic can hold both POP retries and pull retries. Only the pull retries have the property RETRY_TOPIC.
     """
     owner = name.removeprefix(RETRY_TOPIC_PREFIX)
     return state.groups.get_pending(owner) is not None or _has_offset(state, owner, name)

@@ -79,7 +79,7 @@ class PopReviver:
         self._batcher = broker.pop_batcher
 
     async def run(self) -> None:
-        """Redeliver expired messages and run `RetryMigration`, until cancelled."""
+        """Redeliver popped messages as their invisible time expires, until cancelled. Also runs `RetryMigration`."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(RetryMigration(self._broker).run)
             await self._watch_deadlines()
@@ -194,7 +194,10 @@ class RetryMigration:
         """For each POP retry queue with unread messages: (the group's offset, the time of the last observed pop)."""
 
     async def run(self) -> None:
-        """Periodically move messages from stalled POP retry queues to the pull retry topics, until cancelled."""
+        """Periodically move messages to a group's pull retry topic if the group has stopped popping its retries.
+
+        Runs until cancelled.
+        """
         clock = self._broker.env.clock
         while True:
             await clock.sleep(SCAN_INTERVAL_S)
@@ -215,7 +218,7 @@ class RetryMigration:
     def _backlogs(self) -> Iterator[tuple[QueueKey, bool]]:
         """Yield (queue, whether its group is in POP mode) for each POP retry queue that has unread messages.
 
-        A group is skipped unless it subscribes to its pull retry topic, to which these messages would be moved.
+        Only groups that subscribe to `%RETRY%<group>` are included, because `_move` moves the messages to that topic.
         """
         state = self._state
         for group in self._broker.clients.consumer_groups():

@@ -59,7 +59,8 @@ class Selection:
         return self.messages[0][0]
 
     def opened(self, pop_ms: int, invisible_ms: int) -> Opened:
-        """Return the record that marks the selected messages as popped, in the form that `PopBatcher.log` takes."""
+        """Return the (batch key, batch, next offset) tuple with which `PopBatcher.log` logs this selection as
+        popped."""
         bits = 0
         for offset, _position, _size in self.messages:
             bits |= 1 << offset - self.start
@@ -271,8 +272,8 @@ class OrderedSelector:
     def reconcile(self, selection: Selection, attempt_id: str) -> Selection | None:
         """Remove already acknowledged messages from `selection`, and set the redelivery counts of the rest.
 
-        Both are looked up in the queue's previous ordered pop. Return `selection`, or None if every message was
-        removed.
+        The acknowledgements and counts come from the queue's previous ordered pop. Return `selection`, or None if every
+        message was removed.
         """
         if not selection.messages:
             return selection
@@ -293,8 +294,8 @@ class OrderedSelector:
     def operation(self, selection: Selection, pop_ms: int, invisible_ms: int, attempt_id: str) -> tuple[Any, ...]:
         """Return the log operation that records an ordered pop.
 
-        A queue remembers only its latest ordered pop. If the previous pop had messages beyond those in `selection`, the
-        operation lists them too, so that the group does not skip them.
+        The new pop replaces the queue's previous one. If `selection` leaves out later messages of the previous pop, the
+        operation includes them too, so that the group does not skip them.
         """
         key = selection.queue
         window: Window | None = self._order.get(key)

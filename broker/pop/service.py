@@ -429,8 +429,8 @@ class PopService:
     def set_mode(self, caller: Caller, group: str, topic: str, share_queues: int | None, done: Done) -> None:
         """Switch a consumer group to POP mode for a topic, or to pull mode if `share_queues` is None.
 
-        In POP mode, the queues are divided among the clients, and each client also pops from the queues of
-        `share_queues` other clients. If `share_queues` is 0 or less, every client pops from all queues.
+        In POP mode, each client pops from its own assigned queues and from those of N other clients, where N is
+        `share_queues`. If N is 0 or less, every client pops from all queues.
         """
         state = self._state
         modes = state.tables.request_modes

@@ -74,7 +74,7 @@ def bit_of(key: BatchKey, offset: int) -> int:
 
 
 def _take(staged: dict[K, deque[int]], key: K, end: Callable[[deque[int]], int]) -> None:
-    """Remove one uncommitted change from the deque `staged[key]`.
+    """Remove one item from `staged[key]`, a deque of uncommitted changes to the POP table.
 
     Pass `deque.popleft` as `end` to remove the oldest change, or `deque.pop` to remove the newest.
     """
@@ -128,7 +128,7 @@ class PopTable:
         return key in self._opening or self.get(key) is not None
 
     def next_offset(self, where: QueueKey) -> int | None:
-        """Return the offset at which the group continues after its latest uncommitted pop, or None if there is none.
+        """Return the consumer offset that the latest uncommitted pop will set, or None if there is no such pop.
 
         `where` is (group, topic, queue id).
         """

@@ -125,7 +125,8 @@ class BatchSender:
         """Append a client batch's messages to the log, starting at log position `physical`.
 
         The messages' index entries are collected in `staged`, and take effect once the log entry is committed. Returns
-        two arrays: the messages' log positions, and alternating (key, position) values for detecting duplicate sends.
+        two arrays. The first holds each message's log position. The second holds each message's deduplication hash
+        followed by its log position.
         """
         suffix = self._suffix
         pack_head, magic, fixed, topic_part = template.pack_head, template.magic, template.fixed, template.topic
@@ -174,8 +175,8 @@ class BatchSender:
         """Parse the body of a client batch. Return its messages and the total size that they will take in the log.
 
         Each message takes `overhead_bytes` in addition to its body and properties. Raises BodyError if the batch is
-        malformed. Raises TooLarge as soon as a size limit is exceeded, to avoid parsing up to 180,000 tiny messages
-        first.
+        malformed. Raises TooLarge as soon as the messages exceed the size limit of a log entry, so that the rest of an
+        oversized batch is not parsed.
         """
         limit_bytes = self._config.group.entry_bytes_max
         total_bytes = 0

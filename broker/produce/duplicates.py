@@ -65,9 +65,9 @@ class AcknowledgedSends:
         state.on_role.append(self._role_changed)
 
     def note_repeated(self, original: Record, client: bytes, born_ms: int) -> None:
-        """Record that `client` retried sending the stored message `original`, and got a success response.
+        """Record that the broker responded with success to a retried send of the stored message `original`.
 
-        `client` is an encoded address, and `born_ms` is the retry's client-side timestamp.
+        `client` is the sender's encoded address. `born_ms` is the time of the retry on the sender's clock.
         """
         repeated = self._repeated
         repeated.pop(original.physical_offset, None)
@@ -76,10 +76,10 @@ class AcknowledgedSends:
         repeated[original.physical_offset] = client, born_ms
 
     def last_born_ms(self, original: Record, client: bytes, born_ms: int) -> int | None:
-        """Return the client-side timestamp of the latest acknowledged attempt by `client` to send `original`.
+        """Return when `client` last sent the stored message `original` successfully, on the client's clock.
 
-        Returns None unless the client has certainly received that acknowledgement. `client` is an encoded address.
-        `born_ms` is the client-side timestamp of the incoming send, which may be a duplicate of `original`.
+        Returns None if the client may not have received the response to that send. `client` is an encoded address.
+        `born_ms` is the client's timestamp of the new send that is being checked for duplication.
         """
         position = original.physical_offset
         repeated = self._repeated.get(position)
@@ -122,12 +122,12 @@ class Duplicates:
         key: int,
         earlier: int,
     ) -> bool:
-        """Deduplicate a send. Return False if it is a new message, which the caller must store.
+        """If `send` is a retry, give it the result of the first attempt once that attempt is committed.
 
-        A retry gets the result of the first attempt, once that attempt is committed.
+        Return False if `send` is a new message, which the caller must store.
 
         - `keys` holds (UNIQ_KEY, body CRC) for each message of the send.
-        - `key` is the send's hash in the table of recent sends.
+        - `key` is the send's deduplication hash.
         - `earlier` is the log position of a recent message with the same hash.
         """
         for position in sorted({earlier, *self._dedup.others(key, earlier)}, reverse=True):
@@ -195,9 +195,9 @@ class Duplicates:
         send.done(SendResult(first.store_host, positions, queue_id, first.queue_offset, unique, handle))
 
     def _recall_handle_of(self, original: Record) -> str:
-        """Rebuild the recall handle that the producer got for the stored message `original`.
+        """Rebuild the handle with which the producer can recall (cancel) the stored timer message `original`.
 
-        Returns "" unless `original` is a timer message.
+        Returns "" if `original` is not a timer message.
         """
         if original.topic != _TIMER:
             return ""
@@ -218,10 +218,10 @@ class Duplicates:
         )
 
     def _wait_for_original(self, send: IncomingSend, topic: bytes, position: int, count: int) -> bool:
-        """Postpone a possible retry until the earlier message at log `position` is committed, then process it again.
+        """Make `send` wait until the message at log `position`, which it may duplicate, is committed.
 
-        Return False, without postponing, if the earlier message turns out to belong to a different send. `count` is the
-        number of messages in `send`.
+        `send` is then processed again. Return False, without waiting, if `send` cannot be a retry of that message.
+        `count` is the number of messages in `send`.
         """
         state = self._state
         if not state.in_flight.holds(position):

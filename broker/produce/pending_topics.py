@@ -101,7 +101,7 @@ class ParkedSends:
         return config
 
     def _release(self, name: str, since_s: float, failure: Failure | None) -> None:
-        """Process the sends that wait for topic `name`, one batch at a time. Each batch waits for the last to commit.
+        """Process the sends that wait for topic `name` in batches, each after the previous batch has committed.
 
         If `failure` is set, fail all of the sends instead. `since_s` is the monotonic time at which they began to wait.
         """
@@ -130,7 +130,7 @@ class ParkedSends:
             state.proposer.after_in_flight(lambda failure: self._release(name, since_s, failure))
 
     def _take(self, parked: deque[IncomingSend]) -> Iterator[IncomingSend]:
-        """Remove and yield one batch of the oldest waiting sends."""
+        """Remove and yield the oldest waiting sends, up to a limit on their number and total size."""
         count = nbytes = 0
         while parked and count < RELEASED_SENDS and nbytes < RELEASED_BYTES:
             send = parked.popleft()

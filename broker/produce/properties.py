@@ -39,9 +39,9 @@ class PropertyCompleter:
         return properties, unique, self._facts.of(rest)
 
     def complete(self, properties: bytes) -> tuple[bytes, bytes, bytes]:
-        """Ensure that encoded properties end with the separator 0x02 and contain a UNIQ_KEY.
+        """Add a trailing separator (0x02) and a generated UNIQ_KEY to encoded properties, if these are missing.
 
-        Returns (the completed properties, the UNIQ_KEY, the properties before any generated key was appended).
+        Returns (the completed properties, the UNIQ_KEY, the completed properties without a generated UNIQ_KEY).
         """
         if properties and properties[-1] != 2:
             properties += b"\x02"

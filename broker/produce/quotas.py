@@ -104,7 +104,7 @@ class Quotas:
         return None
 
     def evict(self) -> None:
-        """Forget idle clients and topics."""
+        """Free the token buckets of idle clients and topics."""
         now = self._monotonic()
         for rate in self._rates:
             rate.evict(now)

@@ -46,7 +46,7 @@ class Reappend(NamedTuple):
 
 
 def as_sent(record: Record, topic: bytes, queue_id: int) -> Reappend:
-    """Describe a copy of `record` for the given topic and queue.
+    """Return a `Reappend` that copies the stored message `record` to the given topic and queue.
 
     The copy keeps the original's properties, but is not marked as transactional.
     """
@@ -93,7 +93,7 @@ def propose_reappends(
 def propose_copies(
     state: BrokerState, messages: Sequence[Reappend], ops: Sequence[tuple[Any, ...]], done: Done
 ) -> None:
-    """Copy messages that are still needed to the end of the log, so that retention can delete their old segments.
+    """Append copies of `messages` to the log, so that retention can delete the segments that hold the originals.
 
     Works like `propose_reappends`, but also reports the copied bytes to `ReappendLimiter`, which limits such copying.
     """

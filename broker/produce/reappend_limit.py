@@ -19,11 +19,10 @@ WARN_EVERY_S: Final = 600.0
 
 
 class ReappendLimiter:
-    """Stops retention from endlessly copying the same timer and half messages to the end of the log.
+    """Limits how often pending timer and half messages are copied out of log segments that are to be deleted.
 
-    Copying proceeds in rounds, and each message is copied at most once per round. A new round begins only after enough
-    new data has been written to the log. All services must share one instance, so that no copy is mistaken for new
-    data.
+    Each message is copied at most once per round, and a new round begins only after enough new data has been written to
+    the log. All services must share one instance, so that no copy is mistaken for new data.
     """
 
     def __init__(self, clock: Clock, log: Logger) -> None:

@@ -222,10 +222,7 @@ class ReplyRelay:
     # ----------------------------------------------------------------------------------------------- peer messages
 
     def receive(self, peer_id: str, payload: bytes | memoryview) -> None:
-        """Handle a request-reply message from another node.
-
-        That node either asks this one to deliver a reply to a client, or reports the result of such a delivery.
-        """
+        """Handle another node's request to deliver a reply to a client, or its response to such a request."""
         if len(payload) < _HEAD.size:
             return
         kind, version, request_id = _HEAD.unpack_from(payload)

@@ -132,7 +132,7 @@ class SendBack:
 
 
 class SendBackService:
-    """Handles messages that a consumer failed to process, by copying them to its retry topic or dead-letter topic."""
+    """Copies messages that a consumer failed to process to the consumer group's retry or dead-letter topic."""
 
     def __init__(self, state: BrokerState, clients: ClientTable, stats: BrokerStats, jobs: Jobs) -> None:
         self._state = state
@@ -200,7 +200,10 @@ class SendBackService:
         return group
 
     def _redeliver(self, request: SendBack, group: SubscriptionGroupConfig, record: Record, done: Done) -> None:
-        """Copy the failed message `record` for the group's retry or dead-letter topic, creating the topic if needed."""
+        """Schedule the redelivery of the failed message `record`, or store it as a dead letter.
+
+        The group's retry or dead-letter topic is created if needed.
+        """
         state, name = self._state, request.group
         if state.tables.fences.is_fenced(record.topic, record.properties, request.position):
             done(None)  # its topic was deleted

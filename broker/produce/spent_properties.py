@@ -24,10 +24,10 @@ _GROUP_TOPICS: Final = (RETRY_TOPIC_PREFIX.encode(), DLQ_TOPIC_PREFIX.encode())
 
 
 def with_spent_delay(properties: bytes, *, is_retry: bool) -> bytes:
-    """Return the properties of a due message, changed so that resending the message does not delay it again.
+    """Return the properties for delivering a delayed message, marked so that a resend is not delayed again.
 
-    Each delay value gets a leading zero, which tells the broker to ignore it. This applies only to timer messages and
-    consumer retries (`is_retry`). A delay level that a producer has set takes effect again on a resend, as in RocketMQ.
+    The mark is a leading zero on each delay value. Only timer messages and consumer retries (`is_retry`) are marked. As
+    in RocketMQ, a message that its producer sent with a delay level is delayed again when it is resent.
     """
     if not is_retry and _DUE not in properties:
         return properties
@@ -74,10 +74,10 @@ def pairs_of_send(properties: bytes) -> dict[bytes, bytes]:
 
 
 def pairs_of_retry(record: Record) -> dict[bytes, bytes]:
-    """Return the properties for redelivering a message that a consumer failed to process.
+    """Return the properties for redelivering the message `record`, which a consumer failed to process.
 
-    The RETRY_TOPIC property, which clients display as the message's topic, is kept only if `record` is in a retry or
-    dead-letter topic. In any other topic, the property is out of date.
+    The RETRY_TOPIC property names a retried message's original topic. It is removed as outdated unless `record` is in a
+    retry or dead-letter topic.
     """
     pairs = properties_dict(record.properties)
     if not record.topic.startswith(_GROUP_TOPICS):

@@ -35,7 +35,7 @@ def map_messages(group: RaftGroup, units: bytes, *, is_hot: bool) -> Mapped | No
 
 
 class MessagesInLog:
-    """Pull responses that refer to messages in the log instead of holding copies.
+    """Unsent pull responses that hold their messages' log positions instead of copies of the messages.
 
     Implements `quorate.remoting.outbox.Stored`.
     """
@@ -45,10 +45,10 @@ class MessagesInLog:
     def __init__(
         self, group: RaftGroup, responses: list[tuple[bytes, bytes]], nbytes: int, mapped: Mapped | None = None
     ) -> None:
-        """Describe pull responses of `nbytes` bytes in total.
+        """Wrap `responses`, a list of (encoded response header, ConsumeQueue entries of the response's messages).
 
-        Each item of `responses` is (encoded response header, ConsumeQueue entries of the response's messages). `mapped`
-        provides the same bytes through a memory map. If it is None, the messages must be copied from the log.
+        `nbytes` is the total size of the responses when sent. `mapped` gives access to the responses through a memory
+        map of the log. Without it, the messages must be copied from the log.
         """
         self._group = group
         self._responses = responses
@@ -106,7 +106,7 @@ class MessagesInLog:
         return self._pieces
 
     def _first(self, nbytes: int) -> Ranges:
-        """Return the log ranges of the current response's unsent messages, limited to `nbytes` bytes."""
+        """Return the log ranges to send next, up to `nbytes` bytes or the next response header."""
         found: Ranges = []
         for piece in self._left():
             if isinstance(piece, bytes):

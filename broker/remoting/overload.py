@@ -62,8 +62,8 @@ class Overload:
     def is_on(self) -> bool:
         """Return whether to keep rejecting sends without decoding them. Call this only after the log reports overload.
 
-        The first call starts a timer of a few milliseconds. The result is True until the timer expires. Returning False
-        resets the timer for the next overload.
+        The first call starts a rejection period of a few milliseconds. The first call after that period returns False,
+        and the next call starts a new period.
         """
         now = self._monotonic()
         if not self._until:

@@ -150,8 +150,8 @@ def _order_count_info(batches: list[PoppedBatch]) -> str:
 def _renamed(message: bytes, topic: str, info: PopInfo) -> bytes:
     """Rewrite a message from a retry topic so that the consumer sees its original `topic`.
 
-    The consumer must still acknowledge the message in the retry topic. The data for that, `info`, is added as the
-    property POP_CK. If the property does not fit, the message is returned unchanged, which clients also accept.
+    `info` is added as the property POP_CK, which the consumer needs to acknowledge the message in the retry topic. If
+    the properties would become too long, the message is returned unchanged, which clients also accept.
     """
     record = decode_record(message)
     pairs = properties_dict(record.properties)

@@ -67,7 +67,7 @@ class ProgressProcessor:
         return respond_in_steps(self._broker, request, conn, body, steps)
 
     def _add_lags(self, body: ConsumeStats, group: str, topics: list[str]) -> Iterator[None]:
-        """Add a group's offsets and lag to `body`, yielding after each queue."""
+        """Add a group's offsets and lag to `body`. This generator pauses after each queue, so other tasks can run."""
         for topic in topics:
             first_in_flight = self._state.tables.pop.first_in_flight(group, topic)
             for queue_id, resume_offset, lag in queue_lags(self._broker, group, topic):
@@ -85,7 +85,8 @@ class ProgressProcessor:
         return min(offset, first_in_flight.get(queue_id, offset))
 
     def _add_topic(self, body: ConsumeStats, group: str, topic: str) -> Iterator[None]:
-        """Add a group's offsets in one topic to `body`. Yields after each queue, so that other tasks can run."""
+        """Add a group's offsets in `topic` to `body`. This generator pauses after each queue, so other tasks can
+        run."""
         config = self._state.topics.get(topic)
         if config is None:
             return
@@ -114,7 +115,7 @@ class ProgressProcessor:
         return respond_in_steps(self._broker, request, conn, body, steps)
 
     def _add_groups(self, body: ConsumeStatsList, *, only_ordered: bool) -> Iterator[None]:
-        """Add the statistics of all groups to `body`, yielding after each queue."""
+        """Add all groups' statistics to `body`. This generator pauses after each queue, so other tasks can run."""
         for group, topics in self._state.offsets.topics_by_group().items():
             rows: list[ConsumeStats] = []
             for topic in topics:

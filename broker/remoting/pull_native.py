@@ -51,7 +51,7 @@ class CachedPull(NamedTuple):
 
 
 class CachedPulls(dict[bytes, CachedPull]):
-    """One connection's validated pulls. The key is the request header without its request id and offsets."""
+    """A dict of one connection's validated pulls, keyed by the request header minus its request id and offsets."""
 
     __slots__ = ("epoch",)
 
@@ -139,9 +139,8 @@ class NativePulls:
     def _view_around(self, start: int, end: int) -> tuple[memoryview, int, int, int] | None:
         """Return a memory-mapped view that covers the log positions [start, end), or None if unavailable.
 
-        The result is (view, log position of the view's first byte, low, high). The caller may read only the log
-        positions [low, high). If possible, that range is the whole committed part of the segment, so that later
-        responses can reuse the view.
+        The result is (view, log position of its first byte, first readable position, end of the readable range). If
+        possible, the whole committed part of the segment is readable, so that later responses can reuse the view.
         """
         group, segment_bytes = self._broker.group, self._broker.config.group.segment_bytes
         first = start - start % segment_bytes
@@ -193,7 +192,7 @@ class NativePulls:
 
 
 def is_key_of(found: tuple[bytes, int, int, int], frame: Frame) -> bool:
-    """Decode the header of the pull `frame` in Python, and return whether the C extension got the same result.
+    """Return whether the C extension parsed the header of the pull request `frame` the same way as Python does.
 
     `found` is the C extension's result: (cache key, request id, queue offset, commit offset).
     """

@@ -81,7 +81,7 @@ class ReplyProcessor:
         return encode_response(request, code, {**fields, **self._responses.fields}, remark=result.push_error)
 
     def _command(self, header: SendHeader, body: bytes, conn: Client) -> Command:
-        """Build the request that delivers the reply to the requester."""
+        """Build the PUSH_REPLY_MESSAGE_TO_CLIENT command that carries a reply to the client that waits for it."""
         now_ms = self._broker.env.clock.wall_ms()
         properties = header.properties
         if properties and properties[-1] != "\x02":

@@ -81,10 +81,9 @@ def failure_response(request: Command, failure: Failure, fields: Mapping[str, ob
 
 
 def service_failure_response(request: Command, failure: Failure, fields: Mapping[str, object] | None = None) -> bytes:
-    """Encode the response for a service's failure.
+    """Encode the error response to a request that a service has failed.
 
-    `fields` become the response's header fields (extFields), unless the request failed in the Raft log or with an
-    internal error.
+    `fields` holds optional header fields (extFields). They are omitted for Raft log failures and internal errors.
     """
     is_rejection = failure not in LOG_FAILURES and failure.code is not ErrorCode.INTERNAL
     return failure_response(request, failure, fields if is_rejection else {})

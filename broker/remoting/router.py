@@ -48,7 +48,7 @@ PULLED_AT_ONCE_BYTES: Final = 65_536
 
 
 class _TimeSliceOver(Exception):
-    """Raised to pause a client's pulls, so that other clients are served and its unsent responses can drain."""
+    """Raised to pause a client's pulls, so that its queued responses can be sent and other clients get a turn."""
 
 
 def _time_sliced(pull: HotHandler) -> HotHandler:
