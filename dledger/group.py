@@ -1,4 +1,4 @@
-"""The broker's interface to a Raft group: propose records, read committed bytes, and change the membership.
+"""The broker's interface to a Raft group: append messages, read the committed log, and change the membership.
 
     group = RaftGroup(env, config, machine, log)
     await nursery.start(group.run)
@@ -128,8 +128,8 @@ class RaftGroup:
 
     @property
     def counters(self) -> Mapping[str, int]:
-        """Counts of events, such as log reopens and repairs, since the process started. Events counted by the running
-        Raft driver are missing; use `statistics` to include them."""
+        """Counts of events, such as log reopens and repairs, since the process started. `statistics` returns these
+        counts plus those of the running Raft driver."""
         return self._life.counters
 
     @property
@@ -217,10 +217,10 @@ class RaftGroup:
         self._batch.seal()
 
     def propose(self, *, records: Sequence[bytes] = (), ops: bytes = b"", staged: Any) -> int:
-        """Propose a log entry that consists of `records` followed by the encoded metadata updates `ops`. Return its
-        index.
+        """Propose a log entry that holds the encoded messages `records` and the encoded metadata updates `ops`. Returns
+        the entry's index.
 
-        First call `position_for` with the total size, and encode the records for the physical offset that it returns.
+        First call `position_for` with the total size, and encode the messages for the physical offset that it returns.
         Do not await between the two calls. `staged` holds the state machine's uncommitted changes for the entry. Raises
         the same errors as `reserve`.
         """
@@ -238,7 +238,7 @@ class RaftGroup:
             self._driver.schedule_iteration()
 
     def defer_iteration(self) -> None:
-        """Stop new proposals from waking the Raft driver's task, to save a task switch.
+        """Let proposals accumulate without waking the Raft driver's task. This saves a task switch.
 
         Call this before handling a batch of requests. Call `iterate_now_if_idle` after the batch, with no await in
         between.
@@ -247,8 +247,8 @@ class RaftGroup:
             self._driver.defer_iteration()
 
     def iterate_now_if_idle(self) -> None:
-        """Replicate the pending proposals at once, unless an earlier entry is still uncommitted. In that case, leave
-        them to the Raft driver's task.
+        """Replicate the pending proposals at once if all earlier entries are committed. Otherwise, the Raft driver's
+        task replicates them later.
 
         Call this after handling a batch of requests. An idle group then adds no delay, while a busy one batches many
         proposals into one entry. The state machine's callbacks may run before this method returns.
@@ -469,7 +469,8 @@ class RaftGroup:
     async def _outcome(self, ask: Callable[[Done], object], seconds: float | None) -> str | None:
         """Start an operation by calling `ask(callback)`, and wait for the operation to call `callback`.
 
-        Returns None on success, or an error message on failure. A timeout after `seconds` returns the sentinel LATE.
+        Returns None on success, an error message on failure, or the constant `LATE` if the wait times out after
+        `seconds`.
         """
         done = trio.Event()
         outcome: list[str | None] = []

@@ -250,10 +250,11 @@ class LifeCycle:
             store.abandon()
 
     async def _save_served(self, meta: MetaFile) -> None:
-        """With flush = "async", record the last written index as durable before the log is reopened.
+        """With flush = "async", record in the metadata file that the log must reach at least the last written entry.
+        Called before the log is reopened.
 
-        Entries up to that index may have been acknowledged, so recovery must report damage in them instead of
-        truncating them as a torn tail.
+        Even unsynced entries may have been acknowledged, so recovery must report damage in them instead of discarding
+        them as an incomplete write.
         """
         served_index, self._served_index = self._served_index, None
         if served_index is None or self._config.flush != "async":

@@ -79,7 +79,8 @@ class StateMachine(Protocol):
         """Load the snapshot `checkpoint`, and return the index after which log replay should start (0 for the whole
         log).
 
-        Returning an index below the snapshot's replays entries that the snapshot already includes.
+        The machine may return a lower index than the snapshot's. It then receives entries that the snapshot already
+        includes.
 
         `checkpoint` is None if there is no usable snapshot. `first_index` and `first_position` locate the first entry
         that retention has not deleted. If the machine was already running in this process, it must first drop all its
@@ -87,8 +88,8 @@ class StateMachine(Protocol):
         """
 
     def stopped(self) -> None:
-        """Handle the stop of the Raft driver. All waiting requests have already failed with "outcome unknown". Next,
-        the process exits or `restore` is called again."""
+        """Called after the Raft driver has stopped, when all waiting requests have failed with "outcome unknown".
+        Afterwards, either the process exits or `restore` is called again."""
 
     # Retention. Except for `checkpoint_soon`, the results must depend on the applied entries alone.
 
@@ -103,8 +104,8 @@ class StateMachine(Protocol):
         message. Retention keeps the log from there on, unless a full disk or an operator forces a deletion."""
 
     def reappend_before(self, position: int) -> None:
-        """Copy the messages before `position` that are still needed, such as undelivered delayed messages, to the end
-        of the log.
+        """Append new copies of the messages that lie before `position` but are still needed, such as undelivered
+        delayed messages.
 
         Called on the leader when only those messages keep retention from deleting the log up to `position`. The copying
         is best effort.

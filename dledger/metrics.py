@@ -144,8 +144,8 @@ class LagHistory:
             self._ends.append((now, last_index))
 
     def note_peers(self, now: float, written: Mapping[str, int]) -> None:
-        """Record which peers are caught up at time `now`. `written` maps each peer to the last index that it has
-        written. First record the local log's last index with `note`."""
+        """Record which peers are caught up at time `now`. `written` maps each peer to the index of its last written
+        entry. Call `note` before this method."""
         # Under load, the newest entries are always in flight, so the previous sample is the one to reach.
         wanted = self._ends[-1 if self._ends[-1][0] < now or len(self._ends) == 1 else -2][1]
         self._caught_up_at = {
@@ -155,8 +155,8 @@ class LagHistory:
     def seconds(self, peer: str, now: float, written_index: int, last_index: int) -> float:
         """Return a peer's lag in seconds: how long ago the log grew beyond `written_index`, the peer's last entry.
 
-        If that index is older than all samples, or is 0 because the peer has not replied yet, return the time since the
-        peer was last caught up.
+        If the recorded history does not reach back that far, or the peer has not replied yet (`written_index` is 0),
+        return the time since the peer was last caught up.
         """
         if written_index >= last_index:
             return 0.0

@@ -3,7 +3,7 @@
 A TRIM entry names a log position. When a node applies the entry, its state machine hides the messages before that
 position. The node deletes the segment files later, once two conditions hold:
 
-- Both of its checkpoints cover the segments, because a restart may replay the log from either checkpoint.
+- Its last two checkpoints both cover the segments, because a restart may replay the log from either one.
 - The TRIM entry is on stable storage. Otherwise a power loss could undo the entry after the files are gone.
 
 Each checkpoint records the trimmed position, because replay skips the TRIM entries before the checkpoint.
@@ -75,7 +75,8 @@ def encode_trim(position: int, *, is_forced: bool) -> bytes:
 
 
 def decode_trim(body: bytes | memoryview) -> tuple[int, bool]:
-    """Return (position, is_forced) from the body of a TRIM entry. Raises ValueError if it is malformed."""
+    """Decode the body of a TRIM entry, which tells all members to delete the log before a position. Returns (position,
+    is_forced). Raises ValueError if the body is malformed."""
     if len(body) != _BODY.size:
         raise ValueError(f"a TRIM of {len(body)} bytes")
     position, flags = _BODY.unpack(body)
@@ -249,9 +250,9 @@ class Retention:
         self.counters = {"trims": 0, "trimmed_bytes": 0, "lost_to_trim": 0, "trimmed_alone": 0}
 
     def restored(self, trimmed_position: int) -> None:
-        """Initialize after log replay. `trimmed_position` is the position up to which the group has trimmed the log.
+        """Initialize after log replay. The group has decided to delete the log before `trimmed_position`.
 
-        If this node has trimmed its own log beyond that position, it is marked as unfit to lead.
+        If this node has deleted more than that on its own, it is marked as unfit to lead.
         """
         self._applied_trims = ((0, trimmed_position),)
         self.trimmed_position = trimmed_position
@@ -264,13 +265,14 @@ class Retention:
 
     @property
     def begin_position(self) -> int:
-        """The start of the log, not counting segments that are trimmed but not yet deleted."""
+        """The position where the retained log starts. Older segments may still be on disk, waiting to be deleted."""
         return max(self._store.first_position, self.trimmed_position)
 
     # Called in driver iterations.
 
     def apply(self, entry: Entry) -> None:
-        """Apply a committed TRIM entry. All earlier entries have been applied."""
+        """Apply a committed TRIM entry, which tells all members to delete the log before a position. All earlier
+        entries have been applied."""
         base = trim_base(entry, self._segment_bytes)
         self.counters["trims"] += 1
         if self._local_trim is not None and base >= self._local_trim:
@@ -338,13 +340,13 @@ class Retention:
                 self._decide_soon()
 
     def wanted_by(self, peer: str, position: int) -> None:
-        """Handle a request to trim up to `position`, sent by a follower whose disk is nearly full."""
+        """Handle a follower's request to delete the log before `position`. The follower's disk is nearly full."""
         if self.is_leader:
             self._wanted[peer] = position
             self._decide_soon()
 
     def ask(self) -> None:
-        """Trim all expired segments now, without waiting for the configured `delete_hour`."""
+        """Start deleting all expired segments now, without waiting for the configured `delete_hour`."""
         self._is_manual = True
         self._decide_soon()
 
@@ -353,15 +355,16 @@ class Retention:
         self._wake_up.notify()
 
     def limit(self, position: int) -> int:
-        """Return the highest segment boundary at or before `position` up to which the log may be trimmed, or 0 if there
-        is none. The two newest full segments are always kept."""
+        """Round `position` down to the nearest segment boundary before which the log may be deleted, or return 0 if
+        there is none. The two newest full segments are always kept."""
         allowed = [segment.base + self._segment_bytes for segment in self._candidates(self._store.closed_segments())]
         return max((end for end in allowed if end <= position), default=0)
 
     # The background task.
 
     async def run(self) -> None:
-        """Evaluate retention and delete trimmed segments, until cancelled. Raises LogDamaged or StoreFailed."""
+        """Periodically decide which old segments to give up, and delete their files once that is safe. Runs until
+        cancelled. Raises LogDamaged or StoreFailed."""
         clock = self._env.clock
         decide_at = clock.monotonic() + DECIDE_SECONDS
         while True:
@@ -449,7 +452,8 @@ class Retention:
         )
 
     def _ask_for_trim(self, now_ms: int) -> None:
-        """Ask the leader for a trim if this node's disk is nearly full, since the leader checks only its own disk."""
+        """Ask the leader to delete old segments if this node's disk is nearly full. The leader checks only its own
+        disk."""
         if not self._disk.is_under_pressure or self._leaderless_since is not None:
             return
         segments = [
@@ -477,7 +481,7 @@ class Retention:
     async def _time_of(self, first_index: int, later_ms: int | None = None) -> int | None:
         """Return the timestamp of the first message at or after entry `first_index`. The result is cached.
 
-        Searches only about 256 KiB of the log, and falls back to `later_ms` if it finds no message.
+        Only about 256 KiB of the log are searched. If they hold no message, the default value `later_ms` is returned.
         """
         if first_index not in self._times:
             found_ms = later_ms
@@ -492,10 +496,11 @@ class Retention:
         return self._times.get(first_index)
 
     async def _remove(self) -> None:
-        """Delete the files of the segments that retention has trimmed.
+        """Delete the files of the segments that are marked for deletion.
 
-        A file stays until the decision to trim it is on stable storage, and no peer or backup is reading it. It must
-        also be older than the last two checkpoints, because a restart may replay the log from either one.
+        A file is deleted only after the decision is on stable storage, and only if no peer or backup is reading the
+        file. The last two checkpoints must also cover the segment, because a restart may replay the log from either
+        one.
         """
         store = self._store
         position = max(self.trimmed_at(store.durable_index), self._local_trim or 0)
@@ -524,7 +529,7 @@ class Retention:
             self._machine.checkpoint_soon()
 
     async def _trim_locally(self) -> None:
-        """Trim this node's oldest segments without waiting for the leader to decide it.
+        """Mark this node's oldest segments for deletion, without a decision from the leader.
 
         This happens only if the disk is nearly full, and either there is no leader or the disk has no space to store
         the leader's decision. Segments that a restart might need to replay are kept.
@@ -563,8 +568,8 @@ class Retention:
         self._advance_trim(base)
 
     async def _persist_local_trim(self) -> None:
-        """Update the file that records how far this node trimmed its log without the leader, so that a restart
-        remembers it. The file is deleted once the group has trimmed as far. Raises StoreFailed."""
+        """Save to a file how much of the log this node has deleted without a decision from the leader, so that a
+        restart remembers it. The file is removed once the whole group has deleted as much. Raises StoreFailed."""
         owed = self._local_trim
         if owed == self._saved_local_trim:
             return
@@ -582,8 +587,8 @@ class Retention:
 
 
 def write_lone_trim(files: Files, folder: str, position: int) -> None:
-    """Record on disk that this node trims its log before `position` on its own, without the leader. Blocks. Raises
-    OSError.
+    """Record on disk that this node, without the leader, has decided to delete its log before `position`. Blocks.
+    Raises OSError.
 
     The record is little endian: magic u32 | version u32 | position u64 | crc u32. It is replaced atomically.
     """

@@ -14,8 +14,8 @@ from quorate.runtime.logs import Logger
 
 
 class CatchUpLease:
-    """Tracks the peers that are catching up by whole segments, so that the leader keeps the entries they need next. A
-    peer is dropped once it has caught up or has been silent for too long."""
+    """Tracks the lagging peers that are downloading segments, so that the leader keeps the entries that they will need
+    afterwards. Tracking ends when a peer has caught up or has been silent for too long."""
 
     def __init__(self, core: Raft, store: LogStore, log: Logger) -> None:
         self._core = core

@@ -250,8 +250,7 @@ def committed_manifest(store: LogStore, segment_bytes: int, committed: int) -> M
 
 @define
 class _Lease:
-    """A temporary ban on deleting segments. It covers log position `position` and later, and expires at time
-    `until`."""
+    """Protects the log from deletion, starting at `position`. The protection expires at time `until`."""
 
     position: int
     until: float

@@ -103,8 +103,8 @@ class Installer:
         """Prepare to fetch segments into `folder`.
 
         - `own` is this node's log, if it is readable.
-        - `failed_installs` counts the consecutive earlier downloads that failed verification. Each failure moves on to
-          the next peer. From the second failure on, the download starts from scratch.
+        - `failed_installs` is the number of consecutive downloads that have failed verification. After each failure,
+          the next peer is tried. After two or more, the data downloaded so far is discarded.
         - `needs_space(position)` is called if the disk fills up. It should delete the local log before `position`,
           where the peer's segments begin.
         """

@@ -39,7 +39,8 @@ class LostWriteDetector:
     """
 
     def __init__(self, env: Env, folder: str, identity: Format, *, is_doubtful: bool) -> None:
-        """Find out how far the previous process wrote the log, and whether the data directory is a copy. Blocks.
+        """Look up the last entry that the previous process may have acknowledged, and check whether the data directory
+        is a copy. Blocks.
 
         Create the detector before reading the log. The detector checks whether the log is still in the page cache, and
         a read would put it there. `is_doubtful` means that the previous process may have acknowledged unsynced entries
@@ -71,9 +72,9 @@ class LostWriteDetector:
             return True
 
     def begin(self, log: LogStore, *, is_async: bool) -> None:
-        """Start tracking how far this process writes the log. Blocks.
+        """Start recording the last entry that this process may have acknowledged. Blocks.
 
-        This overwrites what the previous process recorded, so first call `is_whole` and save its result in the metadata
+        This overwrites the previous process's record, so first call `is_whole` and save its result in the metadata
         file. `is_async` means that entries are acknowledged before they are synced.
         """
         self._claim, self._is_cold, self.is_copy = None, False, False
@@ -82,21 +83,25 @@ class LostWriteDetector:
         _renew_stamp(self._files, self._folder)
 
     def note(self, log: LogStore, index: int) -> None:
-        """Record that the log ends at entry `index`, so that the next start can detect lost entries. Call this before
-        acknowledging entries, and before a truncation."""
+        """Record that the entries up to `index` may be acknowledged, so that the next start can detect their loss.
+
+        Call this before acknowledging entries. Also call it before a truncation, with the last index that will remain.
+        """
         if self._memory is not None:
             if not self._is_async:
                 index = min(index, log.durable_index)
             self._memory.write(_pack(index, log.head_crc_at(index) or 0))
 
     def end(self) -> None:
-        """Prepare for a clean stop by writing a new stamp file. The file stores its own inode number, so the next start
-        can tell whether the data directory is a copy. Blocks."""
+        """Write a new stamp file before a clean stop. Blocks.
+
+        A stamp file stores its own inode number, so the next start can tell whether the data directory is a copy.
+        """
         _renew_stamp(self._files, self._folder)
 
     def close(self) -> None:
-        """Stop tracking writes. The recorded end of the log is kept, so that the next process can check for lost
-        entries."""
+        """Close the marker that records the last acknowledged entry. Its content is kept, so that the next process can
+        check for lost entries."""
         if self._memory is not None:
             self._memory.close()
 

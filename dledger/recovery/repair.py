@@ -16,8 +16,8 @@ before it. The cases are:
   node is marked recovering and truncates the damage. Ordinary replication then restores the entries.
 - The entries next to the damage come from an outdated copy of a segment, so no peer has them. The range to repair is
   widened to include those entries (see `widened`).
-- So many voters lack the damaged entries that they cannot have been committed. The node is marked recovering and
-  truncates them. If one of those voters has the first few of the entries, these may be committed and are restored
+- The damaged entries cannot have been committed, because too many voters lack them. The node is marked recovering and
+  truncates the damage. If one of those voters has the start of the range, that part may be committed, so it is restored
   first. A voter that has the intact entry after the damage never counts as lacking the entries.
 - Retention has deleted the entries on the peers. A peer's segments and checkpoint then replace the whole log
   (`dledger.recovery.install`).
@@ -217,8 +217,8 @@ class RepairPhase:
             self._ends[fault.first_index] = evolve(fault, end=row.end, next_crc=row.head_crc)
 
     async def _round(self) -> RepairOutcome | None:
-        """Try once to repair each damaged range. Returns the caller's next step, or None if another attempt is
-        needed."""
+        """Try once to repair each damaged range. Returns whether to reopen the log or replace it with a peer's, as a
+        `RepairOutcome`. Returns None if another attempt is needed."""
         left: list[tuple[FaultyRange, _Found]] = []
         is_trimmed = is_everybody_asked = False
         now = self._env.clock.monotonic()
@@ -290,13 +290,14 @@ class RepairPhase:
         return found
 
     async def _classify_absence(self, peer: str, fault: FaultyRange) -> FetchStatus:
-        """Double-check a peer's claim that it lacks the damaged range `fault`, by asking it for the next entry.
+        """Double-check a peer's claim that it lacks the damaged range `fault`, by asking it for the entry after the
+        range.
 
-        The claim can be false, because a peer also responds ABSENT if its entry before the range differs from this
-        node's. A peer that has the next entry must have the range too. The result is:
+        A peer that has this entry must have the range too. Its claim may just mean that the two logs differ before the
+        range. Returns:
 
-        - ABSENT if the peer lacks the next entry too, or if no intact entry follows the range.
-        - GONE if the peer has the next entry, but its retention has deleted the first entry of this node's log.
+        - ABSENT if the claim stands: the peer lacks the entry after the range too, or this node has no such entry.
+        - GONE if the peer has that entry, but has already deleted the oldest entry that this node still has.
         - UNSURE otherwise.
         """
         if fault.last_index is None or fault.next_crc is None:
@@ -309,8 +310,7 @@ class RepairPhase:
         return FetchStatus.GONE if first.status is FetchStatus.GONE else FetchStatus.UNSURE
 
     async def _fetch(self, peer: str, fault: FaultyRange) -> tuple[list[Entry], FetchStatus, str]:
-        """Fetch the damaged range `fault` from a peer, and verify that each entry's checksum continues the previous
-        entry's.
+        """Fetch the damaged range `fault` from a peer, and verify that the entries form an unbroken checksum chain.
 
         Returns (entries received so far, status, error message). The message is empty on success.
         """
@@ -368,8 +368,8 @@ class RepairPhase:
     async def _from_divergence(self, fault: FaultyRange, found: _Found) -> FaultyRange:
         """Return the range to truncate, given that the damaged range `fault` was never committed.
 
-        The range is extended backwards over any entries that are also missing on every peer that lacks `fault`. Those
-        entries were not committed either.
+        Enough peers lack `fault` to prove that it is uncommitted. If those peers all lack the entries just before it
+        too, these entries are also uncommitted, and the range includes them.
         """
         own = self._own
         if own is None or found.has_as_much is not None:
@@ -478,12 +478,12 @@ class RepairPhase:
 
 
 async def widened(client: FetchClient, peer: str, own: LogStore, fault: FaultyRange) -> FaultyRange | None:
-    """Return the damaged range `fault`, extended backwards to just after the last entry that the local log `own` shares
-    with `peer`.
+    """Extend the damaged range `fault` backwards to where the local log `own` diverges from the log of `peer`, and
+    return the wider range.
 
     This is needed if the entries before the damage look intact but are wrong, for example because a segment was
-    replaced by an older copy. Repairing the wider range is safe, because the replacement is still verified against the
-    intact entry that follows it.
+    replaced by an older copy. Repairing the wider range is safe, because the peer's entries are still verified against
+    the intact entry after the range.
 
     Returns None if the range needs no widening or the peer gives no definite response. Raises LogDamaged if more local
     damage is found; the log must then be recovered again.

@@ -31,8 +31,11 @@ class Replay:
     def __init__(
         self, machine: StateMachine, segment_bytes: int, applied_index: int, checkpoints: tuple[int, int]
     ) -> None:
-        """`applied_index` is the highest index known to be committed. `checkpoints` holds the last log index covered by
-        each of the two checkpoint files, the older one first."""
+        """Prepare to replay the log into `machine`.
+
+        `applied_index` is the highest index known to be committed. A node keeps its last two checkpoints, and
+        `checkpoints` holds their log indexes, the older one first.
+        """
         self._machine = machine
         self._segment_bytes = segment_bytes
         self.applied_index = applied_index

@@ -25,7 +25,8 @@ _RECORD = struct.Struct("<IIQQQII")
 
 @frozen
 class BaseRecord:
-    """The index, term, checksum and end position of the last trimmed entry. All zero if nothing was trimmed."""
+    """The index, term, checksum and end position of the last entry that retention deleted. All zero if there is
+    none."""
 
     index: int = 0
     term: int = 0

@@ -103,8 +103,9 @@ def write_checkpoint(
 ) -> None:
     """Atomically write a new checkpoint, and keep the previous readable one as a fallback. Blocks.
 
-    `blob` is the state machine's snapshot after entry `index`. `config` is the encoded membership at that point, which
-    entry `config_index` set. The log was trimmed up to `trimmed_position`.
+    `blob` is the state machine's snapshot after entry `index`. The other arguments describe the log as of that entry:
+    `config` is the encoded membership, `config_index` is the index of the last membership change, and
+    `trimmed_position` is where the retained log starts.
     """
     newest, older = (f"{folder}/{name}" for name in CHECKPOINT_FILES)
     if _read(files, newest) is not None:  # a damaged one must not push out the good one

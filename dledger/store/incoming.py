@@ -161,8 +161,8 @@ class IncomingLog:
         `checkpoint` is the content of the peer's checkpoint file. After this call, close the log and call
         `complete_install`.
 
-        Raises LogDamaged if a segment does not match the manifest, and OSError if a segment cannot be synced. In both
-        cases that segment must be fetched again.
+        Raises LogDamaged if a segment fails verification, and OSError if a segment cannot be synced. In both cases that
+        segment must be fetched again.
         """
         if self.missing():
             raise LogDamaged("not all of the log has been received yet")

@@ -235,8 +235,7 @@ class LogReader:
         return Manifest(self._base, self._segment_bytes, tuple(segments))
 
     def closed_segments(self) -> tuple[SegmentSpan, ...]:
-        """Return the start position and index range of all segments except the one being written, oldest first. Does
-        not read from the disk."""
+        """Return the start position and index range of each full segment, oldest first. Does not read from the disk."""
         return tuple(
             SegmentSpan(segment.base, segment.first_index, self._last_of(number, self.written_index))
             for number, segment in enumerate(self._segments[:-1])
@@ -254,10 +253,10 @@ class LogReader:
     # Reading by position. Segments that recovery did not scan are verified before any of their bytes are returned.
 
     def read(self, position: int, nbytes: int) -> memoryview | None:
-        """Return bytes of the log, blocking if they are not in the page cache. Raises EntryDamaged.
+        """Return `nbytes` of the log at `position`, blocking if they are not in the page cache. Raises EntryDamaged.
 
-        Returns None if the range is not within one segment, or if verifying its checksums would block for too long. Use
-        `read_in_thread` in the second case.
+        Returns None if the range is not within one segment. Also returns None if too much of the range still needs its
+        checksums verified; use `read_in_thread` for such a range.
         """
         offset = position % self._segment_bytes
         segment = self._by_base.get(position - offset)
@@ -318,7 +317,8 @@ class LogReader:
         return None if view is None else (view, base)
 
     def read_cached(self, position: int, nbytes: int) -> bytes | None:
-        """Like `read`, but return None unless the bytes are verified and in the page cache. Raises EntryDamaged."""
+        """Like `read`, but return None if the bytes are not in the page cache or their checksums have not been verified
+        yet. Raises EntryDamaged."""
         offset = position % self._segment_bytes
         segment = self._by_base.get(position - offset)
         if segment is None or offset + nbytes > self._segment_bytes:
@@ -390,7 +390,7 @@ class LogReader:
             segment.leave()
 
     async def forget_pages(self, start: int, stop: int) -> None:
-        """Advise the kernel to evict the log between two positions from the page cache."""
+        """Advise the kernel to drop its cached pages for the log positions [start, stop)."""
         if self._options.advise:
             self.cached_from = stop
             for segment in [each for each in self._segments if each.base < stop and each.end > start]:
@@ -459,8 +459,8 @@ class LogReader:
         return {number: reason for number, reason in found if reason}
 
     def _is_gone(self, segment: Segment) -> bool:
-        """Return whether a segment is no longer in use, because it was trimmed or truncated away or the log was closed.
-        A missing file is then not damage."""
+        """Return whether `segment` has been removed from the log, or the log has been closed. In both cases, a missing
+        segment file is not damage."""
         return self._by_base.get(segment.base) is not segment
 
     def _refuse_unreadable(self, segment: Segment, error: OSError) -> None:
@@ -512,11 +512,10 @@ class LogReader:
 
 
 def _read_ahead(file: File, parts: Sequence[tuple[int, int]], base: int, nbytes: int) -> bytes:
-    """Read and concatenate the (log position, size) ranges `parts` from the segment file that starts at position
-    `base`. Blocks.
+    """Read the (log position, size) ranges `parts` from a segment file, and concatenate them. Blocks.
 
-    First prefetches `nbytes` from the start of the first range, so that the disk gets one request instead of one per
-    range.
+    `base` is the segment's start position. The kernel is asked to prefetch `nbytes` beginning at the first range, so
+    that the disk gets one request instead of one per range.
     """
     if nbytes:
         file.advise("willneed", parts[0][0] - base, nbytes)

@@ -1,4 +1,4 @@
-"""The writable log of one node: append, sync, truncate and trim.
+"""The writable log of one node: append entries, sync them, truncate the end, and delete old segments.
 
 Appends run on the event loop and only write to the page cache. Operations that wait for the disk are async. `accept`
 and `truncate` take effect in memory at once; `written_index` and `durable_index` report how far the disk has got.
@@ -237,8 +237,7 @@ class LogStore(LogReader):
     async def write_in_thread(self) -> int:
         """Like `write`, but in a thread, so that a slow disk does not block the event loop.
 
-        After many fast writes in a row, the disk is no longer marked as slow (`is_slow`). A truncation waits for this
-        method to finish.
+        Clears `is_slow` once many consecutive writes have been fast. `truncate` waits for this method to finish.
         """
         async with self._writing:
             while self._unwritten:
@@ -522,8 +521,8 @@ class LogStore(LogReader):
     async def trim(self, position: int) -> None:
         """Delete the segments that end at or before `position`. Appends continue meanwhile. Raises StoreFailed (fatal).
 
-        The last two segments always stay, because Raft may still truncate entries in them. The checksum of the last
-        deleted entry is saved first, because it is needed to verify the first remaining entry.
+        The newest two segments are always kept, because a new leader may still overwrite entries in them. The checksum
+        of the last deleted entry is saved beforehand, because it is needed to verify the first remaining entry.
         """
         async with self._creating:
             count = sum(1 for segment in self._segments[:-2] if segment.end <= position)
@@ -572,8 +571,8 @@ class LogStore(LogReader):
         return StoreFailed(f"trimming the log in {self._folder} failed: {error}")
 
     async def _write_base(self, base: BaseRecord) -> None:
-        """Save `base`, which identifies the last entry deleted by retention. If the disk is full, delete the
-        preallocated next segment to make space."""
+        """Save `base`, which identifies the last entry deleted by retention. If the disk is full, free some space by
+        deleting the empty segment that was preallocated for future entries."""
         files, folder = self._env.files, self._folder
         try:
             await self._env.run_in_thread(write_base, files, folder, base)

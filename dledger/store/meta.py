@@ -138,8 +138,10 @@ def unpack_slot(slot: bytes) -> tuple[Meta, bytes, int] | None:
 
 
 def _pair(sequence: int) -> tuple[int, int]:
-    """Return the two file offsets at which the metadata with this `sequence` number is stored. Consecutive saves
-    alternate between two pairs of offsets."""
+    """Return the file offsets of the two redundant copies that save number `sequence` writes.
+
+    Consecutive saves alternate between two pairs of offsets, so a torn write cannot damage the previous save.
+    """
     first = (sequence % 2) * SLOT_DISTANCE
     return first, first + 2 * SLOT_DISTANCE
 
@@ -235,7 +237,7 @@ class MetaFile:
         """Record that the log is synced up to `durable_index`, and whether the node is shutting down cleanly. Raises
         StoreFailed.
 
-        The index may be lower than the saved one, if the log is about to be truncated.
+        `durable_index` may decrease from one call to the next, if the log is about to be truncated.
         """
         self._wanted = evolve(self._wanted, durable_index=durable_index, clean=clean)
         await self._save()
@@ -247,8 +249,8 @@ class MetaFile:
 
         The arguments set the `Meta` fields of the same names; `recovering=None` keeps the saved value.
 
-        Call this only after the recovered log has been synced. The call overwrites the flags that show whether the
-        previous process may have lost entries.
+        Sync the log before calling this. The call erases the evidence that the previous process may have left unsynced
+        entries.
         """
         if recovering is None:
             recovering = self._wanted.recovering

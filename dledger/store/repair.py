@@ -172,10 +172,11 @@ class _Repair:
 
 
 def row_of_last(files: Files, folder: str, segment_bytes: int, fault: FaultyRange) -> Row | None:
-    """Return the index record of the log's last entry, which is part of the damaged range `fault`. Returns None if that
-    record is lost too.
+    """Look up the last entry of the damaged range `fault` in the segments' index files, and return its record or None.
+    Blocks. Raises OSError.
 
-    The checksum in the record can prove that a peer's entries are identical to the lost ones. Blocks. Raises OSError.
+    When the end of the log is damaged, the checksum in this record can prove that a peer's entries are identical to the
+    lost ones.
     """
     for base in row_bases(files, folder):
         row = last_row_at(files, folder, base)

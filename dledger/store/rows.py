@@ -119,7 +119,7 @@ def last_row(file: File) -> Row | None:
 
 @contextmanager
 def suppress_disk_full() -> Iterator[None]:
-    """Ignore a disk-full error. For writes to entry-index files, which can be rebuilt from the segments."""
+    """Ignore a disk-full error. Use this when writing a segment's index file, which can be rebuilt from the segment."""
     try:
         yield
     except OSError as error:

@@ -80,7 +80,10 @@ def last_row_at(files: Files, folder: str, base: int) -> Row | None:
 
 
 class Segment:
-    """One segment file and its entry-index file (`rows`). `first_index` is 0 while the segment holds no entry."""
+    """A segment file of the log, together with the index file that locates its entries.
+
+    `rows` is the index file. `first_index` is 0 while the segment holds no entry.
+    """
 
     __slots__ = (
         "_readers",
@@ -153,10 +156,11 @@ class Segment:
         return entries
 
     def _read_one(self, position: int, limit: int, error: BadFrame) -> bytes:
-        """Read exactly one entry at log position `position`, and return its bytes. Never reads beyond position `limit`.
+        """Read the single entry at log position `position` again, after parsing it failed with `error`. Returns its
+        bytes.
 
-        This retries an entry that failed to parse with `error`, possibly just because too few bytes had been read.
-        Raises LogDamaged, quoting `error`, if the entry fails again.
+        The first read may just have been too short. This one reads the entry's full length, but never beyond position
+        `limit`. Raises LogDamaged if the entry is still invalid.
         """
         head, _ = read_around(self.file, HEADER_BYTES, position - self.base)
         length = HEADER_BYTES + int.from_bytes(head[40:44], "little") if len(head) == HEADER_BYTES else 0
@@ -245,10 +249,9 @@ class Segment:
         self.rows = files.share(f"{folder}/{ROWS_FOLDER}/{name}", self.rows)
 
     def own(self, files: Files, folder: str) -> None:
-        """Reopen the segment's files with descriptors of their own, so that the segment can be written. Raises OSError.
+        """Make the segment writable by reopening its files outside the shared file descriptor cache. Raises OSError.
 
-        The shared descriptor cache is unsafe for writing: it closes idle files, and a later fsync could then miss a
-        write error.
+        That cache is unsafe for writing: it closes idle files, and a later fsync could then miss a write error.
         """
         name = segment_name(self.base)
         shared = self.file, self.rows
@@ -367,9 +370,10 @@ def open_segment(files: Files, folder: str, base: int, nbytes: int) -> Segment:
 
 
 def remove_segments(files: Files, folder: str, bases: Sequence[int]) -> None:
-    """Delete segments, newest first. Blocks.
+    """Delete the segments that start at the log positions `bases`, from newest to oldest. Blocks.
 
-    The entry-index files go first, because recovery treats an index file without its segment as damage.
+    The index files are deleted before the segment files, because recovery treats an index file without its segment as
+    damage.
     """
     for sub in (ROWS_FOLDER, LOG_FOLDER):
         for base in sorted(bases, reverse=True):

@@ -101,8 +101,8 @@ def _link_before(segment: Segment, standing: SegmentVerdict, *, is_strong: bool)
     """Return the index and checksum of the entry just before `segment`, as recorded in the segment's first entry.
     Returns None if that first entry cannot be trusted.
 
-    `standing` is the result of checking `segment` against the next segment's first entry. `is_strong` means that the
-    entry used for that check was itself verified.
+    `standing` says whether `segment` ends with the checksum that the next segment expects. `is_strong` means that this
+    expected checksum is known to be correct.
     """
     first = frame_at_start(segment)
     if first is None or standing.is_superseded:

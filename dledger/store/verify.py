@@ -24,8 +24,8 @@ def is_verified(segment: Segment, first: int, last: int) -> bool:
 def verify_chunks(segment: Segment, first: int, last: int, end: int) -> None:
     """Verify every entry that overlaps the segment's 1 MiB chunks numbered `first` to `last`.
 
-    Each entry must have valid checksums, have the expected position and index, and continue the previous entry. `end`
-    is the log position after the segment's last entry. Blocks. Raises EntryDamaged.
+    Each entry must be intact, have the expected position and index, and store the checksum of the entry before it.
+    `end` is the log position after the segment's last entry. Blocks. Raises EntryDamaged.
     """
     start = segment.base + first * CHUNK_BYTES
     stop = min(segment.base + (last + 1) * CHUNK_BYTES, end)

@@ -1,6 +1,6 @@
 """The recovery scan: one pass over the segments that finds the intact entries and the gaps (holes) between them.
 
-An entry is accepted if its index and checksum continue the last accepted entry. Anything else starts a gap. The gap
+An entry is accepted if it has the next index and stores the previous entry's checksum. Otherwise a gap starts. The gap
 ends at the next trustworthy entry. An entry is trustworthy if the segment's index file confirms it. An entry that the
 index file does not list is trustworthy if the following entries continue its checksum chain.
 
@@ -56,9 +56,9 @@ class Hole:
 
 @define
 class Completion:
-    """A planned rewrite of a segment's index file, carried out after the recovery scan.
+    """A rewrite of a segment's index file, postponed until recovery has scanned all segments.
 
-    `taken` maps each entry index to the record that the scan rebuilt. `there` is the file's current content.
+    `taken` maps each entry's index to its rebuilt record. `there` is the file's current content.
     """
 
     segment: Segment
@@ -68,8 +68,11 @@ class Completion:
 
 @frozen
 class SegmentVerdict:
-    """The result of checking whether the next segment continues a segment's checksum chain. The segment and its index
-    file are checked separately (see `dledger.store.survey`)."""
+    """Whether a segment belongs to the same log as the next segment, judging by checksums.
+
+    The next segment's first entry stores the checksum of the entry before it. `dledger.store.survey` looks for that
+    checksum both in this segment and in its index file.
+    """
 
     frames: bool = False
     """Whether the segment contains the entry that the next segment expects before it. If so, all the segment's intact
@@ -86,8 +89,8 @@ UNPROVEN = SegmentVerdict()
 
 @define
 class Walk:
-    """The state of the recovery scan: the last good entry, the damaged ranges so far, and which entries are known to
-    have been durable."""
+    """The progress of recovery as it scans the segments: the last valid entry, the damaged ranges found so far, and
+    which entries are known to have been synced."""
 
     last: LastEntry
     segment_bytes: int
@@ -118,12 +121,12 @@ class Walk:
 
     @property
     def evidence(self) -> int:
-        """The highest index that is known to have been on stable storage."""
+        """The index of the last entry that is known to have been synced before recovery began."""
         hint = self.commit_hint if self.hint_is_evidence else 0
         return max(self.durable_mark, hint, *self.rows_evidence.values(), 0)
 
     def is_next(self, head: Entry | Header) -> bool:
-        """Return whether the entry with the header `head` directly follows the last entry that the scan accepted."""
+        """Return whether the entry with the header `head` directly follows the last valid entry found so far."""
         last = self.last
         return (
             head.index == last.index + 1
@@ -133,10 +136,10 @@ class Walk:
         )
 
     def take(self, segment: Segment, last: LastEntry, commit_hint: int, *, confirmed: bool) -> None:
-        """Accept the entries of `segment` up to `last` as valid, and advance the scan to `last`.
+        """Record that recovery has found the entries of `segment` to be valid, up to and including `last`.
 
-        `commit_hint` is the highest commit index recorded in those entries' headers. `confirmed` means that the
-        segment's index file or the next segment also proves that the entries belong to this log.
+        `commit_hint` is the highest commit index in those entries' headers. `confirmed` means that the segment's index
+        file or the next segment proves that the entries belong to this log.
         """
         if self._base != segment.base:
             self._base = segment.base
@@ -155,21 +158,20 @@ class Walk:
 
     @property
     def front_is_confirmed(self) -> bool:
-        """Whether recovery has reached an entry that contradicts the preceding one, and the preceding one is known to
-        belong to the log.
+        """Whether recovery has found two adjacent, intact entries that do not fit together, and the earlier one is
+        known to belong to the log.
 
-        Only an index file or the next segment can confirm an entry. False if recovery has reached corrupt bytes or a
-        missing segment instead.
+        The proof that an entry belongs to the log comes from its segment's index file or from the next segment.
         """
         hole = self.hole
         return hole is not None and hole.contradicts and not hole.is_missing and hole.before == self._confirmed
 
     def close_hole(self, entry: Entry, *, proven: bool) -> bool:
-        """Record that the log resumes at the intact `entry` after a gap, and add the gap to `faults`. Returns False if
-        `entry` cannot follow the gap, judging by its index, term and position.
+        """End the current gap in the log at the intact `entry`, and add the gap to `faults`. Returns False if the
+        index, term or position of `entry` makes it impossible for the log to resume there.
 
-        `proven` means that `entry` is known to belong to the log. Earlier entries that contradict it then count as part
-        of the gap.
+        `proven` means that `entry` is known to belong to the log. The gap may then be extended backwards over several
+        segments, if their entries cannot precede `entry`.
         """
         hole = self.hole
         assert hole is not None
@@ -356,7 +358,7 @@ def walk_segment(segment: Segment, standing: SegmentVerdict, walk: Walk) -> None
     """Verify every entry of a segment during recovery, and sync the segment.
 
     The findings are added to `walk`: valid entries, invalid ranges, and the data to rebuild the segment's index file.
-    `standing` says whether the next segment continues this one's checksum chain.
+    `standing` says whether this segment ends with the checksum that the next segment expects.
     """
     reader = FrameReader(segment)
     rows = SegmentRows(segment)
@@ -414,10 +416,10 @@ def walk_segment(segment: Segment, standing: SegmentVerdict, walk: Walk) -> None
 
 
 def _open_hole(segment: Segment, offset: int, entry: Entry | None, walk: Walk) -> bool:
-    """Handle the absence of the expected entry at `offset` during recovery, and return whether a gap in the log starts
-    there.
+    """Record in `walk` that a gap in the log starts at `offset`, where recovery did not find the next entry.
 
-    A gap is recorded in `walk`. If the rest of the segment is all zeros, there is no gap: the data simply ends.
+    Returns True, unless the rest of the segment is all zeros. In that case the data simply ends, and no gap is
+    recorded.
     """
     if entry is not None:
         walk.open_hole("entries of another log or an older copy follow", contradicts=True)
@@ -462,9 +464,10 @@ def _finish(segment: Segment, rows: SegmentRows, taken: dict[int, bytes], is_who
 
 
 def complete_rows(walk: Walk, faults: Sequence[FaultyRange], end: LastEntry) -> None:
-    """Write the segments' index files as the recovery scan has rebuilt them, up to the entry `end`.
+    """Write the index files that recovery has rebuilt from the segments, leaving out the entries after `end`.
 
-    Call this only after the scan. The scan needs the old index files to tell damage from an incomplete write.
+    Call this only after all segments have been scanned. Until then, recovery needs the old index files to tell damage
+    from an incomplete write.
     """
     for each in walk.completions:
         taken = {index: row for index, row in each.taken.items() if index <= end.index}
@@ -482,10 +485,10 @@ def complete_rows(walk: Walk, faults: Sequence[FaultyRange], end: LastEntry) -> 
 
 
 def keep_rows(segment: Segment, taken: dict[int, bytes], there: bytes) -> None:
-    """Write and sync a segment's entry-index file, so that the next start need not scan the segment.
+    """Write and sync a segment's index file, so that the next start need not scan the segment.
 
-    `taken` maps entry indexes to their encoded records. `there` is the file's current content; the write is skipped if
-    it already begins with those records.
+    `taken` maps each entry's index to the encoded record to write. `there` holds the bytes now in the file. Nothing is
+    written if the file already begins with those records.
     """
     segment.first_index = next(iter(taken))
     segment.known = None

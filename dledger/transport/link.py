@@ -368,8 +368,8 @@ _DECODE_OF_VERSION_2: dict[int, Callable[[Received], Any]] = {
 
 
 def _decode(link: Link, received: Received) -> Any:
-    """Decode a received message. Returns None for other kinds than Raft, fetch and trim messages, such as pings and
-    application messages. Raises WireError."""
+    """Decode a message for Raft, log transfer or retention. Returns None for any other message, such as a ping or an
+    application message. Raises WireError."""
     kind = received.kind
     if kind < KIND_APP:
         return decode_raft(received)

@@ -177,7 +177,7 @@ class Peers:
         return link is not None and link.send_trim_wanted(position)
 
     def fetchable(self) -> list[str]:
-        """Return the connected peers that support fetches."""
+        """Return the connected peers whose protocol version lets this node fetch log data from them."""
         return [peer for peer, link in sorted(self._dialled.items()) if link.version >= 2 and not link.is_closed]
 
     def unfetchable(self) -> list[str]:
@@ -221,8 +221,8 @@ class Peers:
                 stream.abort()
 
     def _explain_rejection(self, reason: str) -> str:
-        """Turn a peer's reason for rejecting the handshake into an error message, with advice if the two nodes' UUIDs
-        differ."""
+        """Turn a peer's reason for rejecting the handshake into an error message. Adds advice for the operator if the
+        peer has a different cluster or group UUID."""
         if " uuid " not in reason:
             return f"it responds: {reason}"
         return (
@@ -251,8 +251,10 @@ class Peers:
     # Dialling
 
     def _dial(self, nursery: trio.Nursery, peer: str) -> None:
-        """Start the task that keeps a peer connected. The task's cancel scope is created before the task starts, so
-        that removing the peer can cancel the task at any time."""
+        """Start the task that keeps a peer connected.
+
+        The cancel scope is created first, so that the task can be cancelled even if the peer is removed before it runs.
+        """
         scope = self._dialling[peer] = trio.CancelScope()
         nursery.start_soon(self._keep_dialled, peer, scope)
 
