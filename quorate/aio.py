@@ -88,7 +88,7 @@ def _like(
 def _like(method: Any) -> Any:
     """Return a decorator that gives an asyncio method the signature of `method`, its counterpart in the trio client.
 
-    This wrapper exists for its type hints, which make jedi-based editors show `method` in code completion.
+    This is `like` with different type hints, which jedi-based editors need for code completion.
     """
     return like(method)
 
@@ -166,7 +166,7 @@ class Inbox(InboxProxy[ReceivedMessage], InboxMethods, Async):
     def __aiter__(self) -> _Iterator:
         """Iterate over messages. Each message is acknowledged when the loop asks for the next one.
 
-        If an exception leaves the loop, the current message is redelivered, no matter where the exception is caught.
+        If the loop ends with an exception, the current message is redelivered, even if you catch the exception.
         """
         return _Iterator(self, this_task(), is_loop=is_loop())
 

@@ -132,7 +132,7 @@ class Inbox(InboxProxy[ReceivedMessage], InboxMethods, Blocking):
     def __iter__(self) -> _Iterator:
         """Iterate over messages. Each message is acknowledged when the loop asks for the next one.
 
-        If an exception leaves the loop, the current message is redelivered, no matter where the exception is caught.
+        If the loop ends with an exception, the current message is redelivered, even if you catch the exception.
         """
         expect_loop(None)
         return _Iterator(self, this_thread(), is_loop=is_loop())
@@ -232,7 +232,7 @@ class _Iterator(InboxIterator[ReceivedMessage]):
 
 
 class _BlockingSource:
-    """Gives a blocking `Inbox` the async interface that the `Handlers` class needs to fetch and acknowledge messages.
+    """Adapts a blocking `Inbox` to the async interface through which `Handlers` fetches and acknowledges messages.
 
     The methods block the thread and never suspend, so they need no event loop.
     """
@@ -325,7 +325,10 @@ class PendingReceipt(BlockingReceipt):
     __slots__ = ()
 
     def result(self, timeout: float | None = None) -> SendReceipt:
-        """Block for the receipt. Raises the errors of `Client.send`, or TimeoutError after `timeout` seconds."""
+        """Block until the message is stored, and return its receipt.
+
+        Raises the errors of `Client.send`, or TimeoutError after `timeout` seconds.
+        """
         return self._intake.result_of(self, timeout)
 
 

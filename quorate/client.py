@@ -395,9 +395,10 @@ class Client:
         """Return a producer of transactional messages, which are delivered only if a block of your code succeeds.
 
         `group` names a producer group. If a process is killed during a transaction, the broker asks another process in
-        that group for the outcome, by passing the transaction's message to its `listener`. The listener returns True to
-        commit, False to roll back, or None if the outcome is not known yet. Raises InvalidArgument for an invalid group
-        name.
+        that group for the outcome. That process calls `listener` with the transaction's message. The listener returns
+        True to commit, False to roll back, or None if the outcome is not known yet.
+
+        Raises InvalidArgument for an invalid group name.
         """
         producer = TransactionProducer(self.transactions, group, listener)
         producer._listen()
@@ -441,7 +442,7 @@ async def background_nursery() -> AsyncIterator[trio.Nursery]:
 
 @asynccontextmanager
 async def _served_by(run: Callable[..., Awaitable[object]]) -> AsyncIterator[None]:
-    """Run the function `run` in a background task until the `with` block has exited.
+    """Return a context manager that runs the function `run` in a background task until the context exits.
 
     The task is shielded from outside cancellation, because a cancelled consumer still needs it to commit offsets.
     """

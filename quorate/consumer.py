@@ -69,8 +69,11 @@ class Inbox:
         producer: Producer | None = None,
         invisible_s: float | None = None,
     ) -> None:
-        """Setting `invisible_s` selects POP mode. The broker then hides each delivered message from other consumers for
-        that many seconds."""
+        """Create an inbox that has not joined its consumer group yet.
+
+        Setting `invisible_s` selects POP mode, in which the broker hides each delivered message from other consumers
+        for that many seconds.
+        """
         self._client = client
         self._clock = client.clock
         self.group = group
@@ -125,7 +128,7 @@ class Inbox:
     def __aiter__(self) -> _Iterator:
         """Iterate over messages. Each message is acknowledged when the loop asks for the next one.
 
-        If an exception leaves the loop, the current message is redelivered, no matter where the exception is caught.
+        If the loop ends with an exception, the current message is redelivered, even if you catch the exception.
         """
         return _Iterator(self, is_loop=is_loop())
 
@@ -178,8 +181,10 @@ class Inbox:
             self._receivers.unpark_all()
 
     def acknowledge(self, message: ReceivedMessage) -> None:
-        """Acknowledge a message, like `message.ack()`. Raises ValueError if it was already acknowledged or sent
-        back."""
+        """Acknowledge a message, like `message.ack()`.
+
+        Raises ValueError if the message was already acknowledged or sent back to the broker for redelivery.
+        """
         self._close(message)
         assignment = message._assignment
         assignment.state.last_consumed_at = self._slice_ms
@@ -245,8 +250,8 @@ class Inbox:
     async def _return_later(self, raw: MessageExt, assignment: MessageSource, due_at: float) -> None:
         """Keep trying to send the message `raw` back to the broker, for redelivery at the monotonic time `due_at`.
 
-        If no attempt has succeeded by `due_at`, redeliver the message locally by putting it back into its buffer,
-        `assignment`.
+        If no attempt has succeeded by then, redeliver the message from this consumer's own buffer. `assignment` is the
+        source that the message came from.
         """
         while True:
             await self._clock.sleep(max(0.0, min(REDELIVER_S, due_at - self._now())))
@@ -268,7 +273,7 @@ class Inbox:
         concurrency: int = 16,
         order_by: OrderBy[ReceivedMessage] | None = None,
     ) -> None:
-        """Call `handler` for each message until `stop`, with up to `concurrency` calls at a time.
+        """Call `handler` for each message until `stop` is called, with up to `concurrency` calls at a time.
 
         ```python
         await inbox.run_handler(ship, order_by=lambda message: message.properties["customer"])
@@ -293,7 +298,7 @@ class Inbox:
         max_wait: float = 1.0,
         concurrency: int = 1,
     ) -> None:
-        """Call `handler` with batches of messages until `stop`.
+        """Call `handler` with batches of messages until `stop` is called.
 
         ```python
         async def store(messages):
@@ -402,10 +407,10 @@ class Inbox:
                 self._offer(message._assignment)
 
     def _settle_abandoned(self) -> None:
-        """Redeliver the messages that the user's `async for` loops left unacknowledged when they ended.
+        """Redeliver each message that was still unacknowledged when the user's `async for` loop ended.
 
-        These messages would otherwise hold back the committed offset. A message is sent back to the broker if its loop
-        raised an exception, or if the user called `retry` or `reject` on it. The others go back into the local buffer.
+        Such a message would otherwise block the committed offset. It is sent back to the broker if the loop raised an
+        exception or the user called `retry` or `reject` on the message. Otherwise it returns to the local buffer.
         """
         while self._abandoned:
             message = self._abandoned.pop()
@@ -496,7 +501,10 @@ class Inbox:
                 await self.send_back(message)
 
     async def _finish_earlier_loops(self) -> None:
-        """Acknowledge the last message of any earlier `async for` loop in this task. Called when a new loop starts."""
+        """Acknowledge the last message of each `async for` loop that this task has exited without an error.
+
+        Called when the task starts a new loop over the inbox.
+        """
         task = trio.lowlevel.current_task()
         for message in [each for each in self._open.values() if each._task is task and each._how_left == "done"]:
             await self._finish(message)
@@ -504,11 +512,12 @@ class Inbox:
     async def leave(self, failure: BaseException | None) -> None:
         """Leave the consumer group. Takes at most 6 s, and completes even if cancelled.
 
-        `failure` is the exception that ended the `subscribe` block, or None. Every unacknowledged message will be
-        redelivered. Two kinds are explicitly sent back to the broker before leaving:
+        `failure` is the exception that ended the `subscribe` block, or None.
 
-        - Messages that user code was handling, if there is a `failure`.
-        - Messages that keep the committed offset from advancing past a later, acknowledged message.
+        Every unacknowledged message will be redelivered. Such a message is first sent back to the broker in two cases:
+
+        - User code was handling it, and there is a `failure`.
+        - A later message in its queue was acknowledged. Sending it back lets the committed offset advance past both.
         """
         self.stop()
         self._leaving = True
@@ -529,9 +538,9 @@ class Inbox:
                 message._handling.end()
 
     async def _send_back_interrupted(self, message: ReceivedMessage) -> None:
-        """Send an unfinished message back to the broker at shutdown, for redelivery.
+        """Send an unacknowledged message back to the broker at shutdown, for redelivery.
 
-        Does nothing if the broker would drop the message or move it to the dead-letter queue.
+        Does nothing if sending it back would make the broker drop it or turn it into a dead letter.
         """
         if self._consume_retries and await self._redelivery.may_interrupt(message.raw, message.queue):
             self._close(message)

@@ -28,7 +28,7 @@ class NoGroup(QuorateError):
 
 
 class Unavailable(QuorateError):
-    """No member of the broker group responded in time. If `maybe_done` is True, the request may have taken effect."""
+    """No member of the Raft group responded in time. If `maybe_done` is True, the request may have taken effect."""
 
     def __init__(self, text: str, *, maybe_done: bool) -> None:
         super().__init__(text)

@@ -81,8 +81,8 @@ class Handling(Stopwatch):
 class Hooks:
     """Base class for hooks. Override the methods that you need, and pass an instance to `connect(hooks=[...])`.
 
-    A hook sees your context variables, even if it runs in another thread. Keep it fast, because it blocks all sends and
-    deliveries. An exception raised by a hook is logged and otherwise ignored.
+    Keep hooks fast, because all sends and deliveries wait while a hook runs. Hooks can read your context variables,
+    even from another thread. An exception raised by a hook is logged and otherwise ignored.
     """
 
     def sending(self, sending: Sending) -> AbstractContextManager[object]:
@@ -92,16 +92,16 @@ class Hooks:
     def handling(self, handling: Handling) -> AbstractContextManager[object]:
         """Return a context manager that wraps the handling of a message.
 
-        The context manager sees any exception that the handler raises. Context variables that it sets are visible in
-        handler functions, but not in the body of a `for` loop over messages.
+        The context manager sees any exception that the handler raises. If it sets context variables, a handler passed
+        to `run_handler` can read them, but the body of a `for` loop over the inbox cannot.
         """
         return nullcontext()
 
     def sent_back(self, group: str, message: MessageExt, *, is_dead_letter: bool) -> None:
-        """Called when a message is sent back to the broker, for redelivery or for the dead-letter queue.
+        """Called when a message is sent back to the broker, for redelivery or as a dead letter.
 
-        `is_dead_letter` is True if this client asks for the dead-letter queue. Even if it is False, the broker moves
-        the message there once the group's retry limit is reached.
+        `is_dead_letter` is True if this client asks the broker to make the message a dead letter. It does not tell you
+        whether the broker does so on its own because the group's retry limit is reached.
         """
 
 

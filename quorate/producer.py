@@ -107,7 +107,7 @@ def in_order_of(key: Text) -> Choice:
 
 
 class Preferred(MessageQueue, frozen=True):
-    """A queue that a selector returns only as a hint. If its broker group fails, the client may use another queue."""
+    """A queue that a selector returns only as a hint. If its Raft group fails, the client may use another queue."""
 
     @classmethod
     def of(cls, queue: MessageQueue) -> Preferred:
@@ -214,7 +214,7 @@ class Producer:
     async def send_validated(
         self, topic: str, messages: Sequence[Message], queue: MessageQueue | None, timeout: float
     ) -> SendReceipt:
-        """Send already validated messages in one request, without hooks. Raises the errors of `send`."""
+        """Send validated messages in one request, without calling the user's hooks. Raises the errors of `send`."""
         if len(messages) == 1:
             return await self._send_until(messages[0], None, queue, None, timeout)
         return await self._send_until(Message(topic=topic, body=b"", properties={}), messages, queue, None, timeout)
@@ -232,11 +232,10 @@ class Producer:
         message.properties.setdefault(PROPERTY_WAIT, "true")
 
     def _complete(self, message: Message, batch: Sequence[Message] | None) -> bytes:
-        """Add RocketMQ's UNIQ_KEY (message id) and WAIT properties to the outgoing messages, and return the request
-        body.
+        """Set the UNIQ_KEY (message id) and WAIT properties of each outgoing message, and return the request body.
 
-        For a batch send, `batch` holds the messages. `message` then supplies only the request header, and gets the id
-        of the batch's first message.
+        For a batch send, the outgoing messages are in `batch`, and `message` is a placeholder for the request header.
+        The placeholder gets the id of the first message in `batch`.
         """
         if batch is None:
             self._prepare(message)
@@ -321,7 +320,7 @@ class Producer:
     ) -> MessageQueue:
         """Select the queue for a send: `preferred` if it is given, and otherwise the next queue round-robin.
 
-        If possible, avoid queues whose broker group is unresponsive, has no leader or is in `failed_groups`.
+        If possible, avoid queues whose Raft group is unresponsive, has no leader or is in `failed_groups`.
         """
         queues, avoided = route.writable, self.health.avoided
         first = preferred if preferred is not None and preferred in queues else self._following(queues)
@@ -565,10 +564,10 @@ class _Send:
     async def _prepare_retry(
         self, tries: Tries, route: TopicRoute, target: MessageQueue, *, is_exhausted: bool
     ) -> None:
-        """Refresh the route after a failed attempt to send to the queue `target`, and back off if no broker is left to
-        try.
+        """Prepare to retry a failed send to the queue `target`: refresh the route, and back off if necessary.
 
-        `is_exhausted` means that every broker in the Raft group of `target` has been tried.
+        `is_exhausted` means that every broker in the queue's Raft group has been tried. The send then backs off, unless
+        it can switch to another Raft group.
         """
         elsewhere = len(route.members) > 1 and self.chosen is None and len(self.failed_groups) < RETRIES_ELSEWHERE
         self.failed_groups.append(target.broker_name)
@@ -605,7 +604,7 @@ def send_fields(group: str, message: Message, queue: MessageQueue, born_ms: int,
 
 
 def set_due(message: Message, delay: float | timedelta | None, at: datetime | None) -> None:
-    """Schedule the message for delivery after `delay` or at `at`. Raises InvalidArgument."""
+    """Set the message's delivery time, given as either `delay` or `at`. Raises InvalidArgument."""
     if PROPERTY_DELAY in message.properties:
         raise InvalidArgument("delay_level cannot be combined with delay or at")
     name, value = due_of(delay, at)
@@ -613,7 +612,7 @@ def set_due(message: Message, delay: float | timedelta | None, at: datetime | No
 
 
 def is_without_queue(answer: Command | Exception) -> bool:
-    """Return whether a response or error says that the queue no longer exists, because the topic lost queues."""
+    """Return whether the broker rejected the queue id, as it does after a topic's queue count is reduced."""
     if isinstance(answer, Command | SendRefused):
         return answer.code == ResponseCode.INVALID_PARAMETER and "queueId[" in (answer.remark or "")
     return False

@@ -1,4 +1,4 @@
-"""`PullConsumer`, and the pull and offset requests that it shares with the push consumer."""
+"""`PullConsumer`, and functions that pull messages and read or commit offsets. `Inbox` uses these functions too."""
 
 from __future__ import annotations
 
@@ -75,13 +75,12 @@ async def pull_from(
     commit_offset: int | None = None,
 ) -> PullResult:
     """Send one pull request to the broker at `address`, which waits up to `suspend_s` seconds for messages.
-    Cancel-safe.
 
-    The broker filters by the hash of the tag, so messages whose actual tag does not match are dropped here. Bodies are
-    decompressed. Messages from the retry topic get the name of their original topic back.
+    This function drops messages whose tag does not match, because the broker compares only the tag's hash. It also
+    decompresses bodies, and restores the original topic name of messages from the retry topic.
 
-    Raises LeaderChanged as soon as the broker group has a new leader. Also raises RequestRefused, ConnectFailed,
-    ConnectionLost, RequestTimeout or PullFailed.
+    Raises LeaderChanged as soon as the queue's Raft group has a new leader. Also raises RequestRefused, ConnectFailed,
+    ConnectionLost, RequestTimeout or PullFailed. Cancel-safe.
     """
     sys_flag = PULL_SUBSCRIPTION
     if suspend_s > 0:
@@ -176,9 +175,10 @@ class PullConsumer:
     ) -> PullResult:
         """Pull messages from `queue`, starting at `offset`. Waits up to `suspend` seconds for one to arrive.
 
-        After a lost connection or a leader change, retries for up to `timeout` seconds beyond `suspend`. Raises
-        NoRoute, RequestRefused, Unavailable, PullFailed, or InvalidArgument for a filter without a tag or an invalid
-        SQL92 expression. Cancel-safe.
+        After a lost connection or a leader change, the pull is retried until `suspend` + `timeout` seconds have passed.
+
+        Raises InvalidArgument if `filter` has no tag or is an invalid SQL92 expression. Also raises NoRoute,
+        RequestRefused, Unavailable or PullFailed. Cancel-safe.
         """
         client, clock = self._client, self._client.clock
         subscription = subscription_of(queue.topic, filter, clock.wall_ms())
@@ -260,8 +260,8 @@ async def query_offset(
 ) -> int | None:
     """Return a consumer group's committed offset in `queue`, or None if there is none.
 
-    Set `is_held` if the caller is already consuming the queue and may keep its current position. Otherwise the broker
-    takes the request to mean that the caller restarts from the returned offset.
+    By default, the broker assumes that the caller will continue from the returned offset. Set `is_held` if the caller
+    is already consuming the queue and may keep its own position instead.
     """
     # If the topic was recreated, the caller's position is stale, so the broker must not assume that it was reset.
     held = {"isHeld": True} if is_held else {}
@@ -303,7 +303,7 @@ async def update_offset(
 
 
 async def search_offset(client: Connected, queue: MessageQueue, timestamp_ms: int, *, timeout: float = 3.0) -> int:
-    """Return the first offset in `queue` that was stored at or after `timestamp_ms`."""
+    """Return the offset of the first message in `queue` that was stored at or after `timestamp_ms`."""
     response = await client.call_group(
         queue.broker_name,
         queue.topic,

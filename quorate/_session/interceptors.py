@@ -24,10 +24,11 @@ class Interceptor(Generic[T]):
     def __init__(
         self, about: T, make: Sequence[Callable[[T], AbstractContextManager[object]]], guarded: Callable[..., Any]
     ) -> None:
-        """Prepare the hooks for one operation, which `about` (a `Sending` or `Handling`) describes.
+        """Prepare to run the hooks for one operation.
 
-        Each function in `make` takes `about` and returns one hook's context manager. Every hook is called through
-        `guarded`, which logs an exception and returns None instead of raising it.
+        - `about` is the `Sending` or `Handling` that describes the operation.
+        - `make` has one function per hook, which takes `about` and returns a context manager.
+        - `guarded` calls a hook. If the hook raises, `guarded` logs the exception and returns None.
         """
         self._guarded = guarded
         self.about = about

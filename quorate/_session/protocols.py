@@ -30,7 +30,7 @@ class Connected(Protocol):
     def attempts(self) -> Attempts: ...
 
     def retry_pause(self) -> float:
-        """Return a random backoff in seconds before the next attempt."""
+        """Return a random time, in seconds, to wait before retrying a failed request."""
 
     async def call_group(
         self,
@@ -44,4 +44,4 @@ class Connected(Protocol):
         timeout: float = 3.0,
         unless: Callable[[], bool] | None = None,
     ) -> Command:
-        """Send an idempotent request to a broker group, with retries. See `ClientInstance.call_group`."""
+        """Send an idempotent request to a Raft group, with retries. See `ClientInstance.call_group`."""

@@ -54,11 +54,11 @@ class TopicRoute:
     """True if the topic does not exist yet, so its queues are predicted from RocketMQ's template topic, TBW102."""
 
     def leader(self, broker_name: str) -> str | None:
-        """Return the address of the broker group's leader, or None if the name server knew none."""
+        """Return the address of a Raft group's leader, or None if the name server knew none."""
         return self.members.get(broker_name, {}).get(MASTER_ID)
 
     def addresses(self, broker_name: str) -> list[str]:
-        """Return the addresses of a broker group's members, leader first."""
+        """Return the addresses of a Raft group's members, leader first."""
         members = self.members.get(broker_name, {})
         return [members[broker_id] for broker_id in sorted(members)]
 
@@ -155,7 +155,7 @@ class RouteCache:
         return list(found)
 
     def members_of(self, broker_name: str) -> list[str]:
-        """Return a broker group's addresses, leader first, from the newest route that contains the group."""
+        """Return a Raft group's addresses, leader first, from the newest route that contains the group."""
         newest: TopicRoute | None = None
         for route in self._routes.values():
             if broker_name in route.members and (newest is None or route.fetched_at > newest.fetched_at):
@@ -163,7 +163,7 @@ class RouteCache:
         return newest.addresses(broker_name) if newest is not None else []
 
     def broker_at(self, address: str) -> str:
-        """Return the name of the broker group that `address` belongs to, or "" if no route lists it."""
+        """Return the name of the Raft group that `address` belongs to, or "" if no route lists it."""
         for route in self._routes.values():
             for name, members in route.members.items():
                 if address in members.values():
@@ -173,8 +173,7 @@ class RouteCache:
     def at_hand(self, topic: str) -> TopicRoute | None:
         """Return the topic's cached route without querying a name server, or None if there is none.
 
-        A provisional route (the predicted route of a topic that does not exist yet) is returned only for
-        `PROVISIONAL_S` seconds after it was fetched.
+        If the topic does not exist yet, its cached route is only a prediction and expires after 0.2 s.
         """
         route = self._routes.get(topic)
         if route is not None and route.provisional and self._clock.monotonic() - route.fetched_at > PROVISIONAL_S:
@@ -193,7 +192,10 @@ class RouteCache:
         return await self.refresh(topic, for_publish=for_publish)
 
     async def refresh(self, topic: str, *, for_publish: bool = False) -> TopicRoute:
-        """Like `get`, but use the cached route only if it was fetched in the last `COALESCE_S` seconds. Cancel-safe."""
+        """Fetch the topic's route from a name server and cache it. Cancel-safe.
+
+        A route that was requested within the last 20 ms is reused. See `get` for `for_publish` and the errors.
+        """
         await trio.lowlevel.checkpoint()
         while (lookup := self._lookups.get(topic)) is not None:
             await lookup.done.wait()

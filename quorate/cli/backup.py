@@ -121,9 +121,9 @@ async def _backup(
 
 
 def _source(nodes: tuple[NodeView, ...]) -> NodeView:
-    """Choose the node to back up from. Raises Failure if no node's log is available.
+    """Choose the node to copy the backup from. Raises Failure if no node can serve its log.
 
-    Followers are preferred to the leader. Among the followers, the one with the highest commit index is chosen.
+    The follower with the highest commit index is preferred. The leader is the last resort.
     """
     serving = [node for node in nodes if node.report is not None and node.report["state"] == "serving"]
     if not serving:
@@ -336,7 +336,8 @@ def _nodes_to_restore(group: GroupSection, members: Members | None) -> list[str]
     `members` is the membership recorded in the backup, or None if the group still had its initial members. Raises
     Failure if the node names in the configuration do not match that membership.
 
-    Addresses need not match, because a node that cannot reach a peer at its old address tries the configured one.
+    Addresses need not match. If a peer is unreachable at the address in the backup, a node tries the address in the
+    configuration.
     """
     voters = [founder.name for founder in group.founders] if members is None else list(members.voters)
     names = voters if members is None else members.all

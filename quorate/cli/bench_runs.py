@@ -37,7 +37,7 @@ def read_run(files: Files, path: str, **chosen: int) -> dict[str, Any]:
 
 
 def ratios(before: Mapping[str, Any], after: Mapping[str, Any]) -> dict[str, float]:
-    """Return the ratio of `after` to `before` for each measurement."""
+    """Compare two benchmark results. Return {measurement name: value in `after` / value in `before`}."""
     both = {key: (before.get(key), now) for key, now in after.items() if key not in GIVEN}
     return {
         key: round(now / then, 3)
@@ -49,7 +49,8 @@ def ratios(before: Mapping[str, Any], after: Mapping[str, Any]) -> dict[str, flo
 def lines_of(document: Mapping[str, Any], changes: Mapping[str, float]) -> Iterator[str]:
     """Yield the lines of the text report for the benchmark result `document`.
 
-    `changes` maps each measurement to its ratio to an earlier run. It is empty if no comparison was requested.
+    `changes` maps each measurement's name to the ratio of its current value to its value in an earlier run. It is empty
+    if no comparison was requested.
     """
 
     def shown(key: str, text: str) -> str:

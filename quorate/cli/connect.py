@@ -25,8 +25,8 @@ ANSWERS_WITHIN_S: Final = 1.0
 async def connected(target: Target) -> AsyncIterator[quorate.Client]:
     """Yield a client connected to the cluster that `target` selects.
 
-    If the `with` block raises NoTopic or SendFailed and no broker is reachable, Failure with exit code 3 (cluster
-    unreachable) is raised instead.
+    NoTopic and SendFailed can also mean that the cluster is down. If the `with` block raises one of them while no
+    broker is reachable, the error is replaced by a Failure with exit code 3.
     """
     import quorate
 

@@ -100,9 +100,10 @@ async def _consume(
 
 @asynccontextmanager
 async def explained_silence(clock: Clock, start: str, as_json: bool) -> AsyncIterator[trio.CancelScope]:
-    """Print "waiting for messages" after `SILENCE_S` seconds, if stderr is a terminal and `as_json` is False.
+    """Print "waiting for messages" if the `with` block is still running after 3 s.
 
-    To suppress the notice, exit the `with` block or cancel the yielded cancel scope.
+    The caller can suppress the notice by cancelling the yielded cancel scope. Nothing is printed if `as_json` is set or
+    stderr is not a terminal.
     """
     silence = trio.CancelScope()
 

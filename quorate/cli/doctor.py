@@ -120,10 +120,10 @@ async def _run_checks(
 
 
 def _sections(files: Files, started_with: ClusterConfig, config_path: str | None) -> dict[str, GroupSection]:
-    """Return each Raft group's current settings from the configuration file, by group name.
+    """Return {Raft group name: its current settings in the configuration file}.
 
-    The lists of groups and nodes come from `started_with`, the configuration that `quorate up` saved at startup,
-    because command-line options may have changed those lists.
+    Which groups and nodes exist is taken from `started_with`, the configuration that `quorate up` saved at startup. The
+    file may list different ones, because command-line options override it.
     """
     sections = {group.name: group for group in started_with.groups}
     if config_path is not None or (started_with.source == CONFIG_NAME and files.exists(CONFIG_NAME)):

@@ -47,7 +47,7 @@ class _Row:
 
 @define
 class _Rate:
-    """Computes a node's messages per second over the last `RATE_OVER_S` seconds, from samples of its message counter.
+    """Computes a node's message rate over the last 2 s, from samples of its message counter.
 
     If the counter decreases, the node has restarted, so the earlier samples are discarded.
     """
@@ -71,7 +71,7 @@ class LiveView:
     """Shows `quorate up` on a terminal: one line per startup step, then a table that is updated in place."""
 
     def __init__(self, env: Env, config: ClusterConfig, head: str, steps: Sequence[str]) -> None:
-        """`head` is the text to print first. `steps` are suggested commands, to print once the cluster is ready."""
+        """Create the view. `head` is printed first, and the suggested commands in `steps` once the cluster is ready."""
         self._env = env
         self._config = config
         self._console = Console(highlight=False, markup=False, emoji=False)
@@ -123,7 +123,10 @@ class LiveView:
     async def _watch_at_one_size(
         self, supervisor: Supervisor, reader: StatusReader, brokers: Sequence[RunningNode]
     ) -> None:
-        """Keep redrawing the status table until the terminal is resized, and then clear the garbled screen."""
+        """Keep redrawing the status table until the cluster stops or the terminal is resized.
+
+        Resizing garbles the table, so the screen is then cleared.
+        """
         size = self._console.size
         with Live(console=self._console, auto_refresh=False) as live:
             while not supervisor.is_stopping and self._console.size == size:

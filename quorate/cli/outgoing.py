@@ -51,7 +51,7 @@ class Source(Protocol):
     """A source of messages for `quorate produce`."""
 
     async def take(self) -> Sequence[Outgoing]:
-        """Wait for the next batch of messages and return it. An empty batch means end of input. Raises Failure."""
+        """Wait for the next batch of messages, which is empty at end of input. Raises Failure for invalid input."""
 
 
 class Given:
@@ -79,7 +79,10 @@ class Lines:
         self._is_ended = False
 
     async def take(self) -> Sequence[Outgoing]:
-        """Wait for more lines and return their messages, or an empty batch at end of input. Raises Failure."""
+        """Wait for more lines and return one message per line, or an empty list at end of input.
+
+        Raises Failure if the input cannot be decoded.
+        """
         found: list[Outgoing] = []
         while not found and not self._is_ended and self._failure is None:
             data = await self._input.read()
@@ -163,7 +166,7 @@ def _body_of(document: Mapping[str, Any]) -> bytes:
 
 
 def body_in(stream: BinaryIO) -> bytes:
-    """Read a whole file as one message body. Raises Failure if it is empty or exceeds BODY_BYTES_MAX."""
+    """Read a whole file as one message body. Raises Failure if the file is empty or larger than 4 MiB."""
     parts: list[bytes] = []
     nbytes = 0
     while nbytes <= BODY_BYTES_MAX:

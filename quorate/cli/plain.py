@@ -73,7 +73,7 @@ class PlainView:
     """Shows `quorate up` as plain lines on stdout."""
 
     def __init__(self, config: ClusterConfig, head: str, steps: Sequence[str]) -> None:
-        """`head` is the text to print first. `steps` are suggested commands, to print once the cluster is ready."""
+        """Create the view. `head` is printed first, and the suggested commands in `steps` once the cluster is ready."""
         self._config = config
         self._steps = steps
         self._head: str | None = head

@@ -112,8 +112,10 @@ def produce(
 
 
 def messages_of(bodies: Sequence[bytes], count: int | None, size: int) -> Iterator[Outgoing]:
-    """Yield `count` messages that cycle through `bodies`. If `bodies` is empty, generate numbered bodies of `size`
-    bytes."""
+    """Yield `count` messages, repeating `bodies` as needed. If `count` is None, each body is used once.
+
+    If `bodies` is empty, each message gets a generated body of `size` bytes.
+    """
     total = count if count is not None else max(1, len(bodies))
     for number in range(total):
         body = bodies[number % len(bodies)] if bodies else (b"%d " % number).ljust(size, b".")[:size]
@@ -134,7 +136,7 @@ class Sending:
     def __init__(
         self, topic: str, options: dict[str, Any], count: int | None, rate: float | None, *, as_json: bool
     ) -> None:
-        """`options` are keyword arguments for `Client.send_soon`. `count` is the maximum number of messages to send."""
+        """Prepare to send up to `count` messages to `topic`. `options` are keyword arguments for `Client.send_soon`."""
         from quorate._produce.window import InFlight
 
         self._topic = topic
@@ -286,7 +288,7 @@ class Sending:
         return isinstance(error, quorate.SendRefused) and error.code == ResponseCode.MESSAGE_ILLEGAL
 
     async def _failure(self, error: Exception, mq: quorate.Client, target: Target) -> Exception:
-        """Convert a fatal send error into an exception that names the input lines that were not sent."""
+        """Return the exception to raise for a failed send. If the input is lines, it reports the unsent ones."""
         import quorate
 
         line = self._failed[0]
@@ -316,7 +318,7 @@ class Sending:
             )
 
     def end_output(self) -> None:
-        """Close the JSON array of receipts under --json, so that the output is valid even after an error."""
+        """With --json, print the closing bracket of the receipt array. This keeps the output valid after an error."""
         if self._as_json:
             click.echo("]" if self._sent else "[]")
 

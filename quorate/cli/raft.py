@@ -301,7 +301,7 @@ def _print_node(report: Mapping[str, Any]) -> None:
 
 
 def _plain(value: Any) -> str:
-    """Format one value of a node's Raft status for display. A list is taken to be a [host, port] address."""
+    """Format one value of a node's Raft status for display. A [host, port] list becomes "host:port"."""
     if isinstance(value, float):
         return f"{value:.3f}"
     if isinstance(value, list):
@@ -449,10 +449,10 @@ async def _add_node(name: str, peer: str, stays_learner: bool, wait_s: float, ta
 
 
 def _section(group_name: str, target: Target) -> GroupSection | None:
-    """Return a Raft group's settings from the data directory, or from the configuration file if no cluster was created
-    in that directory.
+    """Return a Raft group's settings.
 
-    Returns None if the group is not found, the configuration is the built-in default, or --namesrv was given.
+    They come from the data directory if it holds a cluster, and otherwise from the configuration file. Returns None if
+    the group is not found, the configuration is the built-in default, or --namesrv was given.
     """
     from quorate.cluster.config import DEFAULT_NAME
     from quorate.cluster.layout import read_identity
@@ -483,7 +483,7 @@ def _check_configured(node: str, peer: str, section: GroupSection | None) -> Non
 
 
 def _dialled(address: Address) -> str:
-    """Format an address as it is recorded in the Raft log."""
+    """Format an address as "host:port", with 127.0.0.1 for "localhost". The Raft log stores addresses in this form."""
     host, port = address.pair
     return f"{host}:{port}"
 

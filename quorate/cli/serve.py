@@ -50,7 +50,8 @@ class Service(Protocol):
     async def stop(self, drain_s: float) -> None:
         """Stop the node gracefully, which makes `run` return.
 
-        A broker first gives up any leadership, and forwards client requests to the leader for `drain_s` seconds.
+        A broker first steps down if it is the leader. It then forwards client requests to the current leader for
+        `drain_s` seconds.
         """
 
     def is_caught_up(self) -> bool:
@@ -163,7 +164,7 @@ def serve(
 
 
 def _serve(env: Env, assignment: Assignment) -> str | None:
-    """Run the node until it stops. Return an error message if it failed to start or to continue, otherwise None."""
+    """Run the node until it stops. Return an error message if it failed, or None after a normal shutdown."""
     is_managed = assignment.supervisor_pid is not None
     path = assignment.layout.log(assignment.node.name) if is_managed else None
     if is_managed:
@@ -289,9 +290,9 @@ async def _report_when_filled(env: Env, service: Service, events: EventWriter) -
 
 
 async def _exit_with_supervisor(env: Env, assignment: Assignment) -> None:
-    """Exit this process when its parent, the `quorate up` supervisor, dies.
+    """Poll the `quorate up` supervisor, and exit this process if the supervisor has died.
 
-    This is needed on platforms where the kernel cannot signal a process when its parent dies.
+    Polling is needed on platforms that have no parent-death signal.
     """
     while assignment.supervisor_pid is not None:
         if is_orphan(assignment.supervisor_pid):

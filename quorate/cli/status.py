@@ -75,7 +75,7 @@ async def _status(data_path: str | None, config_path: str | None, as_json: bool)
 def _nodes_of(config: ClusterConfig) -> tuple[RunningNode, ...]:
     """Return a `RunningNode` for each node in `config`, with the address that clients connect to.
 
-    This is for nodes started with `quorate serve`, which no supervisor keeps a record of.
+    Nodes started with `quorate serve` have no supervisor to list them, so the configuration is the only source.
     """
     advertised: dict[tuple[str | None, str], Address | None] = {
         (group.name, node.name): node.advertise for group in config.groups for node in group.nodes

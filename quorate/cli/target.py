@@ -140,7 +140,7 @@ def _nothing_runs(layout: Layout) -> Failure:
 def config_of(
     files: Files, namesrv: str | None, data_path: str | None, config_path: str | None
 ) -> ClusterConfig | None:
-    """Return the configuration of the cluster running in the data directory, or else load the configuration file.
+    """Return the running cluster's configuration. If no cluster is running, load the configuration file.
 
     Returns None if `namesrv` is given or there is no configuration. Raises Failure if a file is invalid.
     """
@@ -159,8 +159,8 @@ def config_of(
 def namesrv_of(files: Files, namesrv: str | None, data_path: str | None, config_path: str | None) -> str:
     """Return the name server addresses to connect to, separated by semicolons.
 
-    They come from `namesrv`, or else the cluster running in the data directory, or else the configuration. Raises
-    Failure if a file is invalid, or if `data_path` is given but no cluster is running in it.
+    The sources, in order of precedence, are `namesrv`, the running local cluster and the configuration. Raises Failure
+    if a file is invalid, or if `data_path` is given but no cluster is running in that directory.
     """
     if namesrv:
         return namesrv

@@ -126,7 +126,11 @@ def _view(env: Env, start: Start, as_json: bool) -> View:
 
 
 def read_identity_or_none(env: Env, layout: Layout) -> bool:
-    """Return True if the data directory has no cluster.json, which means that no cluster was created there yet."""
+    """Return True if the data directory has no cluster.json, which means that no cluster was created there yet.
+
+    The name is misleading: this function reads no identity and never returns None. It keeps the name because it was
+    released under it.
+    """
     return not env.files.exists(layout.cluster_file)
 
 

@@ -261,7 +261,7 @@ class ClusterConfig:
     source: str = DEFAULT_NAME
 
     def nodes(self) -> tuple[Node, ...]:
-        """Return all name servers followed by all brokers, in file order."""
+        """Return all name servers and then all brokers, each in the order in which cluster.toml lists them."""
         return tuple(self._nodes())
 
     def _nodes(self) -> Iterator[Node]:
@@ -484,13 +484,10 @@ def _show(value: Any) -> str:
 
 
 def _leaves(error: Exception, steps: tuple[str | int, ...]) -> Iterator[tuple[tuple[str | int, ...], str, int]]:
-    """Flatten a nested cattrs validation error into (path, message, rank) tuples, one for each problem.
+    """Flatten a nested cattrs validation error into one (path, message, rank) tuple per problem.
 
-    `path` is the keys and list indexes that lead to the problem in the TOML document. `steps` is the path of `error`
-    itself.
-
-    `rank` orders the messages, most useful first. For example, a misspelt key causes two errors, and "unknown key"
-    sorts before "missing key".
+    A path is a sequence of keys and list indexes into the TOML document. The argument `steps` is the path of `error`.
+    Sorting by rank puts the most useful message first: for a misspelt key, "unknown key" comes before "missing key".
     """
     import cattrs
 

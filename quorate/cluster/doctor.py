@@ -77,8 +77,8 @@ def check_config(
 ) -> Iterator[Finding]:
     """Report the configured durability guarantees, and warn about settings that are unsuitable for production.
 
-    `outgoing_ports` is the kernel's ephemeral port range (first, last). `running` names the Raft groups that are
-    running. Their guarantees are left out here, because `check_group` reports them.
+    `outgoing_ports` is the kernel's ephemeral port range (first, last). No guarantee is reported for the Raft groups
+    named in `running`, because `check_group` covers them.
     """
     first, last = outgoing_ports or (0, -1)
     at_risk = sorted(
@@ -124,7 +124,7 @@ def _single_node(group: str) -> Finding:
 
 
 def check_name_servers(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
-    """Report whether each name server responds. A starting client needs at least one."""
+    """Report whether each name server responds. A client cannot start unless at least one does."""
     level: Level = "warning" if any(status.state == "up" for status in statuses) else "bad"
     for status in statuses:
         if status.problem is not None:
@@ -137,7 +137,7 @@ def check_name_servers(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
 
 
 def _check_names(config: ClusterConfig) -> Iterator[Finding]:
-    """Warn about configured host names that this machine cannot resolve, or resolves to a loopback address."""
+    """Warn if a configured host name does not resolve on this machine, or if it resolves to a loopback address."""
     written = [address.host for node in config.nodes() for address in (node.listen, node.peer) if address is not None]
     hosts = dict.fromkeys(host for host in written if host != "localhost")
     for host in hosts:

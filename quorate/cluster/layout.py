@@ -36,7 +36,7 @@ class ClusterError(Exception):
 
 
 class UpRefused(ClusterError):
-    """Raised when a cluster cannot be started or found in a data directory. The message includes the next step."""
+    """Raised when a cluster cannot be started or found in a data directory. The message tells the user what to do."""
 
 
 @frozen
@@ -193,8 +193,10 @@ def write_up_state(files: Files, layout: Layout, state: UpState) -> None:
 
 
 def read_up_state(files: Files, layout: Layout) -> UpState | None:
-    """Read DATA/up.json. Return None if no cluster was started here, or it was shut down gracefully. Raises UpRefused
-    if the file is invalid."""
+    """Read DATA/up.json, or return None if it does not exist. Raises UpRefused if the file is invalid.
+
+    The file is created when a cluster starts, and removed on a graceful shutdown.
+    """
     document = _read_state(files, layout.up_file)
     if document is None:
         return None
@@ -304,7 +306,7 @@ def prepare(env: Env, layout: Layout, config: ClusterConfig) -> ClusterIdentity:
 
 
 def is_node_blank(files: Files, folder: str) -> bool:
-    """Return whether a broker's directory has no Raft log, because the broker never started or lost its disk."""
+    """Return whether a broker's directory has no Raft log, as on a first start or after a disk is replaced."""
     return not files.exists(f"{folder}/raft/format.json")
 
 
@@ -317,12 +319,13 @@ def filling_mark(folder: str) -> str:
 
 
 def lost_folders(files: Files, group: GroupSection, folders: Mapping[str, str]) -> list[str]:
-    """Return the directories of a Raft group's initial members that lost their data, if the loss is too large to
-    repair.
+    """Check whether a Raft group has lost too much data to repair itself.
 
-    A node has lost its data if it has no log or is still copying the log from its peers. The loss is too large if some
-    node has no log, and the affected initial members are at least as many as the intact nodes. Otherwise the result is
-    empty. `folders` maps node ids to directories.
+    If so, return the directories of the initial members that lack data. If not, return an empty list. `folders` maps
+    node ids to directories.
+
+    A node lacks data if it has no log or is still copying the log from its peers. Repair is impossible if some node has
+    no log and the intact nodes do not outnumber the initial members that lack data.
     """
     blank = {name for name in folders if is_node_blank(files, folders[name])}
     lacking = blank | {name for name in folders if files.exists(filling_mark(folders[name]))}

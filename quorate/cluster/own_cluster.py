@@ -44,7 +44,7 @@ class OwnCluster:
         return self._signal(node, signal.SIGKILL)
 
     def pause(self, node: str = LEADER) -> str:
-        """Freeze a node's process with SIGSTOP until `resume` is called. This simulates a virtual machine migration."""
+        """Freeze a node's process with SIGSTOP, to simulate a stalled machine. Call `resume` to unfreeze it."""
         return self._signal(node, signal.SIGSTOP)
 
     def resume(self, node: str) -> str:

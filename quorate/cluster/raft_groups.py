@@ -1,4 +1,4 @@
-"""Queries the nodes of Raft groups for their state, for `quorate raft` and `quorate doctor`.
+"""Queries the Raft state of a cluster's nodes. Used by `quorate raft` and `quorate doctor`.
 
 Nodes that are not registered with a name server are found through the configuration or the data directory.
 """

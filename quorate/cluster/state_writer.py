@@ -51,7 +51,7 @@ class StateWriter:
             self._notify(f"cannot remove {self._layout.up_file} ({error.strerror})")
 
     async def run(self) -> None:
-        """Retry failed writes periodically until cancelled."""
+        """Periodically retry writing any state file whose last write failed. Runs until cancelled."""
         while True:
             await self._env.clock.sleep(TRY_AGAIN_S)
             self._write()

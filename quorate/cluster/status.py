@@ -264,7 +264,7 @@ class StatusReader:
     """Polls the status of a cluster's brokers over persistent connections."""
 
     def __init__(self, env: Env, client: Any) -> None:
-        """`client` is an open `quorate.Client`."""
+        """Create a reader that sends its requests through `client`, an open `quorate.Client`."""
         self._env = env
         self._client = client
 

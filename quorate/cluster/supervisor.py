@@ -125,7 +125,7 @@ class _Leadership:
 
 
 class Supervisor:
-    """Runs the processes of one cluster in one data directory. `run` returns after `request_stop` has stopped them."""
+    """Starts, monitors and restarts the node processes of one local cluster."""
 
     def __init__(
         self,
@@ -214,8 +214,8 @@ class Supervisor:
     def request_stop(self) -> None:
         """Request a graceful shutdown. A second request kills the nodes immediately.
 
-        Requests less than `DOUBLED_WITHIN_S` seconds apart count as one, because a launcher such as `uv run` may
-        deliver one Ctrl-C twice.
+        Requests within half a second of the first are ignored, because a launcher such as `uv run` may deliver one
+        Ctrl-C twice.
         """
         now = self._env.clock.monotonic()
         if self._stop_requested.is_set() and now - self._stop_requested_at > DOUBLED_WITHIN_S:
@@ -231,8 +231,8 @@ class Supervisor:
     def format_at_next_start(self, name: str) -> None:
         """Pass --format instead of --join at the broker's next start.
 
-        A broker with an empty directory then creates a new log instead of copying its peers' log. Chaos tests use this
-        to simulate an operator's mistake.
+        If its directory is empty, the broker then creates a new log and copies nothing from its peers. Chaos tests use
+        this to simulate an operator's mistake.
         """
         self._slots[name].is_format_requested = True
 
@@ -251,8 +251,8 @@ class Supervisor:
     async def run(self) -> None:
         """Start all nodes, set `ready` once they are up, and supervise them until `request_stop` is called.
 
-        Raises UpRefused before any node is started, StartFailed if a node exits before it is ready, and NotReadyInTime.
-        Cancelling kills the nodes.
+        Raises UpRefused if the data directory or a port is unusable, StartFailed if a node exits before it is ready,
+        and NotReadyInTime if startup stalls. Cancelling this call kills the nodes.
         """
         with lock_data(self._env, self.layout):
             identity = self._identity = prepare(self._env, self.layout, self.config)
@@ -285,9 +285,10 @@ class Supervisor:
         scope.cancel()
 
     async def _wait_ready(self) -> None:
-        """Wait for startup to finish. Raises NotReadyInTime if it stops making progress.
+        """Wait for startup to finish. Raises NotReadyInTime if startup stalls.
 
-        If startup is held up only by nodes that are repairing their logs, this sets `notice` and returns normally.
+        It is not an error if the only cause is that nodes are repairing their logs. An explanation for the operator is
+        then stored in `self.notice`.
         """
         if not await self._is_ready_in_time():
             self.notice = await self._why_not_ready()
@@ -406,9 +407,9 @@ class Supervisor:
             self._emit("restarting", slot.node.name, f"{slot.node.name} is restarting")
 
     async def _wait_startable(self, slot: _Slot) -> None:
-        """Wait until the node may start, or until the cluster stops.
+        """Wait until it is safe to start the node, or until the cluster stops.
 
-        A node with an empty directory must wait until enough peers have a log that it can copy.
+        A node with an empty directory must copy the log from its peers, so it waits until enough of them have the log.
         """
         while not self._is_stopping:
             reason = self._start_blocker(slot.node)
@@ -424,7 +425,7 @@ class Supervisor:
     def _start_blocker(self, node: Node) -> str | None:
         """Return the reason why the node must not be started, or None.
 
-        A node with an empty directory may start only if enough peers still have the log for it to copy.
+        A node with an empty directory must not start if too many of its peers have lost their logs as well.
         """
         files, layout = self._env.files, self.layout
         if node.group is None or node.group in self._unformatted or not is_node_blank(files, layout.node(node.name)):

@@ -11,11 +11,12 @@ from quorate.cluster.config import PORTS_PER_CLUSTER, VIP_PORT_BELOW, Address, C
 
 
 def with_vip_room(config: ClusterConfig, known: ClusterConfig | None) -> ClusterConfig:
-    """Return `config` with the brokers' ports moved so that each broker can also listen on its port minus 2.
+    """Return `config` with the brokers' ports rearranged to leave room for each broker's VIP channel.
 
-    RocketMQ calls that second client port the VIP channel. All ports stay within the --port-base range. If the range is
-    too small, `config` is returned unchanged. `known` is the previous configuration, if any, and its brokers keep their
-    ports.
+    The VIP channel is RocketMQ's second client port, whose number is the main port minus 2. All ports stay within the
+    --port-base range. If the range is too small, `config` is returned unchanged.
+
+    `known` is the previous configuration, if any. Brokers that it lists keep their ports.
     """
     base = config.namesrvs[0].listen.port
     taken = {address.port for namesrv in config.namesrvs for address in (namesrv.listen, namesrv.peer) if address}

@@ -202,9 +202,9 @@ class CustomizedRetryPolicy(Body):
 
 
 class GroupRetryPolicy(Body):
-    """A consumer group's retry policy. `type` selects exponential backoff or an explicit list of delays.
+    """A consumer group's retry policy: exponential backoff or an explicit list of delays, depending on `type`.
 
-    The settings for either type may be None.
+    The field that holds the selected policy's settings may be None.
     """
 
     type: RetryPolicyType = "CUSTOMIZED"
@@ -263,7 +263,7 @@ class SubscriptionGroupWrapper(Body):
 
 
 class TopicConfig(Body):
-    """Settings of a topic on one broker group."""
+    """Settings of a topic in one Raft group."""
 
     topic_name: str
     read_queue_nums: Int = 16
@@ -326,7 +326,7 @@ class RegisterBrokerBody(Body):
 
 
 class BrokerData(Body):
-    """Addresses of one broker group by broker id; 0 is the leader."""
+    """The addresses of the brokers in one Raft group, by broker id. Id 0 is the leader."""
 
     broker_name: str
     cluster: str = ""
@@ -372,8 +372,8 @@ class GetBrokerMemberGroupResponseBody(Body):
 def encode_topic_route(route: TopicRouteData, *, standard_json: bool) -> bytes:
     """Encode a topic route as JSON.
 
-    With `standard_json`, all keys are quoted and the text is ASCII. Otherwise the format is that of Java's fastjson
-    library, without whitespace, which RocketMQ clients before 4.9.4 need.
+    With `standard_json`, all keys are quoted and the text is ASCII. Otherwise the text is in the dialect of Java's
+    fastjson library and has no whitespace. RocketMQ clients before 4.9.4 need that format.
     """
     if not standard_json:
         return encode_body(route, raw_keys=True)
@@ -870,7 +870,10 @@ def encode_properties_text(properties: Mapping[str, str]) -> bytes:
 
 
 def decode_properties_text(data: bytes | memoryview) -> dict[str, str]:
-    """Parse Java Properties syntax: comments, `=`, `:` or space as separator, escapes and continuation lines."""
+    """Parse the text of a Java .properties file into a dict.
+
+    Comments, escapes and continuation lines are supported. The separator may be `=`, `:` or a space.
+    """
     text = bytes(data).decode("utf-8", "replace")
     properties: dict[str, str] = {}
     logical = ""
