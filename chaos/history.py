@@ -1,8 +1,8 @@
 """The history of a run: the operations that clients issued and the responses that they got.
 
 Workloads append events, and checkers read them as they arrive. An operation has an invocation event and, if the client
-learns the result, an outcome event. `at` is in monotonic seconds since the start of the run. A history file has one
-JSON object per line.
+learns the result, an outcome event. An event's `at` field is its monotonic time, in seconds since the start of the run.
+A history file has one JSON object per line.
 """
 
 from __future__ import annotations
@@ -127,7 +127,10 @@ class Overfull(Event, tag="overfull", frozen=True):
 
 
 class Misdated(Event, tag="misdated", frozen=True):
-    """Event: a leader's wall clock has jumped. Delayed messages sent before the time `before` may now arrive early."""
+    """Event: a leader's wall clock has jumped, so delayed messages may arrive early.
+
+    Only messages with a send time earlier than `before` are affected.
+    """
 
     before: float
 

@@ -31,9 +31,9 @@ class _Place:
 
 
 class OffsetsKept(SequentialReadChecker):
-    """Checks that a consumer group skips no message, and never receives a message below its committed offset.
+    """Checks that a consumer group skips no message, and never receives one below the group's committed offset.
 
-    It assumes that each queue has one consumer, and treats an `Acknowledged` event as an offset commit.
+    Each queue must have a single consumer. An `Acknowledged` event counts as an offset commit.
     """
 
     name: ClassVar[str] = "offsets"

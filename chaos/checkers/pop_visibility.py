@@ -1,5 +1,4 @@
-"""Checks that a popped message goes to one consumer at a time, and is not redelivered after a timely
-acknowledgement."""
+"""Checks POP's invisible time: a popped message stays hidden, and is not redelivered if acknowledged while hidden."""
 
 from __future__ import annotations
 
@@ -24,16 +23,18 @@ class _Delivery:
 
 
 class PopVisibility(Checker):
-    """Checks that a message that was acknowledged within its invisible time is never redelivered.
+    """Checks that a message is never redelivered if it was acknowledged within its invisible time.
 
-    Any other message may be redelivered, but only after its invisible time, and with a redelivery count that is one
-    higher.
+    Other messages may be redelivered once their invisible time has ended. Their redelivery counts are checked too.
     """
 
     name: ClassVar[str] = "pop-visibility"
 
     def __init__(self, group: str, *, is_ordered: bool = False) -> None:
-        """Create a checker for the consumer group `group`, whose consumers must all use the same invisible time."""
+        """Create a checker for the consumer group `group`. Set `is_ordered` if the group uses ordered POP.
+
+        All consumers in the group must use the same invisible time.
+        """
         super().__init__()
         self._group = group
         self._returns_min = 0 if is_ordered else 1

@@ -137,7 +137,7 @@ class _Power(Disks):
         self.is_cut = False
 
     def boot_anew(self) -> None:
-        """Request a power cut: the next nodes to get SIGKILL also lose their unsynced writes."""
+        """Turn the next kill into a power cut, so that the killed nodes lose their unsynced writes."""
         self.is_cut = True
 
 
@@ -309,7 +309,10 @@ def config_of(topology: Topology, base: int) -> ClusterConfig:
 async def apache_cluster(
     env: Env, jars: str, scenario: Scenario, data: str, history: History, *, can_lose_power: bool
 ) -> AsyncIterator[Cluster]:
-    """Run Apache's servers in the empty directory `data` for the duration of the block. Raises ClusterError."""
+    """Run an Apache RocketMQ cluster for the duration of the `async with` block.
+
+    `data` is an empty directory for the cluster's files. Raises ClusterError if the cluster cannot start.
+    """
     with take_ports() as base:
         cluster = ApacheCluster(env, config_of(scenario.cluster, base), data, jars, can_lose_power=can_lose_power)
         try:

@@ -19,12 +19,12 @@ BACKENDS: Final[Mapping[str, Callable[[Env, Random], Links]]] = {NAMESPACES: Swi
 
 
 def best_backend() -> str:
-    """Return the most realistic backend that works on this host."""
+    """Return the best network fault backend for this host: network namespaces if available, or else proxies."""
     return NAMESPACES if namespaces.unavailable_reason() is None else PROXIES
 
 
 def validate_backend(name: str) -> None:
-    """Raise ClusterError if the named backend does not work on this host."""
+    """Raise ClusterError if the network fault backend `name` does not work on this host."""
     reason = namespaces.unavailable_reason() if name == NAMESPACES else None
     if reason is not None:
         raise ClusterError(f"this machine cannot have network namespaces ({reason}); use --links {PROXIES}")

@@ -169,7 +169,10 @@ def _validate_names(env: Env, source: str, scenario: Scenario, data_path: str | 
 
 
 def _validate_java(env: Env, jars: str, chosen: Sequence[Scenario]) -> None:
-    """Raise UsageError if no scenario can use Apache's Java client, or SystemExit if that client cannot start."""
+    """Validate the `--java` option, which runs a workload with Apache's Java client.
+
+    Raises UsageError if none of the `chosen` scenarios has that workload, and SystemExit if the client cannot run.
+    """
     if not any(JavaOrders.kind in scenario.workload.kinds for scenario in chosen):
         names = " and ".join(scenario.name for scenario in chosen)
         raise click.UsageError(f"--java is for scenarios with the workload {JavaOrders.kind!r}; {names} has none")

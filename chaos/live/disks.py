@@ -31,14 +31,13 @@ class Disks:
 
     @property
     def environment(self) -> dict[str, str]:
-        """The environment variables that tell a node which file lists its disk faults."""
+        """The environment variables that give a node the path of its disk fault file."""
         return {FAULTS_VARIABLE: self._plan}
 
     def start(self, brokers: Sequence[str], faults: Mapping[str, Any], parts: Sequence[str] = ()) -> None:
-        """Give every broker in `brokers` the initial disk faults `faults`.
+        """Set the initial disk faults of the given brokers.
 
-        `parts` names subdirectories of each broker's data directory. `change` can later set faults on one of these
-        subdirectories alone.
+        `parts` lists the subdirectories of a broker's data directory that may later get faults of their own.
         """
         self._faults = {name: dict(faults) for name in brokers}
         self._faults.update({f"{name}/{part}": dict(faults) for name in brokers for part in parts})

@@ -59,7 +59,7 @@ async def compare(
 
     - `messages` are stored messages to look up by key.
     - `opened_before` is each broker's number of open files at the start of the run.
-    - `max_installs` is how many times a broker is allowed to have copied whole log segments to catch up.
+    - `max_installs` limits how often each broker may catch up by copying whole log segments.
     """
     behind = await _wait_for_catch_up(cluster)
     if behind is not None:
@@ -167,10 +167,7 @@ def _count_open(now: Mapping[str, int], before: Mapping[str, int]) -> Verdict:
 
 
 def _count_installs(statuses: Mapping[str, Mapping[str, Any]], allowed: int) -> Verdict:
-    """Check that each broker needed at most `allowed` installs.
-
-    In an install, a lagging broker catches up by copying whole log segments.
-    """
+    """Check that no broker had to catch up by copying whole log segments more than `allowed` times."""
     numbers = {name: float(each["counters"]["installs"]) for name, each in statuses.items()}
     name = max(numbers, key=lambda name: numbers[name])
     if numbers[name] > allowed:

@@ -78,16 +78,17 @@ class Links(ABC):
 
     @property
     def enter_machine(self) -> Callable[[str], AbstractContextManager[None]] | None:
-        """A function that maps a node's name to a context manager for entering the node's network namespace.
+        """A function for entering a node's network namespace, or None if nodes use the host's network.
 
-        Nodes are started inside that context. The value is None if nodes use the host's network.
+        It takes the node's name and returns a context manager. Start the node inside that context.
         """
         return None
 
     def returning(self) -> AbstractContextManager[None]:
         """Return a context manager that restores this thread's network namespace on exit.
 
-        Call `put_between`, and communicate with the cluster, only inside this context.
+        `put_between` may switch the thread to another namespace. Keep that call and all requests to the cluster inside
+        the context.
         """
         return nullcontext()
 

@@ -43,7 +43,7 @@ class Proxies(Links):
     """Injects network faults by passing a cluster's traffic through TCP proxies."""
 
     async def put_between(self, config: ClusterConfig, nursery: trio.Nursery) -> ClusterConfig:
-        """Start the proxies for the cluster's first Raft group, and return `config` with addresses that use them."""
+        """Start proxies for the cluster's first Raft group. Return a copy of `config` with the proxies' addresses."""
         group = config.groups[0]
         nodes = []
         for node in group.nodes:

@@ -25,7 +25,7 @@ class BadScenario(ValueError):
 
 
 class Span:
-    """A fixed duration such as "20s" or "500ms", or a range such as "8s..15s" from which one is picked at random."""
+    """A duration: either fixed, such as "20s" or "500ms", or drawn at random from a range, such as "8s..15s"."""
 
     __slots__ = ("longest", "shortest")
 
@@ -199,7 +199,7 @@ def draw_steps(scenario: Scenario, seconds: float, rng: Random) -> list[Step]:
 
 
 def unplayed_faults(scenario: Scenario, steps: Sequence[Step], played: Container[int]) -> list[str]:
-    """Name the faults that never ran, or were skipped more often than they ran.
+    """List the scenario's faults that were never injected, or were skipped more than half of the time.
 
     `steps` is the fault schedule, and `played` holds the numbers of the steps that ran. Occasional skips are normal:
     for example, there is no leader to kill during an election.

@@ -69,7 +69,10 @@ class Switch(Links):
         return returning()
 
     async def put_between(self, config: ClusterConfig, nursery: trio.Nursery) -> ClusterConfig:
-        """Create the network namespaces, and move this thread into the clients' namespace. Raises OSError."""
+        """Create network namespaces for the brokers, the name servers and the clients. Raises OSError.
+
+        The calling thread moves into the clients' namespace.
+        """
         group = config.groups[0]
         await nursery.start(self._run, [CLIENTS, NAMESRVS, *(node.name for node in group.nodes)])
 

@@ -1,4 +1,4 @@
-"""Resolves a scenario's fault targets, such as "leader", to the nodes that have that role at the moment."""
+"""Resolves a fault's target, such as "leader", to the nodes that currently match it."""
 
 from __future__ import annotations
 

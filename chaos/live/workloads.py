@@ -1,4 +1,4 @@
-"""The workloads that can run on real clusters: the simulator's workloads, plus one named "backlog"."""
+"""The workloads for real clusters: all of the simulator's, plus "backlog", in which consumers start late."""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
-"""Renders the report as one self-contained HTML file without scripts, for any screen width, in light and dark mode.
+"""Renders a run's report as one self-contained HTML file without scripts.
 
-Charts are SVG that stretches to the available width. Labels are HTML on top of it, so that text is not distorted.
+The page supports any screen width, and light and dark mode. The SVG charts stretch to fit, so their labels are HTML
+overlays to keep the text undistorted.
 """
 
 from __future__ import annotations

@@ -33,7 +33,7 @@ class Recovery:
 
 @define
 class _PendingRecovery:
-    """The measurements so far of an outage that began with a fault on the leader."""
+    """An outage that is still being measured. It began with a fault on the leader."""
 
     fault: FaultBegan
     leader: str

@@ -33,7 +33,7 @@ def names_not_judged(patch: Any) -> None:
 
 
 def known_keys_repeated(patch: Any) -> None:
-    """Injected bug: A message that is sent again after its acknowledgement is dropped as a duplicate."""
+    """Injected bug: The broker mistakes a deliberate resend of an acknowledged message for a retry, and drops it."""
     patch.setattr(Duplicates, "_was_acknowledged", lambda *_: False)
 
 
@@ -48,7 +48,7 @@ def age_by_date(patch: Any) -> None:
 
 
 def delays_by_date(patch: Any) -> None:
-    """Injected bug: The age of a delayed message is computed from the wall clock alone."""
+    """Injected bug: A delayed message's age is measured by the wall clock, so a clock jump can deliver it early."""
     scan = DelayService._scan
 
     def forgetful(self: DelayService) -> float:

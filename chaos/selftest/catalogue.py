@@ -1,4 +1,4 @@
-"""Lists all bugs that the self-test injects, and searches for a seed with which the simulator finds a given bug."""
+"""Lists the bugs that the self-test injects, and searches for simulator seeds that expose them."""
 
 from __future__ import annotations
 

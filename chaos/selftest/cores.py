@@ -160,7 +160,7 @@ class OldSequenceAnswered(Raft):
 
 
 class DurableBeforeSync(Raft):
-    """Injected bug: A follower reports entries as durable that are only in its page cache (nats-server#7564)."""
+    """Injected bug: A follower reports unsynced entries as durable (nats-server#7564)."""
 
     def _end_follower_iteration(self) -> None:
         mark, self.log.durable_index = self.log.durable_index, self.log.written_index

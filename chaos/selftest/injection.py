@@ -82,7 +82,10 @@ class InjectedBug:
 
 
 def small(seed: int, **changes: Any) -> FullPlan:
-    """Return the settings of a short cluster simulation on a good network, overridden by `changes`."""
+    """Return the settings for a short cluster simulation with low network latency.
+
+    `changes` overrides individual settings.
+    """
     settings: dict[str, Any] = {
         "kind": "cluster",
         "fault_seconds": 4.0,

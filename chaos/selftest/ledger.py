@@ -30,7 +30,7 @@ def vote_not_synced(patch: Any) -> None:
 
 
 def second_sync_trusted(patch: Any) -> None:
-    """Injected bug: A failed sync is ignored, and its data counts as durable (cockroach#37102, ATC'20)."""
+    """Injected bug: Log entries count as durable although their fsync failed (cockroach#37102, ATC'20)."""
     failed = 'raise self._failed(f"sync of the log in {self._folder} failed: {error}") from error'
     reword(patch, LogStore, "sync", (failed, "self.durable_index = target"))
 
@@ -55,7 +55,8 @@ def evidence_lost(patch: Any) -> None:
 
 
 def recovering_forgotten(patch: Any) -> None:
-    """Injected bug: A node that may have lost acknowledged entries forgets this if it is killed again."""
+    """Injected bug: A node does not persist its "recovering" flag, so after a restart it forgets a possible data
+    loss."""
     reword(patch, MetaFile, "save_started", ("recovering=recovering, is_async", "recovering=False, is_async"))
 
 
@@ -76,7 +77,7 @@ def old_copy_trusted(patch: Any) -> None:
 
 
 def segments_offered_again(patch: Any) -> None:
-    """Injected bug: A follower that still lags after copying the leader's log segments is sent the whole log again."""
+    """Injected bug: The leader sends all its log segments again if a follower still lags after copying them."""
     reword(patch, Replication, "_is_far_behind", ("index > progress.offered_at", "False"))
 
 

@@ -35,7 +35,7 @@ def returns_dropped(patch: Any) -> None:
 
 
 def invisible_by_date(patch: Any) -> None:
-    """Injected bug: The end of the invisible time is computed from the wall clock alone."""
+    """Injected bug: The invisible time is measured by the wall clock, so a clock jump can end it early."""
     revive_due = PopReviver.revive_due
 
     async def by_date(self: PopReviver, now: float) -> None:
@@ -64,7 +64,7 @@ def returns_uncounted(patch: Any) -> None:
 
 
 def more_time_forgotten(patch: Any) -> None:
-    """Injected bug: A change of the invisible time reports success, but the message is redelivered at once."""
+    """Injected bug: When a consumer extends a message's invisible time, the message is redelivered at once."""
     patch.setattr(ack, "Batch", lambda _invisible_ms, out: Batch(0, out))
 
 

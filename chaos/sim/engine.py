@@ -17,7 +17,7 @@ from chaos.sim.scenario import RunPlan, Scenario, draw_schedule
 
 
 class Play(Protocol):
-    """Runs a scenario to its end, or up to the virtual second `until`.
+    """A function that runs a scenario to its end, or for `until` simulated seconds.
 
     The result is the same on every host. A violated invariant is reported in the result, not raised.
     """

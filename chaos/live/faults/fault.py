@@ -1,7 +1,6 @@
 """The base class of all faults that are injected into real processes.
 
-The methods that start and end a fault also verify that they had an observable effect. If too many faults have none, the
-run is inconclusive.
+Each fault verifies that it had an observable effect. A run is inconclusive if too many faults had no effect.
 """
 
 from __future__ import annotations
@@ -44,4 +43,5 @@ class Fault(ABC):
 
     @abstractmethod
     async def end(self) -> str:
-        """Remove the fault, and return a description of the observed result. Raises NoEffect."""
+        """Remove the fault, and describe the observed result. Raises NoEffect if the expected result is not
+        observed."""

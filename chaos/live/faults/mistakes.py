@@ -23,7 +23,7 @@ class _Mistake(Fault):
     _leader: str | None = None
 
     async def prepare(self, name: str) -> None:
-        """Prepare the fault while the data of node `name` is still intact, for example by copying the data."""
+        """Do any setup that needs the node's intact data, such as taking a copy to restore later."""
 
     @abstractmethod
     async def make(self, name: str) -> str:

@@ -31,7 +31,10 @@ async def see(cluster: Cluster, processes: Iterable[ProcessId], is_so: Callable[
 
 
 async def kill(cluster: Cluster, names: Iterable[str]) -> str:
-    """Send SIGKILL to all named nodes at once, and describe the observed effect. Raises NoEffect."""
+    """Send SIGKILL to all named nodes at once, and return a description of the killed processes.
+
+    Raises NoEffect if a node was not running or does not exit.
+    """
     names = tuple(names)
     hit = cluster.signal(names, signal.SIGKILL)
     if len(hit) < len(names):

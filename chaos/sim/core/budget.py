@@ -41,8 +41,8 @@ class Budget:
     def may_wipe(self, node: Member) -> bool:
         """Return whether this node's disk can be erased without endangering a committed entry.
 
-        Each entry on the disk must also be stored by a majority of the voters, not counting this node. An entry is
-        exempt if it conflicts with a committed entry, or if it is uncommitted and no other voter has it.
+        Every entry on the disk that is committed, or could become so, must still be on a majority of the voters
+        afterwards.
         """
         properties = self._properties
         if node.disk.recovering or not properties.committed_index or not self._may_impair(node):

@@ -2,10 +2,10 @@
 
 - Each node connects to every peer, and sends its requests on that connection.
 - A lost packet delays all later messages in the same direction.
-- A partition can block one direction only.
+- A partition can be one-way.
 - Each end times out on its own, so a connection can be half open.
 - Connecting to a dead process is refused, while connecting to a dead machine gets no response.
-- A full send queue drops its oldest messages with log entries, so that heartbeats still pass.
+- A full send queue first drops the oldest messages that carry log entries, so that heartbeats still pass.
 - No message reaches a process that started after the message was sent.
 
 If `plan.tcp` is false, the network does not behave like TCP: it drops single messages, duplicates them or replays them
@@ -247,7 +247,7 @@ class Connections:
         self._resume(source, target)
 
     def heal_all(self, names: frozenset[str]) -> None:
-        """End all partitions between the named nodes, and all loss and delay in the network."""
+        """Heal all partitions between the named nodes. Also stop injecting packet loss and delay on every link."""
         self.is_calm = True
         for pair in [pair for pair in self._cuts if names.issuperset(pair)]:
             del self._cuts[pair]

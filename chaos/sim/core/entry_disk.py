@@ -156,7 +156,7 @@ class SimDisk:
             self._begin_sync(incarnation)
 
     def cut(self, from_index: int) -> None:
-        """Truncate the log synchronously. Writes and syncs in flight no longer cover the removed entries."""
+        """Synchronously remove the log entries at `from_index` and above, also from any unfinished write or sync."""
         self.log.truncate(from_index)
         kept = from_index - 1
         self.written = min(self.written, kept)
@@ -167,9 +167,9 @@ class SimDisk:
             self._sync.index = min(self._sync.index, kept)
 
     def torn_cut(self, from_index: int) -> None:
-        """Simulate a crash in the middle of truncating the log at `from_index`.
+        """Simulate a log truncation that a crash interrupts.
 
-        A random number of the entries from that index on survive.
+        The log is truncated at a random index at or above `from_index`, or not at all.
         """
         left = self._rng.randint(from_index - 1, self.log.last_index)
         if left < self.log.last_index:

@@ -22,8 +22,8 @@ EQUAL_WITHIN = 20.0
 def run_phases(world: World, faults: Sequence[Fault], until: float | None = None) -> None:
     """Run a simulation: inject `faults` under load, end them, and check the final state.
 
-    Raises AssertionError if an invariant is violated. With `until`, stop at that virtual second and skip the final
-    check.
+    Raises AssertionError if an invariant is violated. If `until` is given, stop after that many simulated seconds and
+    skip the final check.
     """
     plan, timeline = world.plan, world.timeline
     for name in plan.initial_members:

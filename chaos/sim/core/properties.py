@@ -33,15 +33,14 @@ class Member(Protocol):
     def applied_index(self) -> int: ...
 
     def has_kept(self, entry: Entry, *, durable: bool) -> bool:
-        """Return whether this node has stored the log entry: in the page cache or, with `durable`, on stable storage.
+        """Return whether this node has the log entry in its page cache or, if `durable` is set, on stable storage.
 
-        Also return True if an injected disk wipe or power loss erased the entry, since the node is not to blame for
-        that.
+        An entry that an injected disk wipe or power loss erased also counts, since that loss is not a bug.
         """
 
 
 class Properties:
-    """A global observer of all nodes, disks and messages. Raises PropertyBroken on a violation."""
+    """Checks Raft's safety properties across all nodes of a group. Raises PropertyBroken on a violation."""
 
     def __init__(
         self,
@@ -196,7 +195,7 @@ class Properties:
         self._blank.add(node.name)
 
     def is_confirmed(self, node: Member) -> None:
-        """Record that a leader has confirmed that this node's log is complete again after a possible data loss."""
+        """Record that `node` has recovered from a possible data loss: a leader has confirmed its log as complete."""
         self._blank.discard(node.name)
 
     def _note_grant(self, node: Member, message: messages.PreVoteReply | messages.VoteReply) -> None:

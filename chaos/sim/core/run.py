@@ -77,7 +77,7 @@ def run_plan(plan: Plan, make_raft: MakeRaft = Raft, *, keep_trace: bool = False
 def run_scenario(
     scenario: Scenario, make_raft: MakeRaft = Raft, *, keep_trace: bool = False, until: float | None = None
 ) -> SeedResult:
-    """Run a scenario to its end, or up to the virtual second `until`."""
+    """Run a scenario to its end, or for `until` simulated seconds."""
     plan = scenario.plan
     assert isinstance(plan, Plan)
     world = World(plan, make_raft, keep_trace=keep_trace)

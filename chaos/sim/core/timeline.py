@@ -38,7 +38,7 @@ class Timeline:
         heappush(self._heap, (when, self._scheduled, action, details))
 
     def run_until(self, end: float, is_done: Callable[[], bool] | None = None) -> bool:
-        """Run the scheduled actions up to time `end`, or until `is_done()` holds. Return whether it holds."""
+        """Run the scheduled actions up to time `end`. Stop early and return True if `is_done()` becomes true."""
         heap = self._heap
         while heap and heap[0][0] <= end:
             when, _, action, details = heappop(heap)

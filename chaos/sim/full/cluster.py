@@ -1,8 +1,8 @@
 """A whole cluster as the system under test: a name server, three brokers, and programs that use the `quorate` client.
 
 It exercises the real registration, routing, heartbeats, sends, forwarding, long polls, rebalancing, consumer offsets,
-delays, retries, dead letters and topic changes. The clients are in `programs`, and their results are recorded in
-`oracle`.
+delays, retries, dead letters and topic changes. `programs.py` defines the clients, and `oracle.py` checks their
+results.
 """
 
 from __future__ import annotations
@@ -182,8 +182,7 @@ class ClusterSystem(ServerSystem):
                 self._world.fail(wrong)
 
     def _kept_from(self) -> int:
-        """Return the log position before which messages may be missing, because retention deleted them on some
-        broker."""
+        """Return the first log position that retention keeps on every running broker."""
         kept_from = 0
         for name in self.running():
             with suppress(ProcessDead):  # the machine's next process has not opened its log yet
@@ -191,10 +190,10 @@ class ClusterSystem(ServerSystem):
         return kept_from
 
     def _note_lagging_nodes(self) -> None:
-        """Remember, for each node, the latest time at which it was seen to be down, newly restarted or lagging.
+        """Record the current time for each node that is down, newly restarted or lagging.
 
-        This method is called periodically. A node is lagging if it still lacks entries that another node had applied by
-        the previous call.
+        This method is called periodically. A node is lagging if it lacks entries that were already applied on another
+        node at the time of the previous call.
         """
         now, applied_before = self._world.time.now, self._applied_index
         for name in self._plan.members:
@@ -247,11 +246,10 @@ class ClusterSystem(ServerSystem):
         return self._workloads.awaited()
 
     def _missing(self, leader: str) -> list[int]:
-        """Return the numbers of the test messages that the consumer group should have received but has not.
+        """Return the ids of the test messages that the consumer group should have received but has not.
 
-        Messages that retention has deleted are exempt. Once retention has deleted anything, retried and rejected
-        messages are exempt too, because the test cannot tell whether their copies in the retry and dead-letter topics
-        still exist.
+        Messages that retention has deleted are left out. Once retention has deleted anything, so is every message that
+        a consumer retried or rejected, because its copy in the retry or dead-letter topic may be gone.
         """
         oracle = self.oracle
         kept_from = _kept_from(self.nodes[leader].group)
@@ -306,9 +304,9 @@ class ClusterSystem(ServerSystem):
         self._workloads.check()
 
     async def _find_damage(self) -> None:
-        """If a bit was flipped in a node's log, read all its messages and wait until the node has repaired the log.
+        """Wait until the node that suffered a bit flip, if any, has repaired its log.
 
-        The reads are what makes the node notice the damage.
+        A node only notices corruption when it reads the data, so this method reads all of the node's messages.
         """
         await trio.lowlevel.checkpoint()
         if not self._world.counts["flips"] or self._is_readable(self.victim):
@@ -332,7 +330,7 @@ class ClusterSystem(ServerSystem):
         return True
 
     def _places(self, name: str, topic: str) -> dict[Place, int]:
-        """Read a topic from the broker `name`, and return the number of the test message at each (queue id, offset)."""
+        """Read a topic from the broker `name`, and map each (queue id, offset) to the id of the test message there."""
         queues, group = self.nodes[name].state.queues, self.nodes[name].group
         places: dict[Place, int] = {}
         for queue_id in queues.queues_of(topic):
@@ -386,9 +384,9 @@ class ClusterSystem(ServerSystem):
                     raise Broken(f"a consumer read message {number} at {place}, {name} has {shown.get(place)} there")
 
     def _may_be_gone(self, number: int, is_given_up: Callable[[Place], bool]) -> bool:
-        """Return whether the delayed message `number` may be missing because of retention or a full disk.
+        """Return whether retention or a full disk may have deleted the delayed message with the id `number`.
 
-        `is_given_up(place)` returns whether the message at a (queue id, offset) has been deleted.
+        `is_given_up(place)` returns whether retention has deleted the message at `place`, a (queue id, offset).
         """
         places = self.oracle.places.get(number)
         if not places:

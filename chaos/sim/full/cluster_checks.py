@@ -45,9 +45,9 @@ def wrong_route(routes: RouteManager, names: Mapping[str, str], leaders: Mapping
 
 
 def check_connections(network: Network, nodes: Collection[str], ports: Mapping[int, str]) -> None:
-    """Check that no node leaves old connections open after it has reconnected. Raises Broken.
+    """Raise Broken if a node leaves old connections open after reconnecting.
 
-    Only connections to `ports` are checked. Its keys are port numbers, and its values are labels for error messages.
+    `ports` maps each destination port to check to its name in error messages.
     """
     opened = Counter((stream.process.machine.name, *stream.peer) for stream in network.unclosed)
     for (name, host, port), count in opened.items():

@@ -93,7 +93,7 @@ class GroupOracle:
                 self.world.fail(f"operation {number} was definitely rejected but is committed at {offset}")
 
     def on_outcome(self, operation: Operation, outcome: str) -> None:
-        """Record and check the outcome that a proposer has received."""
+        """Record the outcome of a proposal, and check that it agrees with the committed log."""
         if operation.outcome != "waiting":
             self.world.fail(f"operation {operation.number} has two outcomes: {operation.outcome}, then {outcome}")
         operation.outcome = outcome
@@ -139,7 +139,7 @@ def places_in(body: memoryview, count: int, position: int) -> list[Place]:
 
 
 class SmallMachine:
-    """A minimal `dledger.machine.StateMachine` that records the log offset of each operation."""
+    """A minimal `dledger.machine.StateMachine` that only records where each applied proposal is in the Raft log."""
 
     def __init__(self, oracle: GroupOracle, process: Process, name: str) -> None:
         self._oracle = oracle
@@ -201,7 +201,7 @@ class SmallMachine:
         """Do nothing, since this state machine sends no messages to its peers."""
 
     def iteration_done(self) -> None:
-        """Do nothing, since there are no client connections to flush."""
+        """Do nothing. A broker flushes its client connections in this hook, but this state machine has no clients."""
 
     def restore(self, checkpoint: bytes | None, *, first_index: int = 1, first_position: int = 0) -> int:
         self.applied.clear()
@@ -228,7 +228,7 @@ class SmallMachine:
         return 1 << 62
 
     def reappend_before(self, position: int) -> None:
-        """Do nothing, since this state machine lets retention delete any old log entry."""
+        """Do nothing, since this state machine has no old log records that must be saved from retention."""
 
     def store_time_ms(self, entry: EntryView) -> int | None:
         if not entry.count:
@@ -242,7 +242,7 @@ class SmallMachine:
     def put(self, group: RaftGroup, operation: Operation, size: int, wall_ms: int) -> None:
         """Propose an operation: pad it to `size` bytes, and add it to the leader's next log entry.
 
-        Exceptions from `RaftGroup.reserve` propagate.
+        If the Raft group refuses the proposal, the exception from `RaftGroup.reserve` propagates.
         """
         record = HEAD.pack(size, operation.number, wall_ms).ljust(size, FILLER)
         operation.offset = group.reserve(size)
@@ -423,7 +423,7 @@ class GroupSystem(RaftSystem):
             self._check_records(self.victim)
 
     def _check_records(self, name: str) -> None:
-        """Check that every applied operation reads back unchanged from the log of node `name`.
+        """Read every applied proposal from the log of node `name`, and check that its bytes are unchanged.
 
         A read may fail because of an unrepaired bit flip, but must never return corrupted data.
         """

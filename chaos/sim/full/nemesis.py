@@ -24,7 +24,7 @@ class Nemesis:
     """Injects faults into the simulated machines and network. Each fault has its own random number generator."""
 
     def __init__(self, world: World, system: SystemUnderTest, background: trio.Nursery) -> None:
-        """`background` is the nursery for faults that take several steps and therefore run as tasks."""
+        """Create the fault injector. Faults that take several steps run as tasks in the nursery `background`."""
         self._world = world
         self._system = system
         self._background = background
@@ -54,8 +54,7 @@ class Nemesis:
         }
 
     async def run(self, faults: Sequence[Fault]) -> None:
-        """Inject each fault at its scheduled time. Return at the virtual time `plan.fault_seconds`, skipping later
-        faults."""
+        """Inject each fault at its scheduled time, until the fault phase ends after `plan.fault_seconds`."""
         seconds = self._world.plan.fault_seconds
         for fault in faults:
             if fault.at >= seconds:
@@ -145,7 +144,7 @@ class Nemesis:
         self._background.start_soon(self._system.fall_behind, rng)
 
     def _wall_clock(self, fault: Fault, name: str, rng: Random) -> None:
-        """Make the wall clock of node `name` jump. Sometimes a random server or client machine is chosen instead."""
+        """Make one machine's wall clock jump: usually that of node `name`, and sometimes that of a random machine."""
         self._step_wall_clocks([name] if rng.random() < 0.7 else [rng.choice(list(self._world.machines))], fault, rng)
 
     def _all_clocks(self, fault: Fault, name: str, rng: Random) -> None:

@@ -1,8 +1,9 @@
 """The test oracle of a simulated cluster: cross-checks send results, queue contents and deliveries as they happen.
 
-Sends are numbered, and a message is identified by the number of its first send, which its body holds. If the test
-deliberately sends an acknowledged message again, the broker must store a second copy. If a client retries after a lost
-response, the broker must not.
+Every send gets a sequence number. A message's id is the number of its first send, and is stored in the message body.
+
+If the test deliberately resends an acknowledged message, the broker must store a second copy. If a client retries after
+a lost response, the broker must not.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ Place = tuple[int, int]
 
 @frozen
 class Names:
-    """The names of a run's topics and consumer group. Some runs test names of the maximum allowed length."""
+    """The names of a run's topics and consumer group. In some runs, they are as long as the broker allows."""
 
     topic: str
     """The main topic, which is resized but never deleted."""
@@ -110,8 +111,10 @@ class Oracle:
     ) -> None:
         """Create an oracle for the topics and the consumer group in `names`.
 
-        `has_missed(node, time)` returns whether a node was down or lagging at any moment since `time`. `others` names
-        more topics to watch. Their new messages are also queued in `self.to_read`, for the caller to check.
+        - `has_missed(node, time)` returns whether a node was down or lagging at any moment since `time`.
+        - `others` lists additional topics to watch.
+
+        New messages in any watched topic are added to `self.to_read`, for the caller to read and check.
         """
         self._world = world
         self._names = names
@@ -149,7 +152,7 @@ class Oracle:
 
     @property
     def cleared_to(self) -> int:
-        """The log position of the last message before the most recent topic deletion, or -1 if there was none."""
+        """The log position of the newest message that predates the last topic deletion, or -1 if there is none."""
         return max(self.cleared.values(), default=-1)
 
     # Senders
@@ -228,8 +231,8 @@ class Oracle:
     def found(self, unit: Unread, body: bytes, *, kept_from: int) -> None:
         """Check that a stored message is not a duplicate and, if it was delayed, did not arrive early.
 
-        `unit` says where and when the message was stored. Copies before log position `kept_from` do not count as
-        duplicates: retention has deleted them, so the broker could not detect them.
+        `unit` says where and when the message was stored. Retention has deleted the log before position `kept_from`.
+        Copies in that part are ignored, because the broker can no longer deduplicate against them.
         """
         number = number_in(body)
         if unit.topic == self._names.dead:
@@ -260,8 +263,8 @@ class Oracle:
     def _may_be_early(self, begun_at: float) -> bool:
         """Return whether a delayed message sent at time `begun_at` may arrive early because of wrong wall clocks.
 
-        This happens if a node that was down or lagging at that time becomes leader. That node computes the message's
-        age from the old leader's timestamp, so the age is wrong if the two wall clocks disagree.
+        Early delivery is possible if a node was down or lagging during the send, and later becomes leader. That node
+        computes the message's age from the old leader's timestamp, so the age is wrong if their wall clocks disagree.
         """
         before = [node for when, node in self._led_from if when <= begun_at][-1:]
         leaders = before + [node for when, node in self._led_from if when > begun_at]
@@ -273,7 +276,7 @@ class Oracle:
     # Consumers
 
     def got(self, place: Place, body: bytes) -> None:
-        """Check a message that a consumer has read at `place`, a (queue id, offset) of the topic that is never deleted.
+        """Check a message that a consumer has read from the main test topic at `place`, a (queue id, offset).
 
         The same offset must always hold the same message, and a rejected send must not be delivered.
         """
@@ -299,7 +302,8 @@ class Oracle:
     def is_passed(self, place: Place) -> bool:
         """Return whether consumers may skip the message at `place`, a (queue id, offset) of a recreated topic.
 
-        Skipping is allowed if a stale read of the deleted topic has already moved them past that offset.
+        A partitioned follower may still serve the topic as it was before its deletion. A consumer that reads from that
+        follower advances its offset, and so skips messages of the recreated topic.
         """
         return place[1] <= self._misled.get(place[0], -1)
 

@@ -50,7 +50,7 @@ async def _play_to_the_end(world: World, system: SystemUnderTest, faults: Sequen
 
 
 async def _check_final_state(world: World, system: SystemUnderTest) -> None:
-    """Wait until all members have the same committed log, with no new faults or requests. Then run the final checks."""
+    """Let the clients finish, wait until all members have the same committed log, and run the final checks."""
     try:
         with trio.fail_after(SECONDS_TO_SETTLE):
             await system.finish_workload()

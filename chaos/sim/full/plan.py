@@ -187,8 +187,8 @@ class FullPlan(RunPlan):
 def draw_plan(seed: int) -> FullPlan:
     """Derive a simulation's settings from its seed.
 
-    Most seeds get a good network and a few kinds of fault in quick succession, which runs fast and finds most bugs.
-    Every fourth seed gets many kinds of fault, and a network and disks of random quality.
+    Most seeds get a reliable network and a few kinds of fault in quick succession. Such runs are fast and find most
+    bugs. Every fourth seed gets many kinds of fault, and a network and disks of random quality.
     """
     if seed % CATCH_UP_EVERY == CATCH_UP_EVERY - 1:
         limit = stream(seed, "catch-up plan").choice((0, 4 * CATCH_UP["segment_bytes"]))

@@ -287,8 +287,8 @@ class Readers:
     async def _mark_forever(self, process: Process, marks: PullConsumer, rng: Random) -> None:
         """Commit and query consumer offsets at random, until cancelled.
 
-        Checks that a committed offset never decreases, and that no acknowledged message lies beyond its queue's maximum
-        offset.
+        Checks that the broker keeps each committed offset, and that a queue's maximum offset covers every successful
+        send to that queue.
         """
         clock = process.env.clock
         kept = self._marks

@@ -17,7 +17,7 @@ from dledger.store.segments import segment_name
 
 
 def proven_on(disk: Disk, folder: str) -> int:
-    """Return the highest log index that the files in `folder` prove to have been synced to disk.
+    """Return the highest log index that is known to be synced, judging only by the files in `folder`.
 
     A restarting node may mistake damage above this index for a torn write, and discard the damaged entry.
     """
@@ -65,8 +65,7 @@ class QuorumChecker:
     def _has_kept(self, machine: Machine, position: int, body: bytes, born: float) -> bool:
         """Return whether a machine's disk has the log entry with this `body` at this log `position`.
 
-        `born` is the time at which the entry was proposed. An entry that an injected fault may have erased also counts
-        as kept.
+        Also return True if an injected fault may have erased the entry after it was proposed at time `born`.
         """
         disk, plan = machine.disk, self._world.plan
         if machine.lost_at >= born or (disk.has_failed and plan.flush == "async"):

@@ -62,8 +62,7 @@ class RecoveryChecker:
         self._replaced.discard(name)
 
     def _begins(self, name: str, fields: Mapping[str, Any]) -> None:
-        """Check that a node that may have lost log entries starts in the recovering state, in which its vote does not
-        count.
+        """Check a node's startup: if it may have lost log entries, it must start in the recovering state.
 
         `fields` are the key-value pairs of the diagnostic message that node `name` logs at startup.
         """

@@ -73,7 +73,10 @@ def run_plan(plan: FullPlan, *, keep_trace: bool = False) -> SeedResult:
 
 
 def run_scenario(scenario: Scenario, *, keep_trace: bool = False, until: float | None = None) -> SeedResult:
-    """Run a scenario to its end, or up to the virtual second `until`. Raises NotDeterministic."""
+    """Run a scenario to its end, or for `until` simulated seconds.
+
+    Raises NotDeterministic if the installed version of trio cannot schedule tasks reproducibly.
+    """
     plan = scenario.plan
     assert isinstance(plan, FullPlan)
     world: World | None = None

@@ -1,4 +1,4 @@
-"""A name server and three brokers on simulated machines, and machines for the programs that use them."""
+"""Sets up the simulated machines of a cluster: a name server, three brokers and the clients."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""The base class for simulations of one Raft group, with or without brokers, including membership changes.
+"""The base class for simulations of one Raft group, with or without brokers.
 
-A simulated operator makes one change at a time: it confirms the leader with a ReadIndex request, checks the group's
-health, and then requests the change. A new or previously removed node joins with an empty directory, as `quorate raft
-add-node` requires.
+It also simulates an operator who changes the group's membership, one change at a time. The operator confirms the leader
+with a ReadIndex request, checks the group's health, and then requests the change. A new or previously removed node
+joins with an empty directory, as `quorate raft add-node` requires.
 """
 
 from __future__ import annotations
@@ -100,8 +100,7 @@ class RaftSystem(ABC):
         )
 
     async def run_group(self, run: Callable[..., Any], name: str) -> None:
-        """Await `run`, the main function of node `name`. When it ends, add the node's Raft counters to the run's
-        totals."""
+        """Call `run`, the main function of node `name`, and add the node's Raft counters to `world.counts` on exit."""
         try:
             async with trio.open_nursery() as nursery:
                 await nursery.start(run)
@@ -211,7 +210,7 @@ class RaftSystem(ABC):
             self._is_changing = False
 
     async def make_mistake(self, kind: str, seconds: float, rng: Random) -> None:
-        """Simulate an operator destroying a node's data, and block membership changes until that node has recovered."""
+        """Simulate an operator error that destroys a node's data. Membership changes pause until the node recovers."""
         if self._is_changing:
             return
         self._is_changing = True
@@ -336,9 +335,9 @@ class RaftSystem(ABC):
         return f"{recovering[0]} is recovering" if recovering else None
 
     def waiting_records(self) -> str | None:
-        """Describe a node that still counts some of its proposals as waiting for a commit, or return None.
+        """Describe a node that still reports uncommitted proposals, or return None.
 
-        Once all work has finished, a nonzero count indicates a leak.
+        Once all work has finished, such proposals indicate a leak.
         """
         for name in self.running():
             if self.groups[name].statistics().waiting_records:

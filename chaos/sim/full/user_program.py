@@ -39,7 +39,7 @@ PROGRAM_SECONDS_MAX: Final = 600.0
 
 
 class SimulationFailed(AssertionError):
-    """Raised when the simulation violates an invariant or times out, as opposed to an error in the user's program."""
+    """The simulation violated an invariant or timed out. Errors in the user's program do not raise this exception."""
 
 
 def plan_for_program(seed: int) -> FullPlan:
@@ -121,8 +121,10 @@ class SimulatedCluster:
         self._faults = trio.CancelScope()
 
     def play(self, program: Callable[[], Awaitable[None]]) -> None:
-        """Run the program to its end on virtual time. Raises what the program raises, SimulationFailed or
-        NotDeterministic."""
+        """Run the program to its end on virtual time.
+
+        The program's own exceptions propagate. A failure of the simulation raises SimulationFailed or NotDeterministic.
+        """
 
         async def main(time: VirtualTime) -> None:
             self._world = world = _World(plan_for_program(self.seed), time, self.story)
@@ -172,9 +174,9 @@ class SimulatedCluster:
             world.end()
 
     def _faults_from(self, begin: float) -> list[Fault]:
-        """Return this cluster's fault schedule, with the first fault shortly after the virtual time `begin`.
+        """Return this cluster's fault schedule, shifted to start just after the virtual time `begin`.
 
-        The early start ensures that even a short program experiences a fault.
+        The shift ensures that even a short program experiences a fault.
         """
         faults = draw_schedule(plan_for_program(self.seed))
         first = begin + stream(self.seed, "first fault").random() * FIRST_FAULT_SECONDS

@@ -1,7 +1,7 @@
-"""Observes the vote messages between members, and checks them against the members' disks (Raft 5.2).
+"""Checks that no Raft node votes twice in a term, or sends a vote before saving it durably (Raft 5.2).
 
-It detects a node that votes twice in a term, or that sends a vote before saving it durably. These bugs rarely lead to
-two leaders in one term, so a check for two leaders would usually miss them.
+The checker compares vote messages with the senders' disks. These bugs rarely lead to two leaders in one term, so a
+check for two leaders would usually miss them.
 """
 
 from __future__ import annotations

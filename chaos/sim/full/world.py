@@ -70,10 +70,10 @@ class SystemUnderTest(RaftNodes, Protocol):
         """Return the directory of a node's log segments."""
 
     def may_damage_victim(self, *, with_power_cut: bool) -> bool:
-        """Return whether a fault may corrupt the Raft log of node `self.victim` now. All members must be healthy.
+        """Return whether a fault may corrupt the Raft log of node `self.victim` now, which requires a healthy group.
 
-        If so, also record the node's applied index, so that a later check can detect silently lost entries. Set
-        `with_power_cut` if the node will also lose power: only its durable entries are then expected to survive.
+        Before returning True, record the node's applied index, so that a later check can detect silently lost entries.
+        Set `with_power_cut` if the node will also lose power: only its durable entries are then expected to survive.
         """
 
     async def run_node(self, process: Process, task_status: trio.TaskStatus[Any]) -> None:
