@@ -64,6 +64,8 @@ class Client:
 
     After a failed dial, requests to that address fail immediately for a backoff period that doubles from
     `backoff_min_s` to `backoff_max_s`. This keeps a retry loop from causing a reconnect storm.
+
+    `sign` is called with each outgoing request, and adds a signature to its header fields.
     """
 
     def __init__(
@@ -73,6 +75,7 @@ class Client:
         log: Log,
         on_request: InboundHandler | None = None,
         on_lost: Callable[[str, Connection], None] | None = None,
+        sign: Callable[[Command], None] | None = None,
         limits: Limits | None = None,
         language: str = "PYTHON",
         connect_timeout_s: float = 3.0,
@@ -84,6 +87,7 @@ class Client:
         self._log = log
         self._on_request = on_request
         self._on_lost = on_lost
+        self._sign = sign
         self._limits = limits or Limits()
         self._language = language
         self._connect_timeout_s = connect_timeout_s
@@ -216,6 +220,8 @@ class Client:
             started = self._env.clock.monotonic()
             connection = await self.connect(address, timeout=min(timeout, self._connect_timeout_s))
             timeout = max(0.001, timeout - (self._env.clock.monotonic() - started))
+        if self._sign is not None:
+            self._sign(command)
         return await connection.request(command, timeout)
 
     async def ask(self, address: str, command: Command, timeout: float, event: trio.Event) -> Asked:
@@ -231,12 +237,16 @@ class Client:
         connection = slot.connection if slot is not None else None
         if connection is None or connection.closed_reason is not None:
             connection = await self.connect(address, timeout=min(timeout, self._connect_timeout_s))
+        if self._sign is not None:
+            self._sign(command)
         return connection.ask(command, event)
 
     async def invoke_oneway(self, address: str, command: Command, timeout: float = 3.0) -> None:
         """Send a one-way request. Raises ConnectFailed or ConnectionLost. Cancel-safe."""
         connection = await self.connect(address, timeout=timeout)
         await connection.wait_writable()
+        if self._sign is not None:
+            self._sign(command)
         connection.send_oneway(command)
 
     def request(self, code: int, ext: Mapping[str, object] | None = None, body: bytes = b"") -> Command:
