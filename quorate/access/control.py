@@ -49,6 +49,8 @@ class AccessControl:
         self.local = LocalUsers()
         self.table: AccessTable | None = None
         """The users from the control plane, or None until this node has received or loaded them."""
+        self.table_problem: str | None = None
+        """Why this node does not follow the name servers' table, or None if there is no such problem."""
         self.version = 0
         """Increases whenever a decision may have changed. Caches of decisions must be dropped when it does."""
         self.on_changed: list[Callable[[], None]] = []

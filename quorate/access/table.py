@@ -3,12 +3,22 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, Final
+from zlib import crc32
 
 import cbor2
+import msgspec
 from attrs import field, frozen
 
 from quorate.access.model import Resource, Rule, User, action_names, parse_actions
+from quorate.runtime.env import Files
+
+TABLE_BYTES_MAX: Final = 4 * 1024 * 1024
+COPY_FILE: Final = "access.cbor"
+"""The name of the file in a broker's data directory that holds the broker's copy of the table."""
+
+_COPY_MAGIC: Final = b"QAT1"
+_Document = tuple[str, int, list[str], list[tuple[str, str, bool, bool, list[dict[str, Any]]]]]
 
 
 @frozen
@@ -20,6 +30,14 @@ class AccessTable:
     version: int = 0
     """Increases with every change. Versions are comparable only between tables with the same id."""
     users: Mapping[str, User] = field(factory=dict)
+    replaces: tuple[str, ...] = ()
+    """The ids of lost tables that an administrator has replaced with this one, by importing an export."""
+
+    def includes(self, table_id: str, version: int) -> bool:
+        """Return whether this table is the one with the given id and version, or a successor of that one."""
+        if table_id == self.id:
+            return version <= self.version
+        return not table_id or table_id in self.replaces
 
     def encode(self) -> bytes:
         """Serialize the table, including the secret keys."""
@@ -27,20 +45,39 @@ class AccessTable:
             [user.name, user.secret, user.is_super, user.is_enabled, [rule_to_plain(rule) for rule in user.rules]]
             for user in self.users.values()
         ]
-        return cbor2.dumps({"id": self.id, "version": self.version, "users": users})
+        return cbor2.dumps([self.id, self.version, self.replaces, users])
 
     @classmethod
     def decode(cls, data: bytes) -> AccessTable:
         """Deserialize the result of `encode`. Raises ValueError."""
         try:
-            document = cbor2.loads(data)
-            users = {
-                name: User(name, secret, bool(is_super), bool(is_enabled), tuple(map(rule_from_plain, rules)))
-                for name, secret, is_super, is_enabled, rules in document["users"]
-            }
-            return cls(str(document["id"]), int(document["version"]), users)
-        except (cbor2.CBORDecodeError, LookupError, TypeError, OverflowError):
+            table_id, version, replaces, rows = msgspec.convert(cbor2.loads(data), _Document)
+        except (cbor2.CBORDecodeError, ValueError, TypeError, OverflowError, RecursionError):
             raise ValueError("the data is not an access table") from None
+        users = {
+            name: User(name, secret, is_super, is_enabled, tuple(map(rule_from_plain, rules)))
+            for name, secret, is_super, is_enabled, rules in rows
+        }
+        return cls(table_id, version, users, tuple(replaces))
+
+
+def write_copy(files: Files, path: str, table: AccessTable) -> None:
+    """Replace a broker's copy of the table atomically. Raises OSError."""
+    data = table.encode()
+    files.write_atomic(path, _COPY_MAGIC + crc32(data).to_bytes(4, "big") + data)
+
+
+def read_copy(files: Files, path: str) -> AccessTable:
+    """Read a broker's copy of the table, including the secret keys. Raises ValueError, which names the file."""
+    try:
+        data = files.read_bytes(path)
+        if data[:8] != _COPY_MAGIC + crc32(data[8:]).to_bytes(4, "big"):
+            raise ValueError("it is damaged, or is not a broker's copy of the users")
+        return AccessTable.decode(data[8:])
+    except OSError as error:
+        raise ValueError(f"cannot read {path}: {error.strerror}") from None
+    except ValueError as error:
+        raise ValueError(f"cannot read {path}: {error}") from None
 
 
 def rule_to_plain(rule: Rule) -> dict[str, Any]:
@@ -62,9 +99,9 @@ def rule_from_plain(plain: object) -> Rule:
     return Rule(
         Resource.parse(plain["resource"]),
         parse_actions(_strings(plain, "actions")),
-        is_allowed=_choice(plain.get("decision"), "decision", "Allow", "Deny"),
+        is_allowed=parse_choice(plain.get("decision"), "decision", "Allow", "Deny"),
         sources=_strings(plain, "sourceIps"),
-        is_default=_choice(plain.get("policyType") or "Custom", "policyType", "Default", "Custom"),
+        is_default=parse_choice(plain.get("policyType") or "Custom", "policyType", "Default", "Custom"),
     )
 
 
@@ -75,7 +112,9 @@ def _strings(plain: Mapping[str, Any], key: str) -> tuple[str, ...]:
     return tuple(value.strip() for value in values)
 
 
-def _choice(value: object, key: str, if_true: str, if_false: str) -> bool:
-    if not isinstance(value, str) or value.title() not in (if_true, if_false):
-        raise ValueError(f'"{key}" of a rule must be "{if_true}" or "{if_false}"')
-    return value.title() == if_true
+def parse_choice(value: object, key: str, if_true: str, if_false: str) -> bool:
+    """Return whether `value`, the value of the field `key`, is the first of two words, in any case. Raises
+    ValueError."""
+    if not isinstance(value, str) or value.lower() not in (if_true.lower(), if_false.lower()):
+        raise ValueError(f'"{key}" must be "{if_true}" or "{if_false}"')
+    return value.lower() == if_true.lower()

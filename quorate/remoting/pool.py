@@ -5,7 +5,7 @@ It also handles the requests that brokers send to the client over these connecti
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager, suppress
 from typing import Any
 
@@ -15,7 +15,7 @@ from attrs import frozen
 from quorate.remoting.codes import VERSION, ResponseCode
 from quorate.remoting.command import Command, encode_response
 from quorate.remoting.connection import Asked, Connection, Limits, Log
-from quorate.remoting.errors import ConnectFailed, ConnectionLost, RemoteProtocolError, ResponseError
+from quorate.remoting.errors import ConnectFailed, ConnectionLost, RemoteProtocolError, RemotingError, ResponseError
 from quorate.remoting.frames import FrameReader, RefusedFrame, decode_frame
 from quorate.runtime.env import Env, Stream
 from quorate.runtime.hosts import is_host
@@ -65,7 +65,9 @@ class Client:
     After a failed dial, requests to that address fail immediately for a backoff period that doubles from
     `backoff_min_s` to `backoff_max_s`. This keeps a retry loop from causing a reconnect storm.
 
-    `sign` is called with each outgoing request, and adds a signature to its header fields.
+    `sign` is called with each outgoing request, and adds a signature to its header fields. `on_connect` is awaited with
+    the address and each new connection, before anyone else may use that connection. If it raises RemotingError, the
+    dial fails.
     """
 
     def __init__(
@@ -76,6 +78,7 @@ class Client:
         on_request: InboundHandler | None = None,
         on_lost: Callable[[str, Connection], None] | None = None,
         sign: Callable[[Command], None] | None = None,
+        on_connect: Callable[[str, Connection], Awaitable[None]] | None = None,
         limits: Limits | None = None,
         language: str = "PYTHON",
         connect_timeout_s: float = 3.0,
@@ -88,6 +91,7 @@ class Client:
         self._on_request = on_request
         self._on_lost = on_lost
         self._sign = sign
+        self._on_connect = on_connect
         self._limits = limits or Limits()
         self._language = language
         self._connect_timeout_s = connect_timeout_s
@@ -190,9 +194,7 @@ class Client:
             # The errors of `dial` already name the address.
             detail = None if isinstance(error, trio.TooSlowError) else error.strerror
             reason = detail or f"cannot connect to {address}: timed out"
-            failed_at = clock.monotonic()
-            slot.failure = Failure(reason, slot.failure.since if slot.failure is not None else failed_at, failed_at)
-            slot.pause_s = min(self._backoff_max_s, max(self._backoff_min_s, slot.pause_s * 2))
+            self._back_off(slot, reason)
             raise ConnectFailed(reason) from error
         finally:
             slot.dialling.set()
@@ -200,12 +202,47 @@ class Client:
         if self._nursery is None or self._slots.get(address) is not slot:
             stream.abort()
             raise ConnectFailed(f"cannot connect to {address}: closed meanwhile")
+        connection = Connection(self._env, stream, self._limits)
+        self._nursery.start_soon(self._run_connection, address, slot, connection, stream)
+        if self._on_connect is not None:
+            await self._prepare(self._on_connect, address, slot, connection, deadline)
         slot.failure = None
         slot.pause_s = 0.0
-        connection = Connection(self._env, stream, self._limits)
         slot.connection = connection
-        self._nursery.start_soon(self._run_connection, address, slot, connection, stream)
         return connection
+
+    def _back_off(self, slot: _Slot, reason: str) -> None:
+        """Record a failed dial, and double the pause before the next one."""
+        failed_at = self._env.clock.monotonic()
+        slot.failure = Failure(reason, slot.failure.since if slot.failure is not None else failed_at, failed_at)
+        slot.pause_s = min(self._backoff_max_s, max(self._backoff_min_s, slot.pause_s * 2))
+
+    async def _prepare(
+        self,
+        on_connect: Callable[[str, Connection], Awaitable[None]],
+        address: str,
+        slot: _Slot,
+        connection: Connection,
+        deadline: float,
+    ) -> None:
+        """Run `on_connect` while other callers wait. On failure, close the connection and raise ConnectFailed."""
+        slot.dialling = trio.Event()
+        is_ready, detail = False, "timed out"
+        try:
+            with self._env.clock.move_on_at(deadline):
+                await on_connect(address, connection)
+                is_ready, detail = self._slots.get(address) is slot and not connection.is_closed, "closed meanwhile"
+        except RemotingError as error:
+            detail = str(error)
+        finally:
+            slot.dialling.set()
+            slot.dialling = None
+            if not is_ready:
+                connection.close(detail)
+        if not is_ready:
+            reason = f"cannot connect to {address}: {detail}"
+            self._back_off(slot, reason)
+            raise ConnectFailed(reason)
 
     async def invoke(self, address: str, command: Command, timeout: float) -> Command:
         """Send a request to "host:port" and return the response, even if it has an error code.
