@@ -154,6 +154,9 @@ class Files(Protocol):
 
     def read_bytes(self, path: str) -> bytes: ...
 
+    def permissions(self, path: str) -> int:
+        """Return a file's permission bits, such as 0o600. Files that this interface creates have mode 0600."""
+
     def write_atomic(self, path: str, data: bytes) -> None:
         """Replace a file's content atomically and durably. A crash leaves either the old or the new content."""
 

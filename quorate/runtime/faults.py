@@ -51,7 +51,7 @@ import trio
 from attrs import field, frozen
 
 from quorate.runtime.env import Buffer, File, FileIdentity
-from quorate.runtime.files import RealFile, RealFiles, data_extents, identity_of
+from quorate.runtime.files import FILE_MODE, RealFile, RealFiles, data_extents, identity_of
 
 STAGING = ".unsynced"
 _POLL_INTERVAL_S = 0.02
@@ -394,7 +394,7 @@ class _Inode:
         self.folder = folder
         self.real_path = folder.new_staged_path() if is_new else path
         flags = os.O_RDWR | os.O_CLOEXEC | (os.O_CREAT | os.O_TRUNC if is_new else 0)
-        self._real = os.open(self.real_path, flags, 0o644)
+        self._real = os.open(self.real_path, flags, FILE_MODE)
         self.memory = _private_memory(path)
         os.ftruncate(self.memory, os.fstat(self._real).st_size)
         for start, end in data_extents(self._real):
@@ -635,7 +635,7 @@ class FaultyFiles(RealFiles):
                 inode.handles += 1
                 descriptor = os.dup(inode.memory)
         else:
-            descriptor = os.open(path, os.O_RDWR | os.O_CLOEXEC | (os.O_CREAT if create else 0), 0o644)
+            descriptor = os.open(path, os.O_RDWR | os.O_CLOEXEC | (os.O_CREAT if create else 0), FILE_MODE)
         return FaultyFile(path, descriptor, self._sync_limiter, self._readers, folder, inode)
 
     def _inode(self, folder: _Directory, path: str, create: bool) -> _Inode:

@@ -20,6 +20,11 @@ import trio
 
 from quorate.runtime.env import Buffer, File, FileIdentity, Files
 
+FILE_MODE = 0o600
+LOG_FILE_MODE = 0o640
+"""Logs contain no messages or secrets, so a log collector in the owner's group may read them."""
+DIRECTORY_MODE = 0o750
+
 _PARTS_PER_CALL = 1024  # IOV_MAX on Linux and macOS
 _PARTS_WORTH_A_MAP = 4  # below this, separate reads are cheaper
 _GATHERED_BYTES_MAX = 1 << 20
@@ -394,7 +399,7 @@ class RealFiles:
     def open(self, path: str, *, create: bool = False) -> File:
         """Open a file for reading and writing. A missing file raises FileNotFoundError, unless `create` is set."""
         flags = os.O_RDWR | os.O_CLOEXEC | (os.O_CREAT if create else 0)
-        return RealFile(path, os.open(path, flags, 0o644), self._sync_limiter, self._readers, self._gatherer)
+        return RealFile(path, os.open(path, flags, FILE_MODE), self._sync_limiter, self._readers, self._gatherer)
 
     def exists(self, path: str) -> bool:
         return os.path.exists(path)  # noqa: PTH110 - the Files interface uses plain strings
@@ -407,11 +412,14 @@ class RealFiles:
             return []
 
     def make_dirs(self, path: str) -> None:
-        os.makedirs(path, exist_ok=True)  # noqa: PTH103
+        os.makedirs(path, DIRECTORY_MODE, exist_ok=True)  # noqa: PTH103
 
     def read_bytes(self, path: str) -> bytes:
         with open(path, "rb") as file:
             return file.read()
+
+    def permissions(self, path: str) -> int:
+        return os.stat(path).st_mode & 0o777  # noqa: PTH116
 
     def write_atomic(self, path: str, data: bytes) -> None:
         """Replace a file's content atomically and durably. A crash leaves either the old or the new content."""
@@ -459,7 +467,7 @@ class RealFiles:
         has the lock. It is released when the context manager exits or the process ends.
         """
         file = os.path.join(path, "lock") if os.path.isdir(path) else path  # noqa: PTH112, PTH118
-        descriptor = os.open(file, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
+        descriptor = os.open(file, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, FILE_MODE)
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
@@ -500,6 +508,8 @@ def replace_atomically(files: Files, path: str, data: bytes) -> None:
     """Implement `Files.write_atomic` for any `Files`: write and sync a temporary file, rename it, sync the
     directory."""
     temporary = f"{path}.tmp"
+    if files.exists(temporary) and files.permissions(temporary) != FILE_MODE:
+        files.unlink(temporary)  # a leftover would pass its mode on to the new content
     file = files.open(temporary, create=True)
     try:
         file.truncate(0)
@@ -509,6 +519,13 @@ def replace_atomically(files: Files, path: str, data: bytes) -> None:
         file.close()
     files.rename(temporary, path)
     files.sync_dir(_directory_of(path))
+
+
+def read_private(files: Files, path: str) -> bytes:
+    """Read a file that contains a secret. Raises OSError, also if the file is accessible to all users."""
+    if files.permissions(path) & 0o007:
+        raise PermissionError(errno.EACCES, "other users can access it; restrict it with `chmod 600`", path)
+    return files.read_bytes(path)
 
 
 def copy_tree(source: str, target: str) -> None:

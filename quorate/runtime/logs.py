@@ -13,6 +13,8 @@ from collections.abc import Callable
 from functools import lru_cache
 from typing import Any
 
+from quorate.runtime.files import DIRECTORY_MODE, LOG_FILE_MODE
+
 _LEVELS = {"debug": 10, "info": 20, "warning": 30, "error": 40, "critical": 50}
 
 _STDLIB_STACKLEVEL = 4
@@ -33,13 +35,13 @@ class RotatingFile:
         self._max_bytes = max_bytes
         self._keep = keep
         self._lock = threading.Lock()
-        os.makedirs(os.path.dirname(path) or ".", exist_ok=True)  # noqa: PTH103, PTH120
+        os.makedirs(os.path.dirname(path) or ".", DIRECTORY_MODE, exist_ok=True)  # noqa: PTH103, PTH120
         self._descriptor = self._open()
         self._size = os.fstat(self._descriptor).st_size
         self._is_line_incomplete = False
 
     def _open(self) -> int:
-        return os.open(self._path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o644)
+        return os.open(self._path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, LOG_FILE_MODE)
 
     def write_line(self, line: str) -> None:
         """Append a line with one system call. On a full disk the line is dropped, so that logging cannot stop the

@@ -12,7 +12,7 @@ from contextlib import AbstractContextManager
 import trio
 
 from quorate.runtime.env import Buffer, File, FileIdentity, Files
-from quorate.runtime.files import join_parts
+from quorate.runtime.files import FILE_MODE, join_parts
 
 PAGE_BYTES = 4096
 
@@ -204,6 +204,9 @@ class OverlayFiles:
 
     def sync_dir(self, path: str) -> None:
         """Do nothing, because changes are never written to disk."""
+
+    def permissions(self, path: str) -> int:
+        return self._below.permissions(path) if self._below.exists(path) else FILE_MODE
 
     def free_space(self, path: str) -> tuple[int, int]:
         return self._below.free_space(path)

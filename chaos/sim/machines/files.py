@@ -11,7 +11,7 @@ import trio
 from chaos.sim.machines.disk import PAGE, Inode, parent_of
 from chaos.sim.machines.machine import BaseProcess, Machine, ProcessDead
 from quorate.runtime.env import Buffer, File, FileIdentity
-from quorate.runtime.files import Locked, join_parts, replace_atomically
+from quorate.runtime.files import FILE_MODE, Locked, join_parts, replace_atomically
 
 
 class SimFile:
@@ -272,6 +272,9 @@ class SimFiles:
         self._process.crash_point()
         _wait_here(self._process)
         self._disk.make_durable(path)
+
+    def permissions(self, path: str) -> int:
+        return FILE_MODE
 
     def free_space(self, path: str) -> tuple[int, int]:
         self._check()

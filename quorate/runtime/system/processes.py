@@ -22,6 +22,7 @@ from typing import Any, NoReturn
 import trio
 from attrs import define, field, frozen
 
+from quorate.runtime.files import DIRECTORY_MODE, LOG_FILE_MODE
 from quorate.runtime.limits import open_files_max as open_files_max  # a released import path
 
 EVENT_LINE_BYTES_MAX = 4096
@@ -247,7 +248,7 @@ def detach(log_path: str) -> Daemon:
     os.close(reading)
     os.setsid()
     null = os.open(os.devnull, os.O_RDONLY)
-    log = os.open(log_path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
+    log = os.open(log_path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, LOG_FILE_MODE)
     os.dup2(null, 0)
     os.dup2(log, 1)
     os.dup2(log, 2)
@@ -268,7 +269,7 @@ def temporary_directory(prefix: str) -> str:
 def unwritable_reason(path: str) -> str | None:
     """Create the directory if necessary and try to write in it. Return the error message, or None on success."""
     try:
-        Path(path).mkdir(parents=True, exist_ok=True)
+        Path(path).mkdir(DIRECTORY_MODE, parents=True, exist_ok=True)
         with tempfile.NamedTemporaryFile(dir=path, prefix=".writable-"):
             pass
     except OSError as error:
@@ -391,7 +392,7 @@ def spawn(
     """
     reading, writing = os.pipe()
     try:
-        log = os.open(stderr_path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
+        log = os.open(stderr_path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, LOG_FILE_MODE)
         try:
             popen = subprocess.Popen(
                 [*argv, event_fd_option, str(writing)],

@@ -224,6 +224,9 @@ class CrashFiles:
             if new_name in target.cached:
                 target.durable[new_name] = target.cached[new_name]
 
+    def permissions(self, path: str) -> int:
+        return 0o600
+
     def free_space(self, path: str) -> tuple[int, int]:
         return 1 << 40, 1 << 40
 
