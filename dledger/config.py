@@ -56,6 +56,8 @@ class GroupConfig:
     election_timeout_ms_max: int = 2000
     secret: bytes | None = field(default=None, repr=False)
     """The secret shared by all members. If set, peers must prove that they know it."""
+    alternate_secret: bytes | None = field(default=None, repr=False)
+    """A second secret that is also valid. Two members can connect if they have either secret in common."""
     format_if_empty: bool = False
     """Whether to format an empty data directory instead of refusing to start."""
     cluster_uuid: str | None = None

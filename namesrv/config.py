@@ -28,7 +28,7 @@ class NamesrvConfig:
     peers: Mapping[str, tuple[str, int]] = field(factory=dict)
     """The replication address of every name server, including this one, keyed by name. With fewer than two entries,
     operator settings are not replicated."""
-    secret: str | None = None
+    secret: str | None = field(default=None, repr=False)
     """Password for replication between name servers. Required unless all addresses in `peers` are loopback."""
     cluster: str = "DefaultCluster"
     access: AccessConfig = field(factory=AccessConfig)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import signal
 import sys
 from typing import TYPE_CHECKING, Protocol
@@ -14,7 +15,9 @@ from quorate.cli.exits import CLUSTER_ANSWERED_ERROR, USAGE, Failure
 from quorate.cli.target import config_option, data_option, load_config
 from quorate.cluster.config import ClusterConfig, ConfigError, Node, with_groups, with_port_base
 from quorate.cluster.layout import Layout, UpRefused, read_identity
+from quorate.cluster.security import access_config, node_tls, read_secrets
 from quorate.runtime.clock import PlainTime
+from quorate.runtime.cluster_secrets import ClusterSecrets
 from quorate.runtime.env import Env
 from quorate.runtime.limits import (
     can_lock_memory,
@@ -71,6 +74,13 @@ class Assignment:
     supervisor_pid: int | None = None
     events: EventWriter | None = field(default=None)
     drain_s: float | None = None
+    secrets: ClusterSecrets = field()
+    """The node's cluster secrets. The default covers only secrets that are written in the configuration itself."""
+
+    @secrets.default
+    def _literal_secrets(self) -> ClusterSecrets:
+        texts = (self.config.cluster.secret, self.config.cluster.alternate_secret)
+        return ClusterSecrets(*(None if text is None else text.encode() for text in texts))
 
 
 @click.command(
@@ -145,9 +155,10 @@ def serve(
             config = with_groups(config, groups) if groups is not None else config
             config = with_port_base(config, port_base) if port_base is not None else config
             layout = Layout(absolute_path(data_path or config.cluster.data))
+        found = config.find(node)
         assignment = Assignment(
             config=config,
-            node=config.find(node),
+            node=found,
             layout=layout,
             is_format_allowed=is_format_allowed,
             is_join_allowed=is_join_allowed,
@@ -155,6 +166,7 @@ def serve(
             supervisor_pid=supervisor_pid,
             events=EventWriter.on(event_fd) if event_fd is not None else None,
             drain_s=drain_s,
+            secrets=read_secrets(env.files, os.environ, config, found.name),
         )
     except (ConfigError, UpRefused) as error:
         raise Failure(str(error), USAGE) from None
@@ -364,15 +376,18 @@ class _BrokerService:
 def namesrv_config(assignment: Assignment) -> NamesrvConfig:
     from namesrv.config import NamesrvConfig
 
-    config, node = assignment.config, assignment.node
+    config, node, secrets = assignment.config, assignment.node, assignment.secrets
     peers = {one.name: one.peer.pair for one in config.namesrvs if one.peer is not None}
     return NamesrvConfig(
         name=node.name,
         listen=node.listen.pair,
         data_dir=assignment.layout.node(node.name),
         peers=peers if len(peers) > 1 else {},
-        secret=config.cluster.secret,
+        secret=None if secrets.current is None else secrets.current.decode(),
         cluster=config.cluster.name,
+        access=access_config(config, node.name),
+        tls=node_tls(config, node.name),
+        secrets=secrets,
     )
 
 
@@ -395,7 +410,6 @@ def broker_config(assignment: Assignment) -> BrokerConfig:
     group = config.group(node.group)
     member = next(member for member in group.nodes if member.name == node.id)
     folder = layout.node(node.name)
-    secret = config.cluster.secret
     try:
         return BrokerConfig(
             cluster=config.cluster.name,
@@ -420,7 +434,8 @@ def broker_config(assignment: Assignment) -> BrokerConfig:
                 heartbeat_ms=group.heartbeat_ms,
                 election_timeout_ms_min=group.election_timeout_ms_min,
                 election_timeout_ms_max=group.election_timeout_ms_max,
-                secret=secret.encode() if secret is not None else None,
+                secret=assignment.secrets.current,
+                alternate_secret=assignment.secrets.alternate,
                 format_if_empty=assignment.is_format_allowed,
                 join=assignment.is_join_allowed,
                 cluster_uuid=assignment.cluster_uuid or group.identity,
@@ -452,6 +467,9 @@ def broker_config(assignment: Assignment) -> BrokerConfig:
             max_popped_per_group=group.max_popped_per_group,
             delay_levels=group.delay_levels,
             drain_s=_drain_s(assignment),
+            access=access_config(config, node.name),
+            tls=node_tls(config, node.name),
+            secrets=assignment.secrets,
         )
     except ValueError as error:
         raise ConfigError(f"{config.source}: group {group.name}: {error}") from None

@@ -10,12 +10,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, TypeVar
 
-import attrs
 import click
 from attrs import frozen
 
 from quorate.cli.exits import NOBODY_REACHED, USAGE, Failure
-from quorate.cluster.config import ClusterConfig, ConfigError, default_text, parse
+from quorate.cluster.config import ClusterConfig, ConfigError, default_text, parse, with_absolute_paths
 from quorate.cluster.hints import command
 from quorate.cluster.layout import Layout, UpRefused, UpState, read_identity, read_up_state
 from quorate.runtime.env import Files
@@ -87,18 +86,13 @@ def load_config(files: Files, path: str | None) -> ClusterConfig:
             path = CONFIG_NAME
         if path is None:
             return parse(default_text(), "built-in default")
-        return _relative_to_file(parse(decode_text(files.read_bytes(path)), path), path)
+        return with_absolute_paths(parse(decode_text(files.read_bytes(path)), path), absolute_path("..", path))
     except ConfigError as error:
         raise Failure(str(error), USAGE) from None
     except ValueError as error:
         raise Failure(f"{path}: {error}", USAGE) from None
     except OSError as error:
         raise Failure(f"cannot read {path}: {error.strerror}", USAGE) from None
-
-
-def _relative_to_file(config: ClusterConfig, path: str) -> ClusterConfig:
-    data = absolute_path(config.cluster.data, absolute_path("..", path))
-    return attrs.evolve(config, cluster=attrs.evolve(config.cluster, data=data))
 
 
 def layout_of(files: Files, data_path: str | None, config_path: str | None) -> Layout:

@@ -12,7 +12,15 @@ import pytest
 from broker.settings import BrokerSettings
 from namesrv.config import Settings as NamesrvSettings
 from quorate.cli.main import VERBS
-from quorate.cluster.config import ClusterSection, GroupSection, NamesrvSection, NodeSection, parse
+from quorate.cluster.config import (
+    AccessSection,
+    ClusterSection,
+    GroupSection,
+    NamesrvSection,
+    NodeSection,
+    TlsSection,
+    parse,
+)
 from tests.support.broker.processor_rig import broker_config
 from tests.support.trees import ROOT
 
@@ -22,7 +30,9 @@ OPERATIONS = (ROOT / "docs/guides/operations.md").read_text(encoding="utf-8")
 README = (ROOT / "README.md").read_text(encoding="utf-8")
 
 
-@pytest.mark.parametrize("section", [ClusterSection, NamesrvSection, GroupSection, NodeSection])
+@pytest.mark.parametrize(
+    "section", [ClusterSection, TlsSection, AccessSection, NamesrvSection, GroupSection, NodeSection]
+)
 def test_every_setting_is_in_the_table(section: type) -> None:
     for attribute in attrs.fields(section):
         if attribute.name != "nodes":

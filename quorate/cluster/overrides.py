@@ -1,0 +1,129 @@
+"""Adjusts a parsed cluster.toml to the file's location and to command-line options."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import attrs
+
+from quorate.cluster.sections import (
+    PORTS_PER_CLUSTER,
+    SEGMENT_BYTES_MIN,
+    SMALL_SEGMENT_BYTES,
+    Address,
+    ClusterConfig,
+    ConfigError,
+)
+from quorate.cluster.validation import check
+from quorate.runtime.system.processes import absolute_path
+
+_NAMESRV_PORTS = 10
+_PORTS_PER_GROUP = 10
+
+
+def with_absolute_paths(config: ClusterConfig, folder: str) -> ClusterConfig:
+    """Return `config` with every relative path resolved against `folder`, the directory of its file."""
+
+    def resolved(section: Any, *keys: str) -> Any:
+        if section is None:
+            return None
+        paths = {key: getattr(section, key) for key in keys}
+        return attrs.evolve(section, **{key: absolute_path(path, folder) for key, path in paths.items() if path})
+
+    return attrs.evolve(
+        config,
+        cluster=resolved(config.cluster, "data", "secret_file", "alternate_secret_file"),
+        tls=resolved(config.tls, "ca", "cert", "key"),
+        access=resolved(config.access, "admin_file"),
+    )
+
+
+def with_groups(config: ClusterConfig, count: int) -> ClusterConfig:
+    """Return `config` with exactly `count` Raft groups, for `--groups`.
+
+    Extra groups are copies of the first, named broker-b, broker-c, ..., with ports 100 apart. Raises ConfigError.
+    """
+    if not 1 <= count <= 26:
+        raise ConfigError(f"--groups {count}: must be between 1 and 26")
+    if count <= len(config.groups):
+        return attrs.evolve(config, groups=config.groups[:count])
+    first = config.groups[0]
+    stem = first.name.removesuffix("-a")
+    groups = list(config.groups)
+    for number in range(len(groups), count):
+        nodes = tuple(
+            attrs.evolve(
+                node,
+                listen=_moved(node.listen, number * PORTS_PER_CLUSTER),
+                peer=_moved(node.peer, number * PORTS_PER_CLUSTER),
+                peer_listen=None if node.peer_listen is None else _moved(node.peer_listen, number * PORTS_PER_CLUSTER),
+                advertise=None if node.advertise is None else _moved(node.advertise, number * PORTS_PER_CLUSTER),
+                metrics=None if node.metrics is None else _moved(node.metrics, number * PORTS_PER_CLUSTER),
+                dial={},
+            )
+            for node in first.nodes
+        )
+        groups.append(attrs.evolve(first, name=f"{stem}-{chr(ord('a') + number)}", nodes=nodes))
+    config = attrs.evolve(config, groups=tuple(groups))
+    check(config)
+    return config
+
+
+def _moved(address: Address, ports: int) -> Address:
+    if address.port + ports > 65535:
+        raise ConfigError(f"--groups: port {address.port} + {ports} is above 65535; add --port-base")
+    return address.at(address.port + ports)
+
+
+def with_small_segments(config: ClusterConfig, free_bytes: int) -> ClusterConfig:
+    """Return `config` with log segments small enough for the cluster to fit on a RAM-backed file system.
+
+    Each broker allocates two segments. The size is chosen so that the segments of all brokers take at most half of
+    `free_bytes`, but it is never below `SEGMENT_BYTES_MIN`.
+    """
+    brokers = sum(len(group.present) for group in config.groups)
+    fitting = free_bytes // (4 * brokers) // 4096 * 4096
+    most = max(SEGMENT_BYTES_MIN, min(fitting, SMALL_SEGMENT_BYTES))
+    groups = (attrs.evolve(group, segment_bytes=min(group.segment_bytes, most)) for group in config.groups)
+    return attrs.evolve(config, groups=tuple(groups))
+
+
+def with_port_base(config: ClusterConfig, base: int) -> ClusterConfig:
+    """Return `config` with all ports moved into the range from `base` to `base + 99`. Raises ConfigError.
+
+    Name server `i` listens on `base + i`, and node `k` of group `g` on `base + 10 + 10 * g + k`. Each node's port for
+    Raft traffic is 5 higher. The `metrics` addresses are dropped, because the range has no room for them.
+    """
+    if not 1024 <= base <= 65535 - PORTS_PER_CLUSTER + 1:
+        raise ConfigError(f"--port-base {base}: must be between 1024 and {65535 - PORTS_PER_CLUSTER + 1}")
+    groups_max = (PORTS_PER_CLUSTER - _NAMESRV_PORTS) // _PORTS_PER_GROUP
+    if len(config.groups) > groups_max or len(config.namesrvs) > _NAMESRV_PORTS // 2:
+        raise ConfigError(f"--port-base: supports at most {_NAMESRV_PORTS // 2} name servers and {groups_max} groups")
+    namesrvs = tuple(
+        attrs.evolve(
+            namesrv,
+            listen=namesrv.listen.at(base + i),
+            peer=None if namesrv.peer is None else namesrv.peer.at(base + _NAMESRV_PORTS // 2 + i),
+            advertise=None,
+        )
+        for i, namesrv in enumerate(config.namesrvs)
+    )
+    groups = []
+    for g, group in enumerate(config.groups):
+        first = base + _NAMESRV_PORTS + _PORTS_PER_GROUP * g
+        nodes = tuple(
+            attrs.evolve(
+                node,
+                listen=node.listen.at(first + k),
+                peer=node.peer.at(first + _PORTS_PER_GROUP // 2 + k),
+                peer_listen=None,
+                advertise=None,
+                metrics=None,
+                dial={},
+            )
+            for k, node in enumerate(group.nodes)
+        )
+        groups.append(attrs.evolve(group, nodes=nodes))
+    config = attrs.evolve(config, namesrvs=namesrvs, groups=tuple(groups))
+    check(config)
+    return config

@@ -1,0 +1,411 @@
+"""The tables and settings of cluster.toml, as immutable classes."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping
+from typing import Any, Literal
+
+from attrs import field, frozen
+
+from quorate.runtime.delay_levels import DELAY_LEVELS_TEXT
+from quorate.runtime.hosts import is_host
+
+GROUP_SIZES = (1, 3, 5)
+PORTS_PER_CLUSTER = 100
+SEGMENT_BYTES_MIN = 5 << 20
+"""The smallest allowed log segment. A message cannot span segments, so the largest one (4 MiB + 64 KiB) must fit."""
+SEGMENT_BYTES_MAX = 1 << 30
+SMALL_SEGMENT_BYTES = 16 << 20
+HEARTBEATS_PER_ELECTION_TIMEOUT_MIN = 3
+DEFAULT_NAME = "built-in default"
+ASYNC_FLUSH_MS = 500
+"""Interval between a node's background syncs with `flush = "async"`."""
+
+ALL_ADDRESSES = frozenset({"0.0.0.0", "::"})
+_NODE_ID = re.compile(r"n(0|[1-9][0-9]{0,2})")
+VIP_PORT_BELOW = 2
+"""A broker's VIP port is this much lower than its main port. RocketMQ clients can be set to use this second port."""
+
+
+class ConfigError(Exception):
+    """Raised for an invalid cluster.toml. The message is one sentence."""
+
+
+@frozen
+class Address:
+    """A host and TCP port to listen on or connect to."""
+
+    host: str
+    port: int
+
+    def __str__(self) -> str:
+        return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
+
+    def at(self, port: int) -> Address:
+        return Address(self.host, port)
+
+    def meets(self, other: Address) -> bool:
+        """Return whether listeners on the two addresses would conflict."""
+        mine, theirs = self.pair, other.pair
+        return mine[1] == theirs[1] and (mine[0] == theirs[0] or not {mine[0], theirs[0]}.isdisjoint(ALL_ADDRESSES))
+
+    @property
+    def pair(self) -> tuple[str, int]:
+        """The address as a (host, port) tuple, with "localhost" replaced by 127.0.0.1."""
+        return ("127.0.0.1" if self.host == "localhost" else self.host, self.port)
+
+
+def parse_address(text: str) -> Address:
+    """Parse an address such as '127.0.0.1:9876' or '[::1]:9876'. Raises ValueError."""
+    host, colon, port = text.strip().rpartition(":")
+    host = host.removeprefix("[").removesuffix("]")
+    if not colon or not is_host(host) or not port.isascii() or not port.isdigit():
+        raise ValueError(f'"{text}" is not an address such as "127.0.0.1:9876"')
+    if not 1 <= int(port) <= 65535:
+        raise ValueError(f"port {port} is not between 1 and 65535")
+    return Address(host, int(port))
+
+
+_DEFAULT_NAMESRV = Address("127.0.0.1", 9876)
+
+
+def _setting(default: Any, help_text: str, mirrors: str = "", *, is_secret: bool = False) -> Any:
+    return field(default=default, repr=not is_secret, metadata={"help": help_text, "mirrors": mirrors})
+
+
+@frozen(kw_only=True)
+class ClusterSection:
+    """The [cluster] table: settings shared by all nodes."""
+
+    name: str = _setting("DefaultCluster", "cluster name that clients and mqadmin see", "brokerClusterName")
+    data: str = _setting("./data", "data directory for all nodes, relative to this file", "storePathRootDir")
+    secret: str | None = _setting(
+        None, "shared secret that authenticates peers; required unless they use loopback", is_secret=True
+    )
+    secret_file: str | None = _setting(None, "file that contains the secret, instead of `secret`")
+    secret_env: str | None = _setting(None, "environment variable that contains the secret, instead of `secret`")
+    alternate_secret: str | None = _setting(
+        None, "second secret that is also accepted, while a secret is added or rotated", is_secret=True
+    )
+    alternate_secret_file: str | None = _setting(None, "file that contains the alternate secret")
+    alternate_secret_env: str | None = _setting(None, "environment variable that contains the alternate secret")
+    insecure: bool = _setting(False, "silence the warning about a cluster without access control off loopback")
+
+    @property
+    def has_secret(self) -> bool:
+        return (self.secret, self.secret_file, self.secret_env) != (None, None, None)
+
+
+Mode = Literal["disabled", "permissive", "enforcing"]
+
+
+@frozen(kw_only=True)
+class TlsSection:
+    """The [tls] table. In its paths, `{node}` stands for the name of a node."""
+
+    mode: Mode = _setting(  # noqa: RUF009
+        "permissive",
+        "whether the client, VIP, name server and metrics ports accept plaintext (disabled), TLS (enforcing) or both "
+        "(permissive)",
+        "tls.server.mode",
+    )
+    between_nodes: Mode | None = _setting(  # noqa: RUF009
+        None, "the same choice for connections between nodes, if not `mode`"
+    )
+    ca: str = _setting("certs/ca.crt", "certificates of the trusted authorities", "tls.server.trustCertPath")
+    cert: str = _setting("certs/{node}.crt", "certificate of the node", "tls.server.certPath")
+    key: str = _setting("certs/{node}.key", "private key of the node", "tls.server.keyPath")
+    client_certificates: Literal["none", "optional", "required"] = _setting(
+        "none", "whether TLS clients present a certificate: none, optional or required", "tls.server.need.client.auth"
+    )
+
+    @property
+    def node_mode(self) -> Mode:
+        """The mode of connections between nodes."""
+        return self.between_nodes or self.mode
+
+
+@frozen(kw_only=True)
+class AccessSection:
+    """The [access] table: authentication and authorization of clients."""
+
+    mode: Literal["off", "audit", "enforce"] = _setting(
+        "enforce",
+        "whether requests without permission are served (off), served and logged (audit) or rejected (enforce)",
+    )
+    admin_file: str | None = _setting(
+        None, "file with the keys of the first administrator; required unless mode is off"
+    )
+    open_routes: bool = _setting(True, "let name servers return routes and brokers to clients without a key")
+
+
+@frozen(kw_only=True)
+class NamesrvSection:
+    """A [[namesrv]] table: the settings of one name server."""
+
+    name: str = _setting("ns0", "name of this name server")
+    listen: Address = _setting(_DEFAULT_NAMESRV, "address to listen on", "listenPort")  # noqa: RUF009
+    advertise: Address | None = _setting(None, "address that brokers and clients use, if not `listen`")  # noqa: RUF009
+    peer: Address | None = _setting(None, "address for other name servers; required if there are any")  # noqa: RUF009
+
+
+@frozen(kw_only=True)
+class NodeSection:
+    """A [[group.node]] table: the settings of one broker in a Raft group."""
+
+    name: str = field(metadata={"help": "node id within the group: n0, n1, ...", "mirrors": "dLegerSelfId"})
+    listen: Address = field(metadata={"help": "address to listen on for clients", "mirrors": "listenPort"})
+    peer: Address = field(
+        metadata={"help": "address that the group's other nodes connect to", "mirrors": "dLegerPeers"}
+    )
+    advertise: Address | None = _setting(  # noqa: RUF009
+        None, "address advertised to clients, if not `listen`", "brokerIP1"
+    )
+    peer_listen: Address | None = _setting(  # noqa: RUF009
+        None, "address to listen on for the other nodes, if not `peer`"
+    )
+    dial: Mapping[str, Address] = field(
+        factory=dict, metadata={"help": "overrides of other nodes' `peer` addresses, by node id", "mirrors": ""}
+    )
+    priority: int = _setting(
+        0, "leader priority; the caught-up node with the highest value leads", "preferredLeaderIds"
+    )
+    join: bool = _setting(False, "true for a node that is added later with `quorate raft add-node`")
+    removed: bool = _setting(
+        False, "true after `quorate raft remove-node`; a removed initial member must stay in the file"
+    )
+    metrics: Address | None = _setting(None, "address of the Prometheus metrics endpoint")  # noqa: RUF009
+
+    @property
+    def peer_bind(self) -> Address:
+        """The address on which this node listens for the other nodes of its group."""
+        return self.peer_listen or self.peer
+
+    @property
+    def number(self) -> int:
+        """The number in the node's name, such as 2 for n2. A follower's brokerId is this number plus one."""
+        return int(self.name[1:])
+
+
+@frozen(kw_only=True)
+class GroupSection:
+    """A [[group]] table: the settings of one Raft group. Clients see the group as one broker name."""
+
+    name: str = _setting("broker-a", "name of the Raft group", "brokerName")
+    flush: Literal["async", "sync"] = _setting(
+        "async",
+        "a message is acknowledged once a majority has it in the page cache (async) or on stable storage (sync)",
+        "flushDiskType",
+    )
+    segment_bytes: int = _setting(
+        128 << 20, "size of a log segment; fixed when the group is formatted", "mappedFileSizeCommitLog"
+    )
+    heartbeat_ms: int = _setting(150, "maximum interval between the leader's heartbeats", "heartBeatTimeIntervalMs")
+    election_timeout_ms_min: int = _setting(
+        1000, "minimum time without a leader's heartbeat before a follower starts an election", "minVoteIntervalMs"
+    )
+    election_timeout_ms_max: int = _setting(
+        2000, "maximum time without a leader's heartbeat before a follower starts an election", "maxVoteIntervalMs"
+    )
+    auto_create_topic: bool = _setting(True, "create an unknown topic on the first send", "autoCreateTopicEnable")
+    auto_create_group: bool = _setting(
+        True, "create an unknown consumer group when it connects", "autoCreateSubscriptionGroup"
+    )
+    transaction_check_interval_ms: int = _setting(
+        30_000, "interval between check-backs to producers about unresolved transactions", "transactionCheckInterval"
+    )
+    transaction_timeout_ms: int = _setting(
+        6_000, "minimum age of a transaction before its first check-back", "transactionTimeOut"
+    )
+    transaction_check_max: int = _setting(
+        15,
+        "check-backs after which a half message moves to TRANS_CHECK_MAX_TIME_TOPIC; only those sent to a producer "
+        "count",
+        "transactionCheckMax",
+    )
+    max_transactions: int = _setting(1_000_000, "maximum number of open transactions; further ones are rejected")
+    client_messages_per_second: int = _setting(0, "send quota per client, in messages; 0: no limit")
+    client_bytes_per_second: int = _setting(0, "send quota per client, in bytes; 0: no limit")
+    topic_messages_per_second: int = _setting(0, "send quota per topic, in messages; 0: no limit")
+    topic_bytes_per_second: int = _setting(0, "send quota per topic, in bytes; 0: no limit")
+    connections_per_address: int = _setting(0, "maximum client connections from one IP address; 0: no limit")
+    max_popped: int = _setting(200_000, "maximum unacknowledged POP messages; at the limit, POP returns nothing")
+    max_popped_per_group: int = _setting(50_000, "maximum unacknowledged POP messages per consumer group")
+    delay_levels: str = _setting(
+        DELAY_LEVELS_TEXT,
+        "delay of each level; a change does not affect messages that are already scheduled",
+        "messageDelayLevel",
+    )
+    trace_topic: bool = _setting(True, "provide the topic in which clients store message traces", "traceTopicEnable")
+    drain_s: float = _setting(5.0, "how long to keep forwarding requests to the new leader after SIGTERM")
+    retention_hours: float = _setting(72.0, "age after which a log segment expires", "fileReservedTime")
+    delete_hour: int = _setting(4, "local hour at which expired segments are deleted; -1: any time", "deleteWhen")
+    retention_bytes: int | None = _setting(
+        None, "log size above which the oldest segments are deleted, even if not expired"
+    )
+    disk_watermarks: tuple[float, float, float] = _setting(
+        (0.75, 0.85, 0.90),
+        "disk usage ratios at which to delete expired segments at any hour, delete unexpired segments, and "
+        "reject sends",
+        "diskMaxUsedSpaceRatio",
+    )
+    scrub_bytes_per_second: int = _setting(
+        8 << 20, "read rate of the background scan for damaged segments; 0: disabled"
+    )
+    fetch_bytes_per_second: int = _setting(50_000_000, "rate limit for sending segments to a peer that needs them")
+    warm: bool = _setting(False, "pre-touch the pages of a new segment before it is used", "warmMapedFileEnable")
+    mlock: bool = _setting(False, "lock the active segment in memory")
+    identity: str | None = _setting(
+        None,
+        "`cluster_uuid` from a member's `format.json`; needed for `serve --join` after an initial member's "
+        "`peer` has changed",
+    )
+    nodes: tuple[NodeSection, ...] = field(factory=tuple, metadata={"help": "the group's brokers", "mirrors": ""})
+
+    @property
+    def locked_bytes(self) -> int:
+        """The number of bytes that the `mlock` setting pins in memory: the current log segment and the next one."""
+        return 2 * self.segment_bytes
+
+    @property
+    def founders(self) -> tuple[NodeSection, ...]:
+        """The group's initial members. Later membership changes are recorded in the Raft log."""
+        return tuple(node for node in self.nodes if not node.join)
+
+    @property
+    def present(self) -> tuple[NodeSection, ...]:
+        """The nodes that should be running: all that are not marked `removed`."""
+        return tuple(node for node in self.nodes if not node.removed)
+
+
+@frozen(kw_only=True)
+class Node:
+    """One process of the cluster: a broker or a name server."""
+
+    name: str
+    """The node's cluster-wide unique name, such as n0, b-n0 or ns0."""
+    kind: Literal["broker", "namesrv"]
+    group: str | None
+    id: str
+    """The node's name within its Raft group, such as n0."""
+    listen: Address
+    peer: Address | None = None
+    metrics: Address | None = None
+
+
+@frozen(kw_only=True)
+class ClusterConfig:
+    """The validated contents of a cluster.toml."""
+
+    cluster: ClusterSection = field(factory=ClusterSection)
+    namesrvs: tuple[NamesrvSection, ...]
+    groups: tuple[GroupSection, ...]
+    source: str = DEFAULT_NAME
+    tls: TlsSection | None = None
+    access: AccessSection | None = None
+
+    @property
+    def has_tls(self) -> bool:
+        """Whether any port of the cluster accepts TLS."""
+        return self.tls is not None and (self.tls.mode, self.tls.node_mode) != ("disabled", "disabled")
+
+    @property
+    def access_mode(self) -> str:
+        return "off" if self.access is None else self.access.mode
+
+    def nodes(self) -> tuple[Node, ...]:
+        """Return all name servers and then all brokers, each in the order in which cluster.toml lists them."""
+        return tuple(self._nodes())
+
+    def _nodes(self) -> Iterator[Node]:
+        for namesrv in self.namesrvs:
+            yield Node(
+                name=namesrv.name,
+                kind="namesrv",
+                group=None,
+                id=namesrv.name,
+                listen=namesrv.listen,
+                peer=namesrv.peer if len(self.namesrvs) > 1 else None,
+            )
+        for number, group in enumerate(self.groups):
+            for node in group.present:
+                yield Node(
+                    name=node.name if number == 0 else f"{short_name(group.name)}-{node.name}",
+                    kind="broker",
+                    group=group.name,
+                    id=node.name,
+                    listen=node.listen,
+                    peer=node.peer_bind,
+                    metrics=node.metrics,
+                )
+
+    def find(self, name: str) -> Node:
+        """Return the node with a name such as `n1`, `b-n1`, `broker-b/n1` or `ns0`. Raises ConfigError if unknown."""
+        nodes = self.nodes()
+        for node in nodes:
+            if name == node.name or (node.group and name == f"{node.group}/{node.id}"):
+                return node
+        raise ConfigError(f'no node "{name}" in this cluster; there are {", ".join(node.name for node in nodes)}')
+
+    def group(self, name: str) -> GroupSection:
+        """Return the settings of the named Raft group. Raises ConfigError if unknown."""
+        for group in self.groups:
+            if group.name == name:
+                return group
+        raise ConfigError(f'no Raft group "{name}" in this cluster; there are {", ".join(g.name for g in self.groups)}')
+
+    def vip_address(self, node: Node) -> Address | None:
+        """Return the address of the broker's VIP channel, a second port that RocketMQ clients can be set to use.
+
+        Returns None if the configuration uses that port for something else.
+        """
+        address = node.listen.at(node.listen.port - VIP_PORT_BELOW)
+        return address if address.port > 0 and not any(map(address.meets, self._addresses())) else None
+
+    def _addresses(self) -> Iterator[Address]:
+        for node in self.nodes():
+            yield from (address for address in (node.listen, node.peer, node.metrics) if address is not None)
+
+    def namesrv_addresses(self) -> tuple[str, ...]:
+        """Return the name server addresses that clients and brokers connect to."""
+        return tuple(str(namesrv.advertise or namesrv.listen) for namesrv in self.namesrvs)
+
+
+def is_loopback(host: str) -> bool:
+    """Return whether `host` is a loopback address or "localhost". Host names are not resolved."""
+    return host.startswith("127.") or host in ("::1", "localhost")
+
+
+def is_node_id(name: str) -> bool:
+    """Return whether `name` is a valid id for a node of a Raft group: n0, n1, ..."""
+    return _NODE_ID.fullmatch(name) is not None
+
+
+def path_for(path: str, node: str) -> str:
+    """Return a path from cluster.toml with `{node}` replaced by the name of a node."""
+    return path.replace("{node}", node)
+
+
+def short_name(group_name: str) -> str:
+    """Return the prefix for a group's node names. For 'broker-b' it is 'b', as in b-n0."""
+    return group_name.removeprefix("broker-") or group_name
+
+
+def promise_of(flush: str, nodes: int) -> str:
+    """Return a sentence that tells the operator which failures an acknowledged message survives.
+
+    `flush` is the Raft group's flush mode, and `nodes` is its number of voters.
+    """
+    quorum = nodes // 2 + 1
+    if flush == "sync":
+        return (
+            f'flush = "sync": acknowledged messages are on stable storage on {quorum} of {nodes} nodes, and survive '
+            "a power failure of all nodes"
+        )
+    lost = nodes - quorum
+    machines = f" and the loss of {lost} machine{'' if lost == 1 else 's'}" if lost else ""
+    return (
+        f'flush = "async": acknowledged messages are in the page cache of {quorum} of {nodes} nodes, and survive '
+        f"process crashes{machines}; a power failure of all nodes may lose about the last {ASYNC_FLUSH_MS / 1000:g} s"
+    )

@@ -1,0 +1,73 @@
+"""Turns the security settings of cluster.toml into those of one node."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from quorate.access.config import AccessConfig, AccessMode
+from quorate.cluster.config import ClusterConfig, ConfigError, path_for
+from quorate.runtime.cluster_secrets import ClusterSecrets
+from quorate.runtime.env import Files
+from quorate.runtime.files import read_private
+from quorate.runtime.tls_config import NodeTls, TlsMode
+
+
+def node_tls(config: ClusterConfig, node: str) -> NodeTls | None:
+    """Return the TLS settings of the named node, or None if the cluster does not use TLS."""
+    tls = config.tls
+    if tls is None or not config.has_tls:
+        return None
+    return NodeTls(
+        ca=path_for(tls.ca, node),
+        cert=path_for(tls.cert, node),
+        key=path_for(tls.key, node),
+        mode=TlsMode(tls.mode),
+        between_nodes=TlsMode(tls.node_mode),
+        client_certificates=tls.client_certificates,
+    )
+
+
+def access_config(config: ClusterConfig, node: str) -> AccessConfig:
+    """Return the access control settings of the named node."""
+    access = config.access
+    if access is None:
+        return AccessConfig()
+    admin_file = path_for(access.admin_file, node) if access.admin_file else None
+    return AccessConfig(AccessMode(access.mode), admin_file, access.open_routes)
+
+
+def read_secrets(files: Files, environment: Mapping[str, str], config: ClusterConfig, node: str) -> ClusterSecrets:
+    """Read the named node's cluster secrets from the configuration, a file or the environment. Raises ConfigError.
+
+    White space around a secret from a file or a variable is ignored.
+    """
+
+    def read(name: str) -> bytes | None:
+        literal, path, variable = (getattr(config.cluster, name + suffix) for suffix in ("", "_file", "_env"))
+        if path is not None:
+            text = _read_secret_file(files, path_for(path, node), f"{config.source}: {name}_file")
+        elif variable is not None:
+            text = environment.get(variable, "").strip()
+            if not text or not text.isprintable():
+                # The name is not repeated, because the secret itself may have been entered by mistake.
+                raise ConfigError(
+                    f"{config.source}: the environment variable that {name}_env names is unset, empty or not "
+                    "printable text; set it to the secret"
+                )
+        else:
+            text = literal
+        return None if text is None else text.encode()
+
+    return ClusterSecrets(read("secret"), read("alternate_secret"))
+
+
+def _read_secret_file(files: Files, path: str, where: str) -> str:
+    try:
+        text = read_private(files, path).decode().strip()
+    except OSError as error:
+        raise ConfigError(f"{where}: cannot use {path}: {error.strerror}") from None
+    except UnicodeDecodeError:
+        text = ""
+    if not text:
+        raise ConfigError(f"{where}: {path} is empty or not text; write the output of `openssl rand -hex 32` to it")
+    return text
