@@ -40,7 +40,7 @@ from dledger.transport.wire import (
 )
 from quorate.runtime.env import Env, Listener, Stream
 from quorate.runtime.logs import Logger
-from quorate.runtime.net import give_up_after
+from quorate.runtime.net import TlsError, give_up_after, negotiate
 
 RECONNECT_SECONDS_MIN = 0.020
 RECONNECT_SECONDS_MAX = 1.0
@@ -278,7 +278,7 @@ class Peers:
                 link = await self._introduce(peer, stream)
             except ConnectionRefusedError:
                 refused = True
-            except Refused as error:
+            except (Refused, TlsError) as error:
                 handshake_error = str(error)
                 self._log_rejection(peer, handshake_error)
                 pause = RECONNECT_SECONDS_MAX
@@ -466,6 +466,7 @@ class Peers:
         reader = MessageReader()
         give_up_after(stream, UNACKED_SECONDS_MAX)
         with self._env.clock.fail_after(HANDSHAKE_SECONDS_MAX):
+            stream = await negotiate(stream)
             first = await _receive_one(stream, reader)
             if first.kind != KIND_HELLO:
                 raise Refused("does not begin with a hello")

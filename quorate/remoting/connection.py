@@ -24,7 +24,7 @@ from quorate.remoting.outbox import (
 )
 from quorate.remoting.time_slices import HARD_LIMIT_S, TimeSlices
 from quorate.runtime.env import Buffer, Env, Stream
-from quorate.runtime.net import TcpStream, send_by
+from quorate.runtime.net import TcpStream, TlsError, channel_binding, send_by
 
 _JOIN_BELOW_BYTES: Final = 65_536
 _STEP_BYTES: Final = 262_144
@@ -59,6 +59,11 @@ class Limits:
     """
     unsent_bytes: int = 65_536
     """Maximum unsent bytes in the kernel's socket buffer. Bytes still buffered in this process are not counted."""
+    unauthenticated_bytes: int = 64 * 1024 * 1024
+    """Maximum bytes of incomplete frames for all connections together whose `is_authenticated` is False.
+
+    Above this limit, the server closes connections, starting with the one whose frame has been incomplete the longest.
+    """
     read_bytes: int = 1_048_576
     idle_s: float = 120.0
     connections: int = 10_000
@@ -120,9 +125,11 @@ class Connection:
         "_waiters",
         "_wake",
         "attributes",
+        "channel_binding",
         "closed_reason",
         "has_sent_request",
         "heard_at",
+        "is_authenticated",
         "is_scheduled",
         "last_activity",
         "outbox_bytes",
@@ -175,6 +182,13 @@ class Connection:
         self._next_opaque = 0
         self.peer = stream.peer
         self.peer_text = peer_text(stream.peer)
+        self.channel_binding = channel_binding(stream)
+        """A hash of the server's TLS certificate, which is equal on both ends of the connection, or b"" without TLS."""
+        self.is_authenticated = True
+        """False while a server that enforces access control has seen no valid signature on this connection.
+
+        A request handler clears the flag in `on_open`, and sets it later. See `Limits.unauthenticated_bytes`.
+        """
         self.attributes: dict[str, Any] = {}
         """Free-form state that request handlers keep about this connection, such as the client id and group."""
         self.closed_reason: str | None = None
@@ -221,6 +235,9 @@ class Connection:
         if self._sending:
             self._track_backlog(made_progress=False)
             return
+        if self._stored_bytes and self.channel_binding:
+            self._copy_stored()
+            outbox = self._outbox
         if self._stored_bytes:
             if self._mapped is not None:
                 self._flush_mapped(self._mapped)
@@ -247,6 +264,16 @@ class Connection:
         self._drop_sent(parts, taken)
         self._track_backlog(made_progress=taken > 0)
         self._wake.set()
+
+    def _copy_stored(self) -> None:
+        """Copy the queued log data into memory if there is room, so that TLS can encrypt all responses in one step.
+
+        The memory map is never used, because the kernel would send its data unencrypted.
+        """
+        self._mapped = None
+        if self.has_memory:
+            self._outbox = read_all(self._outbox)
+            self._stored_bytes = stored_bytes(self._outbox)
 
     def _flush_mapped(self, mapped: Mapped) -> None:
         """Send buffered output that includes memory-mapped log data, without copying that data."""
@@ -532,6 +559,9 @@ class Connection:
         """Return the next bytes from the peer, or b"" once the connection has closed. Cancel-safe."""
         try:
             return await self._stream.receive_some(self._limits.read_bytes)
+        except TlsError as error:
+            self.close(str(error))
+            return b""
         except (trio.BrokenResourceError, trio.ClosedResourceError):
             return b""
 

@@ -138,12 +138,16 @@ class Backlog:
     Only connections whose kernel socket buffer is full are tracked. Above the limit, connections are closed, starting
     with the one whose peer has gone longest without reading. A slow client that keeps reading therefore stays
     connected.
+
+    A second instance limits the incomplete requests of unauthenticated connections in the same way. `reason` is the
+    text with which connections are closed, with a placeholder for the total number of bytes.
     """
 
-    __slots__ = ("_bytes_max", "_held", "nbytes")
+    __slots__ = ("_bytes_max", "_held", "_reason", "nbytes")
 
-    def __init__(self, bytes_max: int) -> None:
+    def __init__(self, bytes_max: int, reason: str = "peer does not read, and {} bytes wait for such peers") -> None:
         self._bytes_max = bytes_max
+        self._reason = reason
         self._held: dict[SlowConnection, tuple[int, float]] = {}
         """Maps each connection to (unsent bytes, time when its peer last read), with the oldest time first."""
         self.nbytes = 0
@@ -172,7 +176,7 @@ class Backlog:
         self._held[connection] = nbytes, since
         self.nbytes += nbytes - before
         while self.nbytes > self._bytes_max:
-            next(iter(self._held)).close(f"peer does not read, and {self.nbytes} bytes wait for such peers")
+            next(iter(self._held)).close(self._reason.format(self.nbytes))
 
     def release(self, connection: SlowConnection) -> None:
         """Stop tracking a connection that has sent all its data or has closed."""

@@ -7,6 +7,7 @@ from typing import Final, Protocol
 from quorate.remoting.connection import Connection, Log
 from quorate.remoting.errors import RemoteProtocolError
 from quorate.remoting.frames import Frame, FrameReader, RefusedFrame
+from quorate.remoting.outbox import Backlog
 from quorate.remoting.time_slices import TimeSlices
 from quorate.runtime.env import Buffer, Clock
 
@@ -48,7 +49,7 @@ class Requests:
     The handler may postpone requests to apply backpressure. They are kept here until `catch_up` retries them.
     """
 
-    __slots__ = ("_clock", "_error", "_handler", "_log", "_reader", "_rest", "_slices", "connection")
+    __slots__ = ("_clock", "_error", "_handler", "_log", "_partial", "_reader", "_rest", "_slices", "connection")
 
     def __init__(
         self,
@@ -58,8 +59,11 @@ class Requests:
         slices: TimeSlices,
         clock: Clock,
         log: Log,
+        partial: Backlog,
     ) -> None:
+        """`partial` limits the total memory of incomplete frames on the server's unauthenticated connections."""
         self.connection = connection
+        self._partial = None if connection.is_authenticated else partial
         self._reader = reader
         self._handler = handler
         self._slices = slices
@@ -85,7 +89,26 @@ class Requests:
         except RefusedFrame as error:
             self._error = error
             frames = error.frames
-        return bool(frames) and self._dispatch(frames)
+        is_taken = bool(frames) and self._dispatch(frames)
+        if self._partial is not None:
+            self._track_partial(self._partial, has_new_frame=bool(frames))
+        return is_taken
+
+    def _track_partial(self, partial: Backlog, *, has_new_frame: bool) -> None:
+        """Count this connection's incomplete frame towards the server's limit, until the connection authenticates."""
+        if self.connection.is_authenticated:
+            partial.release(self)
+            self._partial = None
+        elif self.has_partial_frame:
+            partial.hold(self, self._reader.pending_bytes, self._clock.monotonic(), made_progress=has_new_frame)
+        else:
+            partial.release(self)
+
+    def close(self, reason: str) -> None:
+        """Close the connection, and stop counting its incomplete frame towards the server's limit."""
+        if self._partial is not None:
+            self._partial.release(self)
+        self.connection.close(reason)
 
     def _dispatch(self, frames: list[Frame]) -> bool:
         connection = self.connection

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Any
 
 import trio
@@ -15,10 +16,11 @@ from quorate.remoting.shared_reader import SharedReader, ShortCut
 from quorate.remoting.time_slices import HARD_LIMIT_S, TimeSlices
 from quorate.runtime.env import Env, Listener, Stream
 from quorate.runtime.limits import clients_max
-from quorate.runtime.net import TcpStream
+from quorate.runtime.net import SocketStream, negotiate
 from quorate.runtime.readable import CAN_WATCH
 
 REFUSALS_TOLD_EVERY_S = 60.0
+PARTIAL_FRAMES_REASON = "not authenticated, and such connections hold {} bytes of incomplete requests"
 
 
 async def serve(
@@ -71,11 +73,14 @@ class _Server:
         self._limits = limits
         self._cut_frames = cut_frames
         self._connections: dict[int, Connection] = {}
+        self._accepted = 0
+        """Number of open connections, including those that have not finished their TLS handshake."""
         self._connections_max = min(limits.connections, clients_max())
         self._by_address: dict[str, int] = {}
         """Number of open connections per IP address."""
         self._per_address_max = limits.connections_per_address or self._connections_max
         self._backlog = Backlog(limits.backlog_bytes)
+        self._partial = Backlog(limits.unauthenticated_bytes, PARTIAL_FRAMES_REASON)
         self.slices = TimeSlices()
         self.reader = (
             SharedReader(self.slices, env.clock, limits.read_bytes, handler.on_read_done, fast_path)
@@ -100,7 +105,7 @@ class _Server:
     async def run_connection(self, stream: Stream) -> None:
         address = stream.peer[0]
         of_address = self._by_address.get(address, 0)
-        if len(self._connections) >= self._connections_max:
+        if self._accepted >= self._connections_max:
             stream.abort()
             self._rejected.count(self._connections_max, stream.peer)
             await trio.lowlevel.checkpoint()
@@ -110,15 +115,28 @@ class _Server:
             self._rejected_per_address.count(self._per_address_max, stream.peer)
             await trio.lowlevel.checkpoint()
             return
+        self._accepted += 1
+        self._by_address[address] = of_address + 1
+        try:
+            negotiated = None
+            with self._env.clock.move_on_after(self._limits.idle_s), suppress(trio.BrokenResourceError):
+                negotiated = await negotiate(stream)
+            if negotiated is not None:
+                await self._serve(negotiated)
+        finally:
+            stream.abort()
+            self._accepted -= 1
+            self._release_address(address)
+
+    async def _serve(self, stream: Stream) -> None:
         stream.limit_unsent(self._limits.unsent_bytes)
         connection = Connection(self._env, stream, self._limits, self._backlog, self.slices)
         self._connections[id(connection)] = connection
-        self._by_address[address] = of_address + 1
         self._handler.on_open(connection)
         frames = FrameReader(self._limits.frame_bytes, self._cut_frames)
-        requests = Requests(connection, frames, self._handler, self.slices, self._env.clock, self._log)
+        requests = Requests(connection, frames, self._handler, self.slices, self._env.clock, self._log, self._partial)
         try:
-            if self.reader is not None and isinstance(stream, TcpStream):
+            if self.reader is not None and isinstance(stream, SocketStream):
                 self.reader.add(stream, requests)
                 await connection.run_writer()
             else:
@@ -127,9 +145,8 @@ class _Server:
                     await self._read(requests)
                     nursery.cancel_scope.cancel()
         finally:
-            connection.close("server stopped")
+            requests.close("server stopped")
             del self._connections[id(connection)]
-            self._release_address(address)
             self._handler.on_close(connection)
 
     def _release_address(self, address: str) -> None:

@@ -16,7 +16,7 @@ import trio
 from quorate.remoting.requests import Requests
 from quorate.remoting.time_slices import HARD_LIMIT_S, TimeSlices
 from quorate.runtime.env import Buffer, Clock
-from quorate.runtime.net import TcpStream
+from quorate.runtime.net import SocketStream
 from quorate.runtime.poller import read_while
 from quorate.runtime.readable import ReadableStreams
 
@@ -54,12 +54,12 @@ class SharedReader:
         self._on_read_done = on_read_done
         self._fast_path = fast_path
         self._streams = ReadableStreams[Requests]()
-        self._ready: list[tuple[TcpStream, Requests]] = []
+        self._ready: list[tuple[SocketStream, Requests]] = []
         """Readable connections, which are served next."""
-        self._blocked: list[tuple[TcpStream, Requests]] = []
+        self._blocked: list[tuple[SocketStream, Requests]] = []
         """Connections paused by backpressure. Each is read again only after its `Requests.catch_up` has finished."""
 
-    def add(self, stream: TcpStream, requests: Requests) -> None:
+    def add(self, stream: SocketStream, requests: Requests) -> None:
         """Start reading from `stream`."""
         self._streams.add(stream, requests)
 
@@ -90,7 +90,7 @@ class SharedReader:
                 self._ready = self._poll()
         return True
 
-    def _poll(self) -> list[tuple[TcpStream, Requests]]:
+    def _poll(self) -> list[tuple[SocketStream, Requests]]:
         """Return the readable connections that Python code must serve.
 
         The fast path in the C extension, if enabled, first serves the requests that it can.
@@ -111,7 +111,7 @@ class SharedReader:
         slices.spent += monotonic() - began
         return ready
 
-    def _serve(self, ready: list[tuple[TcpStream, Requests]]) -> None:
+    def _serve(self, ready: list[tuple[SocketStream, Requests]]) -> None:
         """Read once from each connection in `ready`, handle its requests, and remove it from the list.
 
         Stops early if the time budget for client requests runs out, so that other tasks are not starved.
@@ -135,7 +135,7 @@ class SharedReader:
             self._on_read_done()
             slices.spent += monotonic() - now
 
-    def _take(self, stream: TcpStream, requests: Requests, data: Buffer | None) -> bool:
+    def _take(self, stream: SocketStream, requests: Requests, data: Buffer | None) -> bool:
         """Pass `data`, just read from a connection, to the request handler, and flush the responses.
 
         Return True if the handler got any requests, in which case the caller must call `on_read_done`.
@@ -148,7 +148,7 @@ class SharedReader:
             self._streams.known.pop(stream.descriptor, None)
         return is_taken
 
-    async def _catch_up(self, stream: TcpStream, requests: Requests) -> None:
+    async def _catch_up(self, stream: SocketStream, requests: Requests) -> None:
         await requests.catch_up()
         if not requests.connection.is_closed:
             self.add(stream, requests)

@@ -12,6 +12,7 @@ import trio
 
 from quorate.runtime.env import Env, Listener, Stream
 from quorate.runtime.logs import Logger
+from quorate.runtime.net import negotiate
 
 CONNECTIONS_MAX = 16
 IDLE_SECONDS_MAX = 60.0
@@ -49,6 +50,8 @@ async def serve_metrics(
 async def _serve_one(env: Env, stream: Stream, render: Render, log: Logger, slots: trio.Semaphore) -> None:
     connection = h11.Connection(h11.SERVER, max_incomplete_event_size=REQUEST_BYTES_MAX)
     try:
+        with env.clock.fail_after(IDLE_SECONDS_MAX):
+            stream = await negotiate(stream)
         while connection.our_state is not h11.MUST_CLOSE:
             with env.clock.fail_after(IDLE_SECONDS_MAX):
                 request = await _next_request(connection, stream)

@@ -59,21 +59,34 @@ _wait_writable = trio.lowlevel.wait_writable
 class Watcher(Protocol):
     """The interface of an object that polls many streams for readability. `ReadableStreams` implements it.
 
-    A `TcpStream` calls its watcher's `remove` method before closing.
+    A `SocketStream` calls its watcher's `remove` method before closing.
     """
 
     known: dict[int, Any]
     """Maps a stream's descriptor to the request cache of the server's C fast path. Removing a stream drops its
     entry."""
 
-    def remove(self, stream: TcpStream) -> None:
+    def remove(self, stream: SocketStream) -> None:
         """Stop polling a stream. This must happen before it closes, because the kernel may reuse its descriptor."""
 
 
-class TcpStream:
-    """Implements `quorate.runtime.env.Stream` on a connected socket. One task may send while another receives."""
+class TlsError(OSError, trio.BrokenResourceError):
+    """A TLS handshake or connection has failed. The message gives the reason, and is suitable for showing to users."""
+
+    def __init__(self, text: str) -> None:
+        super().__init__(text)
+        self.strerror = text
+
+
+class SocketStream:
+    """Implements `quorate.runtime.env.Stream` on a connected socket. One task may send while another receives.
+
+    This is the base class of `TcpStream` and `tls_stream.TlsStream`.
+    """
 
     __slots__ = ("_buffer", "_is_drained", "_local", "_peer", "_socket", "watched_by")
+
+    channel_binding = b""
 
     def __init__(self, connected: socket.socket, buffer: memoryview) -> None:
         connected.setblocking(False)
@@ -98,6 +111,10 @@ class TcpStream:
         """The socket's file descriptor, or -1 once it is closed."""
         return self._socket.fileno()
 
+    async def negotiate(self) -> SocketStream:
+        """Return the stream on which to serve this incoming connection. Only a port with TLS returns another one."""
+        return self
+
     def send_nowait(self, parts: Sequence[Buffer]) -> int:
         """Send as much as the socket accepts in one non-blocking call. Return the number of bytes sent, which may be 0.
 
@@ -110,31 +127,7 @@ class TcpStream:
         except BlockingIOError:
             return 0
         except OSError as error:
-            raise trio.BrokenResourceError(f"{_text(self._peer)}: {error.strerror}") from error
-
-    def send_by(self, send: SendItems, items: list[Any]) -> int:
-        """Send `items` by calling the non-blocking function `send` with this socket's descriptor and `items`.
-
-        Returns the number of bytes sent.
-        """
-        try:
-            return send(self._socket.fileno(), items)
-        except OSError as error:
-            raise trio.BrokenResourceError(f"{_text(self._peer)}: {error.strerror}") from error
-
-    def send_file(self, head: Buffer, file: RealFile, offset: int, nbytes: int) -> int:
-        """Send `head` and then a range of `file` with sendfile, without blocking. Return the number of bytes sent."""
-        try:
-            taken = self._socket.send(head, _MORE_FOLLOWS)
-        except BlockingIOError:
-            return 0
-        except OSError as error:
-            raise trio.BrokenResourceError(f"{_text(self._peer)}: {error.strerror}") from error
-        if taken == len(head):
-            # Not every file system supports sendfile. A connection error shows when the caller sends the rest itself.
-            with suppress(OSError):
-                taken += file.send_to(self._socket.fileno(), offset, nbytes)
-        return taken
+            raise trio.BrokenResourceError(f"{address_text(self._peer)}: {error.strerror}") from error
 
     def limit_unsent(self, nbytes: int) -> None:
         option = getattr(socket, "TCP_NOTSENT_LOWAT", None)
@@ -147,7 +140,7 @@ class TcpStream:
         try:
             await _wait_writable(self._socket)
         except (trio.ClosedResourceError, OSError, ValueError) as error:
-            raise trio.BrokenResourceError(f"{_text(self._peer)}: closed") from error
+            raise trio.BrokenResourceError(f"{address_text(self._peer)}: closed") from error
 
     async def send_parts(self, parts: Sequence[Buffer]) -> None:
         """Send all parts in order. After a cancellation, an unknown amount has been sent.
@@ -210,7 +203,7 @@ class TcpStream:
         except OSError as error:
             if self._socket.fileno() < 0:
                 return self._buffer[:0]
-            raise trio.BrokenResourceError(f"{_text(self._peer)}: {error.strerror}") from error
+            raise trio.BrokenResourceError(f"{address_text(self._peer)}: {error.strerror}") from error
         return self._buffer[:taken]
 
     async def receive_while(self, take: Callable[[bytes], bool], max_bytes: int) -> None:
@@ -242,7 +235,7 @@ class TcpStream:
             except OSError as error:
                 if self._socket.fileno() < 0:
                     return 0
-                raise trio.BrokenResourceError(f"{_text(self._peer)}: {error.strerror}") from error
+                raise trio.BrokenResourceError(f"{address_text(self._peer)}: {error.strerror}") from error
             if not await self._wait_for(min(len(buffer), _AWAITED_BYTES_MAX)):
                 return 0
 
@@ -265,7 +258,7 @@ class TcpStream:
         try:
             self._socket.shutdown(socket.SHUT_WR)
         except OSError as error:
-            raise trio.BrokenResourceError(f"{_text(self._peer)}: {error.strerror}") from error
+            raise trio.BrokenResourceError(f"{address_text(self._peer)}: {error.strerror}") from error
 
     async def aclose(self) -> None:
         """Close the stream, even if the task is cancelled. The kernel still delivers data that was already sent."""
@@ -299,6 +292,65 @@ class TcpStream:
                     return  # already gone; the next send or receive reports it
 
 
+class TcpStream(SocketStream):
+    """A plaintext TCP stream. Unlike an encrypted stream, it lets other code write directly to its socket."""
+
+    __slots__ = ()
+
+    @property
+    def socket(self) -> socket.socket:
+        """The underlying socket, on which a TLS stream can be built."""
+        return self._socket
+
+    async def peek(self, nbytes: int) -> bytes:
+        """Wait for the next `nbytes` bytes, and return them without consuming them.
+
+        Raises trio.BrokenResourceError if the stream ends first.
+        """
+        with suppress(OSError, ValueError):  # ValueError: the socket is closed
+            if await self._wait_for(nbytes) and len(data := self._socket.recv(nbytes, socket.MSG_PEEK)) == nbytes:
+                return data
+        raise trio.BrokenResourceError(f"{address_text(self._peer)}: closed")
+
+    def send_by(self, send: SendItems, items: list[Any]) -> int:
+        """Send `items` by calling the non-blocking function `send` with this socket's descriptor and `items`.
+
+        Returns the number of bytes sent.
+        """
+        try:
+            return send(self._socket.fileno(), items)
+        except OSError as error:
+            raise trio.BrokenResourceError(f"{address_text(self._peer)}: {error.strerror}") from error
+
+    def send_file(self, head: Buffer, file: RealFile, offset: int, nbytes: int) -> int:
+        """Send `head` and then a range of `file` with sendfile, without blocking. Return the number of bytes sent."""
+        try:
+            taken = self._socket.send(head, _MORE_FOLLOWS)
+        except BlockingIOError:
+            return 0
+        except OSError as error:
+            raise trio.BrokenResourceError(f"{address_text(self._peer)}: {error.strerror}") from error
+        if taken == len(head):
+            # Not every file system supports sendfile. A connection error shows when the caller sends the rest itself.
+            with suppress(OSError):
+                taken += file.send_to(self._socket.fileno(), offset, nbytes)
+        return taken
+
+
+async def negotiate(stream: Stream) -> Stream:
+    """Return the stream on which to serve a connection that a listener has just accepted.
+
+    On a port with TLS, this waits for the first byte and performs the handshake, if any. On other ports, it returns
+    `stream` at once. Raises trio.BrokenResourceError, after which the caller must close `stream`.
+    """
+    return await stream.negotiate() if isinstance(stream, SocketStream) else stream
+
+
+def channel_binding(stream: Stream) -> bytes:
+    """Return a hash of the server's TLS certificate, which is equal on both ends of a stream, or b"" without TLS."""
+    return stream.channel_binding if isinstance(stream, SocketStream) else b""
+
+
 def send_by(stream: Stream, send: SendItems, items: list[Any]) -> int:
     """Send `items` by calling the non-blocking function `send` with the stream's descriptor and `items`.
 
@@ -322,16 +374,16 @@ def send_written(stream: Stream, head: Buffer, body: Buffer, file: File, offset:
 async def receive_while(stream: Stream, take: Callable[[bytes], bool], max_bytes: int) -> None:
     """Pass each chunk of received data to `take`, until `take` returns False or the stream ends.
 
-    This works only on a `TcpStream`. For any other stream, it returns immediately.
+    This works only on a `SocketStream`. For any other stream, it returns immediately.
     """
-    if isinstance(stream, TcpStream):
+    if isinstance(stream, SocketStream):
         await stream.receive_while(take, max_bytes)
 
 
 async def receive_into(stream: Stream, buffer: memoryview) -> int:
     """Receive from any stream into the given buffer, without a copy for TCP. Return the byte count, or 0 at end of
     stream."""
-    if isinstance(stream, TcpStream):
+    if isinstance(stream, SocketStream):
         return await stream.receive_into(buffer)
     data = await stream.receive_some(len(buffer))
     buffer[: len(data)] = data
@@ -343,7 +395,7 @@ def give_up_after(stream: Stream, seconds: float) -> None:
 
     This detects a host that lost power and so never closed its connections. Other kinds of stream are unaffected.
     """
-    if isinstance(stream, TcpStream):
+    if isinstance(stream, SocketStream):
         stream.give_up_after(seconds)
 
 
@@ -385,7 +437,7 @@ class TcpListener:
                 continue
             except OSError as error:
                 if self._socket.fileno() < 0:
-                    raise trio.ClosedResourceError(f"listener {_text(self._address)} is closed") from None
+                    raise trio.ClosedResourceError(f"listener {address_text(self._address)} is closed") from None
                 if error.errno in _ABORTED_IN_BACKLOG:
                     await _checkpoint()
                     continue
@@ -438,7 +490,7 @@ class TcpNet:
         code = problem.errno if problem is not None and problem.errno is not None else errno.EADDRNOTAVAIL
         reason = problem.strerror if problem is not None else "no address"
         # OSError chooses the matching subclass (ConnectionRefusedError ...) from the code by itself.
-        raise OSError(code, f"cannot connect to {_text((host, port))}: {reason}") from problem
+        raise OSError(code, f"cannot connect to {address_text((host, port))}: {reason}") from problem
 
     async def _connect(self, family: int, address: SocketAddress) -> Stream:
         connecting = socket.socket(family, socket.SOCK_STREAM)
@@ -474,7 +526,7 @@ class TcpNet:
             family, address = (await _resolve(host or "0.0.0.0", port))[0]
             listening = socket.socket(family, socket.SOCK_STREAM)
         except OSError as error:
-            raise OSError(error.errno, f"cannot listen on {_text((host, port))}: {error.strerror}") from error
+            raise OSError(error.errno, f"cannot listen on {address_text((host, port))}: {error.strerror}") from error
         try:
             listening.setblocking(False)
             listening.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -482,7 +534,7 @@ class TcpNet:
             listening.listen(_BACKLOG)
         except OSError as error:
             listening.close()
-            raise OSError(error.errno, f"cannot listen on {_text((host, port))}: {error.strerror}") from error
+            raise OSError(error.errno, f"cannot listen on {address_text((host, port))}: {error.strerror}") from error
         return TcpListener(listening, self._buffer)
 
 
@@ -529,6 +581,7 @@ def _pair(address: tuple[str, int] | tuple[str, int, int, int]) -> tuple[str, in
     return address[0], address[1]
 
 
-def _text(address: tuple[str, int]) -> str:
+def address_text(address: tuple[str, int]) -> str:
+    """Format an address as "host:port", with IPv6 addresses in brackets."""
     host, port = address
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"

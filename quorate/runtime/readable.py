@@ -9,7 +9,7 @@ from __future__ import annotations
 import select
 from typing import Any, Final, Generic, TypeVar
 
-from quorate.runtime.net import TcpStream
+from quorate.runtime.net import SocketStream
 
 T = TypeVar("T")
 
@@ -27,7 +27,7 @@ class ReadableStreams(Generic[T]):
 
     def __init__(self) -> None:
         self._epoll = select.epoll()
-        self._watched: dict[int, tuple[TcpStream, T]] = {}
+        self._watched: dict[int, tuple[SocketStream, T]] = {}
         self.known: dict[int, Any] = {}
         """Maps a stream's descriptor to the request cache of the server's C fast path. Removing a stream drops its
         entry."""
@@ -37,18 +37,18 @@ class ReadableStreams(Generic[T]):
         """The epoll descriptor. It is readable whenever `ready` would return a stream."""
         return self._epoll.fileno()
 
-    def __getitem__(self, descriptor: int) -> tuple[TcpStream, T]:
+    def __getitem__(self, descriptor: int) -> tuple[SocketStream, T]:
         """Return (stream, owner) for the stream with this descriptor, as they were passed to `add`."""
         return self._watched[descriptor]
 
-    def add(self, stream: TcpStream, owner: T) -> None:
+    def add(self, stream: SocketStream, owner: T) -> None:
         """Register an open stream until it is removed or closed. `ready` returns `owner` along with the stream."""
         descriptor = stream.descriptor
         self._epoll.register(descriptor, select.EPOLLIN)
         self._watched[descriptor] = stream, owner
         stream.watched_by = self
 
-    def remove(self, stream: TcpStream) -> None:
+    def remove(self, stream: SocketStream) -> None:
         """Unregister a stream, if it is registered."""
         if stream.watched_by is self:
             stream.watched_by = None
@@ -56,7 +56,7 @@ class ReadableStreams(Generic[T]):
             del self._watched[stream.descriptor]
             self.known.pop(stream.descriptor, None)
 
-    def ready(self) -> list[tuple[TcpStream, T]]:
+    def ready(self) -> list[tuple[SocketStream, T]]:
         """Return a (stream, owner) pair for each stream that has data, has ended or has failed.
 
         `owner` is the object that was passed to `add`. The list's length is capped, so a later call may return more.

@@ -1,0 +1,174 @@
+"""Loads certificate, key and CA files into OpenSSL contexts, and explains what is wrong with unusable files.
+
+OpenSSL opens the files and reads the clock itself, so this module does not use `Env`.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import ssl
+import stat
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Final, NoReturn
+
+from attrs import frozen
+
+from quorate.runtime.tls_config import ClientTls, NodeTls, TlsMode
+from quorate.runtime.tls_stream import binding_of, reason_of
+
+NOT_YET_VALID: Final = 9
+EXPIRED: Final = 10
+WRONG_PURPOSE: Final = 26
+WRONG_HOST: Final = (62, 64)
+"""OpenSSL's codes (X509_V_ERR_*) for a certificate that names neither the host nor the IP address."""
+_VERIFY_MODES: Final = {"none": ssl.CERT_NONE, "optional": ssl.CERT_OPTIONAL, "required": ssl.CERT_REQUIRED}
+_HANDSHAKE_ROUNDS: Final = 3
+
+FileStates = tuple[tuple[int, bytes] | None, ...]
+"""The mode and content hash of several files, with None for a file that cannot be read."""
+
+
+class TlsFileError(OSError):
+    """A certificate, key or CA file cannot be used. The message names the file and says what to do."""
+
+
+@frozen
+class NodeContexts:
+    """The OpenSSL contexts that a node has built from one version of its TLS files."""
+
+    for_clients: ssl.SSLContext
+    for_peers: ssl.SSLContext
+    for_dialling: ssl.SSLContext
+    channel_binding: bytes
+    """The channel binding of the connections that this node accepts."""
+    expires_at: int
+    """The end of the node certificate's validity, in seconds since the Unix epoch."""
+
+
+def file_states(tls: NodeTls | ClientTls) -> FileStates:
+    """Return a value that changes whenever the content or mode of one of the configured files changes."""
+    return tuple(_file_state(Path(path)) for path in (tls.ca, tls.cert, tls.key) if path is not None)
+
+
+def _file_state(path: Path) -> tuple[int, bytes] | None:
+    try:
+        return path.stat().st_mode, hashlib.sha256(path.read_bytes()).digest()
+    except OSError:
+        return None
+
+
+def load_client_context(tls: ClientTls) -> ssl.SSLContext:
+    """Build a context that verifies a server's certificate and host name. Raises TlsFileError."""
+    return _context(ssl.PROTOCOL_TLS_CLIENT, tls)
+
+
+def load_node_contexts(tls: NodeTls, protocols: Sequence[str] = ()) -> NodeContexts:
+    """Build a node's contexts, and check that other nodes with the same CA file would accept its certificate.
+
+    `protocols` are the application protocols that the client ports offer with ALPN. Raises TlsFileError.
+    """
+    for_clients = _server_context(tls, _VERIFY_MODES[tls.client_certificates])
+    if protocols:
+        for_clients.set_alpn_protocols(protocols)
+    for_peers = _server_context(tls, ssl.CERT_REQUIRED)
+    for_dialling = _context(ssl.PROTOCOL_TLS_CLIENT, tls)
+    # Without TLS between nodes, the certificate need not be valid for client authentication.
+    client = _connect_to_self(tls, for_dialling, for_clients if tls.between_nodes is TlsMode.DISABLED else for_peers)
+    not_after = (client.getpeercert() or {})["notAfter"]
+    binding = binding_of(client.getpeercert(binary_form=True) or b"")
+    return NodeContexts(for_clients, for_peers, for_dialling, binding, ssl.cert_time_to_seconds(str(not_after)))
+
+
+def _server_context(tls: NodeTls, verify_mode: ssl.VerifyMode) -> ssl.SSLContext:
+    context = _context(ssl.PROTOCOL_TLS_SERVER, tls)
+    context.verify_mode = verify_mode
+    context.num_tickets = 0
+    return context
+
+
+def _context(protocol: ssl._SSLMethod, tls: NodeTls | ClientTls) -> ssl.SSLContext:
+    context = ssl.SSLContext(protocol)
+    context.minimum_version = ssl.TLSVersion.TLSv1_2
+    # A resumed session would skip the verification of certificates, so no session tickets are issued.
+    context.options |= ssl.OP_NO_RENEGOTIATION | ssl.OP_NO_TICKET
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # the CA file may hold an intermediate CA
+    if tls.ca is None:
+        context.load_default_certs()
+    else:
+        _load_certificates(context, "CA", tls.ca)
+    if tls.cert is not None and tls.key is not None:
+        _load_identity(context, tls.cert, tls.key)
+    elif tls.cert is not None or tls.key is not None:
+        raise TlsFileError("a TLS client certificate needs both cert and key; set both or neither")
+    return context
+
+
+def _load_certificates(context: ssl.SSLContext, kind: str, path: str) -> None:
+    try:
+        context.load_verify_locations(cafile=path)
+    except ssl.SSLError:
+        raise TlsFileError(
+            f"the TLS {kind} file {path} is incomplete or holds no PEM certificate; check the path, or copy it again"
+        ) from None
+    except OSError as error:
+        raise _unreadable(kind, path, error) from None
+
+
+def _load_identity(context: ssl.SSLContext, cert: str, key: str) -> None:
+    def reject_encrypted() -> NoReturn:
+        raise TlsFileError(
+            f"the TLS key file {key} is encrypted; write a copy without a passphrase with `openssl pkey`, and use that"
+        )
+
+    # `load_cert_chain` does not say which of its two files is bad, so the certificate is first loaded alone.
+    _load_certificates(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), "certificate", cert)
+    try:
+        if Path(key).stat().st_mode & stat.S_IRWXO:
+            raise TlsFileError(f"the TLS key file {key} is accessible to other users; run `chmod 600 {key}`")
+        context.load_cert_chain(cert, key, password=reject_encrypted)
+    except ssl.SSLError as error:
+        reason = reason_of(error)
+        if "mismatch" in reason or reason == "no certificate assigned":
+            text = f"the TLS key file {key} does not match the certificate {cert}; install both files of one pair"
+        elif "too small" in reason or "too weak" in reason:
+            text = f"the TLS certificate {cert} is too weak ({reason}); issue a new one"
+        else:
+            text = f"the TLS key file {key} is incomplete or holds no PEM private key; check the path, or copy it again"
+        raise TlsFileError(text) from None
+    except TlsFileError:
+        raise
+    except OSError as error:
+        raise _unreadable("key", key, error) from None
+
+
+def _unreadable(kind: str, path: str, error: OSError) -> TlsFileError:
+    advice = "check the path" if isinstance(error, FileNotFoundError) else "check its owner and mode"
+    return TlsFileError(f"cannot read the TLS {kind} file {path} ({error.strerror}); {advice}")
+
+
+def _connect_to_self(tls: NodeTls, dialling: ssl.SSLContext, accepting: ssl.SSLContext) -> ssl.SSLObject:
+    """Perform a handshake in memory between two of a node's own contexts, and return the client's side."""
+    to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
+    client = dialling.wrap_bio(to_client, to_server)  # without a host name, only the chain is verified
+    server = accepting.wrap_bio(to_server, to_client, server_side=True)
+    try:
+        for side in (client, server) * _HANDSHAKE_ROUNDS:
+            with suppress(ssl.SSLWantReadError):
+                side.do_handshake()
+    except ssl.SSLCertVerificationError as error:
+        raise TlsFileError(f"the TLS certificate {tls.cert} {_why_invalid(error, tls.ca)}") from None
+    except ssl.SSLError as error:
+        raise TlsFileError(f"the TLS certificate {tls.cert} is unusable ({reason_of(error)}); replace it") from None
+    return client
+
+
+def _why_invalid(error: ssl.SSLCertVerificationError, ca: str) -> str:
+    if error.verify_code == EXPIRED:
+        return "or its CA has expired; issue a new certificate, for example with `quorate cert`"
+    if error.verify_code == NOT_YET_VALID:
+        return "is not valid yet; check this machine's clock"
+    if error.verify_code == WRONG_PURPOSE:
+        return "is not valid for both server and client authentication; issue one that is"
+    return f"is not signed by a CA in {ca} ({error.verify_message}); add its CA to that file"
