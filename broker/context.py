@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     from broker.state.machine import BrokerState
     from dledger.group import RaftGroup
     from quorate.runtime.env import Env
+    from quorate.runtime.tls import NodeSecurity
 
 
 class BrokerContext:
@@ -59,6 +60,8 @@ class BrokerContext:
         self.group = group
         self.log = log
         self.access = AccessControl(config.access.mode, AuditLog(env.clock, log))
+        self.tls: NodeSecurity | None = None
+        """The node's TLS state, or None if TLS is not configured."""
         self.settings = BrokerSettings(config, self._saved_overrides())
         self.stats = BrokerStats(config.cluster, env.clock.wall_ms())
         self.earliest_ms = -1

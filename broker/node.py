@@ -43,7 +43,7 @@ from quorate._native import hot
 from quorate.remoting.bodies import TopicRouteData
 from quorate.remoting.connection import Limits
 from quorate.remoting.server import serve
-from quorate.runtime.env import Env, Listener
+from quorate.runtime.env import Env, Listener, Net
 from quorate.runtime.files import Locked
 from quorate.runtime.logs import Logger, get_logger
 
@@ -61,6 +61,8 @@ class BrokerNode:
     - `store_host` is the IP address to store in messages if the advertised host is a DNS name.
     - `vip_listen` is an additional address to listen on, if its port is free. It serves RocketMQ's "VIP channel", which
       Java clients up to 4.4 use by default.
+
+    The constructor raises TlsFileError, an OSError, if a certificate, key or CA file cannot be used.
     """
 
     def __init__(
@@ -74,21 +76,30 @@ class BrokerNode:
         vip_listen: tuple[str, int] | None = None,
         log: Logger | None = None,
     ) -> None:
-        self.env = env
         self.config = config
         self.log = log or get_logger("broker", node=config.node_id, group=config.broker_name)
+        tls, peer_env, self._metrics_net = None, env, env.net
+        if config.tls is not None:
+            from quorate.runtime.tls import NodeSecurity
+
+            tls = NodeSecurity(env, config.tls, self.log)
+            env, peer_env, self._metrics_net = evolve(env, net=tls.clients), evolve(env, net=tls.peers), tls.metrics
+            listener = listener and tls.clients.wrap(listener)
+            peer_listener = peer_listener and tls.peers.wrap(peer_listener)
+        self.env = env
         host, port = config.advertised
         self.state = BrokerState(
             env,
             evolve(config, advertised=(store_host or host, port)),
             self.log,
-            lambda machine: RaftGroup(env, config.group, machine, self.log, listener=peer_listener),
+            lambda machine: RaftGroup(peer_env, config.group, machine, self.log, listener=peer_listener),
             self._when_registered,
         )
         self.group = self.state.group
         self.broker = BrokerContext(
             env, config, self.state, self.group, self.log, ReplyCommand.decode, self._when_registered, self._route_of
         )
+        self.broker.tls = tls
         self.send = SendProcessor(self.state, self.broker.sends)
         self.pull = PullProcessor(self.broker)
         self.router = Router(self.broker, routes_of(self.broker, self.send, self.pull), self.send)
@@ -172,11 +183,11 @@ class BrokerNode:
     async def _listen(self) -> Listener:
         if self._listener is not None:
             return self._listener
-        return await self._listen_at(*self.config.listen)
+        return await self._listen_at(self.env.net, *self.config.listen)
 
-    async def _listen_at(self, host: str, port: int) -> Listener:
+    async def _listen_at(self, net: Net, host: str, port: int) -> Listener:
         try:
-            return await self.env.net.listen(host, port)
+            return await net.listen(host, port)
         except OSError as error:
             raise StartupError(
                 f"cannot listen on {host}:{port} ({error.strerror or error}); another process may use the port"
@@ -201,6 +212,8 @@ class BrokerNode:
         self.address = listener.address
         async with trio.open_nursery() as nursery:
             self.broker.jobs.attach(nursery)
+            if self.broker.tls is not None:
+                nursery.start_soon(self.broker.tls.run)
             await self._start_group(nursery)
             await nursery.start(Maintenance(self.state).run)
             await nursery.start(DelayService(self.state).run)
@@ -281,7 +294,7 @@ class BrokerNode:
         from quorate.runtime.http import serve_metrics
 
         async def serve(task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-            listener = await self._listen_at(host, port)
+            listener = await self._listen_at(self._metrics_net, host, port)
             self.metrics_address = listener.address
             page = partial(metrics_page_in_steps, self.broker)
             await serve_metrics(self.env, listener, page, self.log, task_status=task_status)

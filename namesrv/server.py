@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 import trio
+from attrs import evolve
 
 from namesrv.config import NamesrvConfig, Settings
 from namesrv.mirror import Mirror
@@ -30,6 +31,13 @@ class NameServer:
         self._env = env
         self._config = config
         self._log = config.log.bind(node=config.name)
+        self.tls = None
+        """The node's TLS state, or None if TLS is not configured."""
+        if config.tls is not None:
+            from quorate.runtime.tls import NodeSecurity
+
+            self.tls = NodeSecurity(env, config.tls, self._log)
+            self._env = evolve(env, net=self.tls.clients)
         self._send_change, self._changes = trio.open_memory_channel[tuple[Connection, Command, Change]](
             CHANGES_WAITING_MAX
         )
@@ -60,6 +68,8 @@ class NameServer:
                 registry.listen(lambda state: self.routes.set_wiped(frozenset(state.wiped)))
                 async with trio.open_nursery() as nursery:
                     await nursery.start(registry.run)
+                    if self.tls is not None:
+                        nursery.start_soon(self.tls.run)
                     nursery.start_soon(self._drop_silent_brokers, processors)
                     nursery.start_soon(self._change_control_plane, registry)
                     handler = _Frames(processors, self.routes, self._submit, self._log.info)
