@@ -28,6 +28,7 @@ VERBS = {
     "raft": ("quorate.cli.raft:raft", "Manage Raft groups: membership, leadership, recovery."),
     "backup": ("quorate.cli.backup:backup", "Back up a running Raft group to a directory."),
     "restore": ("quorate.cli.backup:restore", "Create a new Raft group from a backup."),
+    "cert": ("quorate.cli.cert:cert", "Create, renew and inspect TLS certificates."),
     "log": ("quorate.cli.log:log", "Inspect a stopped node's log: dump, verify, stats."),
     "chaos": ("chaos.commands:chaos_group", "Inject faults into a real or simulated cluster and check it."),
     "version": ("quorate.cli.basics:version", "Print the version."),
@@ -38,7 +39,7 @@ SECTIONS = (
     ("A cluster on this machine", ("up", "down", "ps", "status", "doctor", "kill", "restart")),
     ("Messages", ("produce", "consume", "bench", "topic", "group", "dlq")),
     ("Raft groups", ("raft", "backup", "restore")),
-    ("A node in production", ("serve", "log")),
+    ("A node in production", ("serve", "cert", "log")),
     ("Fault injection", ("chaos",)),
     ("About", ("version", "completion")),
 )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shlex
 from collections.abc import Sequence
 from datetime import datetime
 from typing import Any
@@ -14,6 +15,7 @@ import trio
 from quorate._native import IS_COMPILED
 from quorate.cluster.config import ClusterConfig, promise_of
 from quorate.cluster.hints import command
+from quorate.cluster.security import access_config
 from quorate.cluster.supervisor import Event, Supervisor
 from quorate.runtime.logs import RotatingFile
 
@@ -38,7 +40,53 @@ def next_steps(config: ClusterConfig, *, is_ephemeral: bool) -> list[str]:
         f"clients:  {';'.join(config.namesrv_addresses())}",
         f"try:      {command('produce', 'orders', 'hello', data=data)}",
         f"          {command('kill', 'leader', data=data)}",
+        *client_snippets(config),
     ]
+
+
+def client_snippets(config: ClusterConfig) -> list[str]:
+    """Return code that connects as the administrator from Python, Java and Go, or nothing if access control is off.
+
+    The code reads the keys from the credentials file, because the output may end up in a log.
+    """
+    path = access_config(config, config.nodes()[0].name).admin_file
+    if config.access_mode == "off" or path is None:
+        return []
+
+    def literal(text: str) -> str:
+        return json.dumps(text, ensure_ascii=False)
+
+    def export(key: str) -> str:
+        pattern = f's/^{key} *= *"(.*)"$/\\1/p'
+        return f"export QUORATE_{key.upper()}=\"$(sed -En '{pattern}' {shlex.quote(path)} | head -1)\""
+
+    addresses = config.namesrv_addresses()
+    namesrv = literal(";".join(addresses))
+    java = [
+        'SessionCredentials keys = new SessionCredentials(System.getenv("QUORATE_ACCESS_KEY"), '
+        'System.getenv("QUORATE_SECRET_KEY"));',
+        'DefaultMQProducer producer = new DefaultMQProducer("demo", new AclClientRPCHook(keys));',
+        f"producer.setNamesrvAddr({namesrv});",
+    ]
+    if config.tls is not None and config.tls.mode != "disabled":
+        trust = shlex.quote(f"-Dtls.client.trustCertPath={config.tls.ca}")
+        java += [
+            "producer.setUseTLS(true);",
+            f"// run with -Dtls.test.mode.enable=false -Dtls.client.authServer=true {trust}",
+        ]
+    blocks = {
+        "access:": [f"mode {config.access_mode}; the administrator's keys are in {path}"],
+        "Python:": [f"quorate.connect({namesrv}, credentials={literal(path)})"],
+        "shell:": ["# for Java and Go", export("access_key"), export("secret_key")],
+        "Java:": java,
+        "Go:": [
+            'keys := primitive.Credentials{AccessKey: os.Getenv("QUORATE_ACCESS_KEY"), '
+            'SecretKey: os.Getenv("QUORATE_SECRET_KEY")}',
+            "p, err := rocketmq.NewProducer(producer.WithCredentials(keys), "
+            f"producer.WithNameServer([]string{{{', '.join(map(literal, addresses))}}}))",
+        ],
+    }
+    return [f"{'' if n else label:10}{line}" for label, lines in blocks.items() for n, line in enumerate(lines)]
 
 
 def handling() -> str:

@@ -14,8 +14,8 @@ from attrs import field, frozen
 from quorate.cli.exits import CLUSTER_ANSWERED_ERROR, USAGE, Failure
 from quorate.cli.target import config_option, data_option, load_config
 from quorate.cluster.config import ClusterConfig, ConfigError, Node, with_groups, with_port_base
-from quorate.cluster.layout import Layout, UpRefused, read_identity
-from quorate.cluster.security import access_config, node_tls, read_secrets
+from quorate.cluster.layout import Layout, UpRefused, read_identity, refuse_opening
+from quorate.cluster.security import access_config, node_tls, read_secrets, security_warnings
 from quorate.runtime.clock import PlainTime
 from quorate.runtime.cluster_secrets import ClusterSecrets
 from quorate.runtime.env import Env
@@ -155,6 +155,8 @@ def serve(
             config = with_groups(config, groups) if groups is not None else config
             config = with_port_base(config, port_base) if port_base is not None else config
             layout = Layout(absolute_path(data_path or config.cluster.data))
+            if env.files.exists(layout.security) and (identity := read_identity(env.files, layout)) is not None:
+                refuse_opening(layout, identity.config, config)
         found = config.find(node)
         assignment = Assignment(
             config=config,
@@ -190,6 +192,8 @@ def _serve(env: Env, assignment: Assignment) -> str | None:
     log = get_logger("serve", node=assignment.node.name)
     warn_if_few_open_files(log)
     _warn_if_mlock_denied(assignment, log)
+    for warning in security_warnings(assignment.config, assignment.secrets):
+        log.warning(f"{warning.text}; {warning.next_step}", kind=warning.kind)
     if fault_plan() is not None:
         log.warning("fault layer active: this node's disk misbehaves as planned", plan=fault_plan())
     reason: str | None = None

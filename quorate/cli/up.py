@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from typing import Protocol
 
@@ -13,7 +14,9 @@ from quorate.cli.exits import CLUSTER_ANSWERED_ERROR, USAGE, Failure, print_json
 from quorate.cli.run import run
 from quorate.cli.target import config_option, data_option, json_option, load_config
 from quorate.cluster.config import ClusterConfig, ConfigError, with_groups, with_port_base, with_small_segments
-from quorate.cluster.layout import Layout, UpRefused, read_identity
+from quorate.cluster.layout import ClusterError, Layout, read_identity
+from quorate.cluster.secure_up import check_not_weakened, generate_files, is_secured, with_generated_security
+from quorate.cluster.security import access_config, read_secrets, security_warnings
 from quorate.cluster.supervisor import Event, Supervisor
 from quorate.cluster.vip_room import with_vip_room
 from quorate.runtime.env import Env
@@ -40,6 +43,7 @@ class View(Protocol):
 Examples:
   quorate up                              one name server, three brokers; Ctrl-C stops all
   quorate up --ephemeral --groups 2       two Raft groups, data removed on exit
+  quorate up --secure                     with TLS, access control and an administrator
   quorate up --detach --json              returns when ready; `quorate down` stops it
   quorate up --data /tmp/b --port-base 20000      a second cluster on this machine
 """
@@ -51,6 +55,11 @@ Examples:
 @click.option("--ephemeral", is_flag=True, help="Use a temporary data directory, removed on exit.")
 @click.option("--detach", "is_detached", is_flag=True, help="Return when ready and leave the cluster running.")
 @click.option("--no-restart", is_flag=True, help="Do not restart nodes that die.")
+@click.option(
+    "--secure",
+    is_flag=True,
+    help="Generate certificates and an administrator, and enforce access control. The data directory stays secured.",
+)
 @json_option
 def up(
     config_path: str | None,
@@ -61,6 +70,7 @@ def up(
     is_detached: bool,
     no_restart: bool,
     as_json: bool,
+    secure: bool = False,
 ) -> None:
     """Start a cluster on this machine and monitor it. Ctrl-C stops all nodes."""
     if sys.platform == "win32":
@@ -71,6 +81,8 @@ def up(
     env = real_env()
     config = load_config(env.files, config_path)
     try:
+        if secure:
+            check_not_weakened(config)
         if groups is not None:
             config = with_groups(config, groups)
         if port_base is not None:
@@ -82,9 +94,13 @@ def up(
         if port_base is not None:
             identity = read_identity(env.files, layout)
             config = with_vip_room(config, identity.config if identity is not None else None)
+        if secure or is_secured(env.files, layout):
+            config = with_generated_security(config, layout)
+            generate_files(env, config, layout)
+        _warn(env, config)
     except ConfigError as error:
         raise Failure(str(error), USAGE) from None
-    except UpRefused as error:
+    except ClusterError as error:
         raise Failure(str(error), CLUSTER_ANSWERED_ERROR) from None
     config = attrs.evolve(config, cluster=attrs.evolve(config.cluster, data=data))
     start = Start(config, layout, restarts=not no_restart, ephemeral=ephemeral)
@@ -97,6 +113,13 @@ def up(
         finally:
             if ephemeral:
                 env.files.remove_tree(data)
+
+
+def _warn(env: Env, config: ClusterConfig) -> None:
+    """Print the configuration's security warnings on stderr. Raises ConfigError if a node's secret is unusable."""
+    secrets = [read_secrets(env.files, os.environ, config, node.name) for node in config.nodes()]
+    for warning in dict.fromkeys(warning for each in secrets for warning in security_warnings(config, each)):
+        click.echo(f"warning: {warning.text}; {warning.next_step}", err=True)
 
 
 @attrs.frozen
@@ -164,6 +187,8 @@ async def _stop_on_signals(
 async def _when_ready(supervisor: Supervisor, view: View, daemon: Daemon | None, as_json: bool) -> None:
     await supervisor.ready.wait()
     document = supervisor.state().document(supervisor.layout.data)
+    if supervisor.config.access_mode != "off":
+        document["credentials"] = access_config(supervisor.config, supervisor.config.nodes()[0].name).admin_file
     if supervisor.notice:
         document["notice"] = supervisor.notice
     if daemon is not None:

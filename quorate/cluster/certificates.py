@@ -18,6 +18,8 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from quorate.runtime.hosts import is_host
+
 BACKDATED: Final = timedelta(days=1)
 """A certificate is valid from this long before its creation, so that hosts with a slow clock accept it."""
 _COMMON_NAME_LENGTH_MAX: Final = 64
@@ -95,6 +97,13 @@ def hosts_in(certificate: x509.Certificate) -> list[str]:
     ]
 
 
+def normal_host(host: str) -> str:
+    """Return a host name or IP address as `hosts_in` would return it. Raises ValueError if it is invalid."""
+    if not is_host(host.removeprefix("*.")):
+        raise ValueError(f"{host!r} is not a host name or IP address")
+    return str(_general_name(host).value)
+
+
 def is_signed_by(certificate: x509.Certificate, authorities: Iterable[x509.Certificate]) -> bool:
     """Return whether one of the authorities has signed the certificate directly."""
     for authority in authorities:
@@ -112,7 +121,7 @@ def _name(text: str) -> x509.Name:
 
 def _general_name(host: str) -> x509.GeneralName:
     try:
-        return x509.IPAddress(ip_address(host))
+        return x509.IPAddress(ip_address(host.partition("%")[0]))
     except ValueError:
         return x509.DNSName(host.encode("idna").decode())
 

@@ -5,6 +5,7 @@ DATA/up.json         pids of the running supervisor and nodes; removed on a grac
 DATA/up.lock         lock file held by the supervisor
 DATA/logs/           n0.log (events), n0.err (stdout and stderr), supervisor.log
 DATA/n0/ DATA/ns0/   one directory per node
+DATA/security/       certificates, the cluster secret and the administrator that `up --secure` generates
 DATA/bytecode/       Python bytecode cache, used if it cannot be kept next to the sources; safe to delete
 """
 
@@ -14,7 +15,7 @@ import errno
 import json
 import uuid
 from collections.abc import Mapping, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from typing import Any
 
 import attrs
@@ -23,7 +24,7 @@ from attrs import field, frozen
 from quorate.cluster.config import ClusterConfig, GroupSection, from_plain, to_plain
 from quorate.cluster.hints import command
 from quorate.runtime.env import Env, Files
-from quorate.runtime.files import Locked
+from quorate.runtime.files import FILE_MODE, Locked
 from quorate.runtime.system.processes import ProcessId, unwritable_reason
 
 STATE_FORMAT = 1
@@ -70,6 +71,14 @@ class Layout:
     @property
     def bytecode(self) -> str:
         return f"{self.data}/bytecode"
+
+    @property
+    def security(self) -> str:
+        return f"{self.data}/security"
+
+    @property
+    def admin_file(self) -> str:
+        return f"{self.security}/admin.toml"
 
     def node(self, name: str) -> str:
         return f"{self.data}/{name}"
@@ -277,7 +286,9 @@ def prepare(env: Env, layout: Layout, config: ClusterConfig) -> ClusterIdentity:
     initial members have changed, too many nodes of a group have lost their data, or the disk is full.
     """
     former = known = read_identity(env.files, layout)
-    if known is None:
+    if known is not None:
+        refuse_opening(layout, known.config, config)
+    else:
         for node in config.nodes():
             if env.files.listdir(layout.node(node.name)):
                 raise UpRefused(
@@ -297,12 +308,31 @@ def prepare(env: Env, layout: Layout, config: ClusterConfig) -> ClusterIdentity:
             env.files.make_dirs(layout.node(node.name))
         if identity != former:  # so an unchanged cluster also starts on a full disk
             write_identity(env.files, layout, identity)
+        elif config.cluster.secret and env.files.permissions(layout.cluster_file) != FILE_MODE:
+            with suppress(OSError):  # earlier releases let all users read the secret; a full disk delays the fix
+                write_identity(env.files, layout, identity)
     except OSError as error:
         raise UpRefused(
             f"cannot write to data directory {layout.data} ({error.strerror or error}); free up disk space, or "
             "choose another with --data DIR"
         ) from None
     return identity
+
+
+def refuse_opening(layout: Layout, former: ClusterConfig, config: ClusterConfig) -> None:
+    """Raise UpRefused if `config` would turn off access control or TLS merely by lacking the table for it.
+
+    `former` is the configuration with which the data directory was last used.
+    """
+    for was_on, section, what, how in (
+        (former.access_mode != "off", config.access, "access control", 'mode = "off" in [access]'),
+        (former.has_tls, config.tls, "TLS", 'mode = "disabled" in [tls]'),
+    ):
+        if was_on and section is None:
+            raise UpRefused(
+                f"{layout.data} was last used with {what}, but {config.source} does not configure it; use the former "
+                f"configuration or `quorate up --secure`, or turn {what} off with {how}"
+            )
 
 
 def is_node_blank(files: Files, folder: str) -> bool:

@@ -1,15 +1,57 @@
-"""Turns the security settings of cluster.toml into those of one node."""
+"""Turns the security settings of cluster.toml into those of one node, and warns about weak ones."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from typing import Final, NamedTuple
 
 from quorate.access.config import AccessConfig, AccessMode
-from quorate.cluster.config import ClusterConfig, ConfigError, path_for
+from quorate.cluster.config import ClusterConfig, ConfigError, is_loopback, path_for
 from quorate.runtime.cluster_secrets import ClusterSecrets
 from quorate.runtime.env import Files
 from quorate.runtime.files import read_private
 from quorate.runtime.tls_config import NodeTls, TlsMode
+
+DAY_MS: Final = 86_400_000
+AUTHORITY_DAYS: Final = 3650
+CERTIFICATE_DAYS: Final = 365
+EXPIRY_WARNING_DAYS: Final = 30
+SECRET_LENGTH_MIN: Final = 16
+"""A shorter cluster secret works, but causes a warning."""
+
+
+class SecurityWarning(NamedTuple):
+    """A weakness of a configuration that still runs."""
+
+    kind: str
+    """One of "open", "short_secret" and "no_secret"."""
+    text: str
+    next_step: str
+
+
+def security_warnings(config: ClusterConfig, secrets: ClusterSecrets) -> Iterator[SecurityWarning]:
+    """Yield the weaknesses of a configuration. `secrets` are its cluster secrets, as far as they are known."""
+    exposed = [node for node in config.nodes() if not is_loopback(node.listen.host)]
+    if exposed and config.access_mode != "enforce" and not config.cluster.insecure:
+        yield SecurityWarning(
+            "open",
+            f"access control is not enforced, so anyone who can reach {exposed[0].listen} can read, write and delete "
+            "all data",
+            "enforce it with an [access] table, or set insecure = true in [cluster] if the network is trusted",
+        )
+    if any(len(secret) < SECRET_LENGTH_MIN for secret in secrets.accepted):
+        yield SecurityWarning(
+            "short_secret",
+            f"a cluster secret has fewer than {SECRET_LENGTH_MIN} characters, so it could be guessed",
+            "rotate to the output of `openssl rand -hex 32`, using alternate_secret",
+        )
+    peers = [node.peer for node in config.nodes() if node.peer is not None and not is_loopback(node.peer.host)]
+    if peers and not config.cluster.has_secret:  # validation allows this only for a group of one node
+        yield SecurityWarning(
+            "no_secret",
+            f"there is no cluster secret, so anyone who can reach {peers[0]} can act as a member of its Raft group",
+            "set secret, secret_file or secret_env in [cluster]",
+        )
 
 
 def node_tls(config: ClusterConfig, node: str) -> NodeTls | None:

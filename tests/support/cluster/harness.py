@@ -9,6 +9,7 @@ import signal
 import subprocess
 import sys
 import time
+import tomllib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
@@ -91,6 +92,22 @@ class Cluster:
     @property
     def namesrv(self) -> str:
         return str(self.document["namesrv"])
+
+    @property
+    def credentials(self) -> str:
+        """The path of the administrator's credentials file, in a cluster that was started with `secure`."""
+        return str(self.document["credentials"])
+
+    @property
+    def keys(self) -> tuple[str, str]:
+        """The administrator's access key and secret key."""
+        document = tomllib.loads(Path(self.credentials).read_text())
+        return document["access_key"], document["secret_key"]
+
+    @property
+    def ca(self) -> str:
+        """The path of the certificate authority that `secure` generated."""
+        return str(self.data / "security" / "ca.crt")
 
     def verb(self, *arguments: str) -> Any:
         """The JSON document that a command prints."""
@@ -212,11 +229,13 @@ def cluster(
     faults: Mapping[str, Any] | None = None,
     parts: Sequence[str] = (),
     python: str | None = None,
+    secure: bool = False,
 ) -> Iterator[Cluster]:
     """Start a cluster, run the block, and stop the cluster. If the block fails, the last lines of all logs are printed.
 
     `faults` are those of every broker's disk from the start. Without them the fault layer is off. `parts` are folders
     within a broker's folder that get faults of their own. `python` runs the supervisor and the nodes.
+    `secure` starts the cluster with `--secure`.
     """
     with take_ports() as base:
         print(f"cluster in {data}, ports from {base}")
@@ -225,6 +244,7 @@ def cluster(
             assert faults is not None
             disks.start(BROKERS, faults, parts)
         arguments: list[str] = ["up", "--detach", "--json", "--data", str(data), "--port-base", str(base), *flags]
+        arguments += ["--secure"] if secure else []
         if config is not None:
             path = data.parent / f"{data.name}.toml"
             path.write_text(config)

@@ -1,0 +1,203 @@
+"""`quorate cert`: create, renew and inspect the certificates of a cluster."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING
+
+import attrs
+import click
+
+from quorate.cli.exits import CHECK_FAILED, DONE, USAGE, Failure, print_json
+from quorate.cli.lazy import LazyGroup
+from quorate.cli.output import table
+from quorate.cli.target import given, json_option, layout_of, load_config, local_options
+from quorate.cluster.config import ConfigError
+from quorate.cluster.layout import ClusterError, read_identity
+from quorate.cluster.security import AUTHORITY_DAYS, CERTIFICATE_DAYS
+from quorate.runtime.real import real_env
+from quorate.runtime.system.processes import absolute_path
+
+if TYPE_CHECKING:
+    from quorate.cluster.certificate_files import CertificateFiles
+
+_CLIENT_NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.@-]{0,63}")
+
+_nodes_argument = click.argument("nodes", nargs=-1, metavar="[NODE]...")
+_ca_key_option = click.option(
+    "--ca-key", metavar="FILE", callback=given, help="Key of the authority [default: ca.key next to its certificate]"
+)
+_hosts_option = click.option(
+    "--host", "hosts", multiple=True, metavar="HOST", help="Also list this host name or IP address. Repeatable."
+)
+_days_option = click.option(
+    "--days", type=click.IntRange(1, AUTHORITY_DAYS), default=CERTIFICATE_DAYS, show_default=True, help="Validity."
+)
+
+
+@click.group(
+    cls=LazyGroup,
+    epilog="""\b
+Examples:
+  quorate cert create --config cluster.toml     an authority, and a certificate for each node
+  quorate cert show
+  quorate cert renew n1 --host mq.example.com
+  quorate cert client billing
+""",
+)
+def cert() -> None:
+    """Create, renew and inspect the certificates that [tls] in cluster.toml names.
+
+    Copy the authority's certificate and each node's own two files to its host. No node needs the authority's key.
+    Running nodes reload changed files.
+    """
+
+
+@contextmanager
+def _opened(
+    data_path: str | None, config_path: str | None, ca_key: str | None, nodes: Sequence[str] = ()
+) -> Iterator[tuple[CertificateFiles, list[str]]]:
+    """Yield the selected cluster's certificate files, and the full names of `nodes` or else of all nodes."""
+    from quorate.cluster.certificate_files import CertificateFiles
+
+    env = real_env()
+    try:
+        config = load_config(env.files, config_path)
+        if config.tls is None or (data_path is not None and config_path is None):
+            identity = read_identity(env.files, layout_of(env.files, data_path, config_path))
+            config = identity.config if identity is not None and identity.config.tls is not None else config
+        names = [config.find(node).name for node in nodes] or [node.name for node in config.nodes()]
+        yield CertificateFiles(env, config, ca_key and absolute_path(ca_key)), names
+    except (ConfigError, ClusterError) as error:
+        raise Failure(str(error), USAGE) from None
+
+
+def _report(written: Sequence[str], as_json: bool, next_step: str = "") -> None:
+    written = list(dict.fromkeys(written))
+    if as_json:
+        print_json({"written": written})
+    elif written:
+        click.echo("\n".join([*(f"wrote {path}" for path in written), *filter(None, [next_step])]))
+    else:
+        click.echo("nothing to do")
+
+
+@cert.command()
+@_nodes_argument
+@_hosts_option
+@_days_option
+@_ca_key_option
+@local_options
+@json_option
+def create(
+    nodes: tuple[str, ...],
+    hosts: tuple[str, ...],
+    days: int,
+    ca_key: str | None,
+    data_path: str | None,
+    config_path: str | None,
+    as_json: bool,
+) -> None:
+    """Create the authority and node certificates that are missing.
+
+    Existing files are never overwritten. A certificate lists all hosts that cluster.toml gives for its node.
+    """
+    with _opened(data_path, config_path, ca_key, nodes) as (certificates, names):
+        _report(certificates.create(names, hosts, days), as_json)
+
+
+@cert.command()
+@_nodes_argument
+@_hosts_option
+@_days_option
+@click.option("--new-key", is_flag=True, help="Replace the private keys too.")
+@_ca_key_option
+@local_options
+@json_option
+def renew(
+    nodes: tuple[str, ...],
+    hosts: tuple[str, ...],
+    days: int,
+    new_key: bool,
+    ca_key: str | None,
+    data_path: str | None,
+    config_path: str | None,
+    as_json: bool,
+) -> None:
+    """Replace node certificates, keeping their hosts and the authority."""
+    with _opened(data_path, config_path, ca_key, nodes) as (certificates, names):
+        _report(certificates.renew(names, hosts, days, rekey=new_key), as_json)
+
+
+@cert.command()
+@click.argument("name")
+@_days_option
+@click.option("--renew", "is_renewal", is_flag=True, help="Replace the certificate if it exists.")
+@_ca_key_option
+@local_options
+@json_option
+def client(
+    name: str,
+    days: int,
+    is_renewal: bool,
+    ca_key: str | None,
+    data_path: str | None,
+    config_path: str | None,
+    as_json: bool,
+) -> None:
+    """Create a client certificate, for `client_certificates` in [tls]."""
+    if not _CLIENT_NAME.fullmatch(name):
+        raise Failure(f"invalid name {name!r}; use at most 64 letters, digits and the characters _.@-", USAGE)
+    with _opened(data_path, config_path, ca_key) as (certificates, _):
+        _report(certificates.create_client(name, days, renew=is_renewal), as_json)
+
+
+@cert.command("rotate-ca")
+@_ca_key_option
+@local_options
+@json_option
+def rotate_ca(ca_key: str | None, data_path: str | None, config_path: str | None, as_json: bool) -> None:
+    """Add a new authority, and keep trusting the old one."""
+    with _opened(data_path, config_path, ca_key) as (certificates, _):
+        next_step = "next: copy the certificate file to every node and client, and only then run `quorate cert renew`"
+        _report(certificates.add_authority(), as_json, next_step)
+
+
+@cert.command("retire-ca")
+@_ca_key_option
+@local_options
+@json_option
+def retire_ca(ca_key: str | None, data_path: str | None, config_path: str | None, as_json: bool) -> None:
+    """Stop trusting the old authority, once all certificates are renewed."""
+    with _opened(data_path, config_path, ca_key) as (certificates, _):
+        next_step = "next: once every node and client has its new certificate, copy this file to all of them"
+        _report(certificates.retire_authorities(), as_json, next_step)
+
+
+@cert.command()
+@_nodes_argument
+@local_options
+@json_option
+def show(nodes: tuple[str, ...], data_path: str | None, config_path: str | None, as_json: bool) -> int:
+    """Show when each certificate file expires.
+
+    Exit code 5 means that a certificate is missing, is not trusted, lacks a host, or expires within 30 days.
+    """
+    with _opened(data_path, config_path, None, nodes) as (certificates, names):
+        found = certificates.describe(names)
+    if as_json:
+        print_json([attrs.asdict(one) for one in found])
+    else:
+        rows = [(one.name, _date(one.expires_ms), " ".join(one.hosts), one.path) for one in found]
+        click.echo(table(("name", "expires", "hosts", "file"), rows))
+        for one in found:
+            if one.problem is not None:
+                click.echo(f"{one.name}: {one.problem}")
+    return CHECK_FAILED if any(one.problem for one in found) else DONE
+
+
+def _date(at_ms: int | None) -> str:
+    return "-" if at_ms is None else datetime.fromtimestamp(at_ms // 1000, UTC).date().isoformat()

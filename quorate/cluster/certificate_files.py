@@ -1,0 +1,250 @@
+"""Manages the certificate and key files that the [tls] table of a cluster.toml names.
+
+Import this module lazily, because it loads `cryptography`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from typing import Final
+
+from attrs import frozen
+from cryptography import x509
+from cryptography.exceptions import UnsupportedAlgorithm
+from cryptography.hazmat.primitives.serialization import load_pem_private_key
+
+from quorate.cluster.certificates import (
+    Authority,
+    PrivateKey,
+    certificates_pem,
+    hosts_in,
+    is_signed_by,
+    key_pem,
+    new_key,
+    normal_host,
+)
+from quorate.cluster.config import ClusterConfig, is_loopback, path_for
+from quorate.cluster.hints import command
+from quorate.cluster.layout import ClusterError
+from quorate.cluster.sections import ALL_ADDRESSES
+from quorate.cluster.security import AUTHORITY_DAYS, CERTIFICATE_DAYS, DAY_MS, EXPIRY_WARNING_DAYS
+from quorate.runtime.env import Env
+from quorate.runtime.files import read_private
+from quorate.runtime.system.processes import absolute_path
+
+_LOOPBACK_HOSTS: Final = ("localhost", "127.0.0.1")
+
+
+class CertificateError(ClusterError):
+    """Raised when a certificate or key file cannot be read or written. The message names the file."""
+
+
+@frozen(kw_only=True)
+class CertificateInfo:
+    """A summary of one certificate in a file."""
+
+    name: str
+    """The name of the node, or "ca"."""
+    path: str
+    expires_ms: int | None = None
+    hosts: tuple[str, ...] = ()
+    problem: str | None = None
+
+
+def hosts_of(config: ClusterConfig, name: str) -> list[str]:
+    """Return every host name and IP address under which clients or other nodes may reach the named node."""
+    node = config.find(name)
+    addresses = [node.listen, node.peer, node.metrics]
+    if node.group is None:
+        addresses += [each.advertise for each in config.namesrvs if each.name == node.name]
+    else:
+        for member in config.group(node.group).nodes:
+            addresses += [member.advertise, member.peer] if member.name == node.id else [member.dial.get(node.id)]
+    hosts = [address.host for address in addresses if address is not None]
+    if any(host in ALL_ADDRESSES or is_loopback(host) for host in hosts):
+        hosts += _LOOPBACK_HOSTS
+    return list(dict.fromkeys(host for host in hosts if host not in ALL_ADDRESSES))
+
+
+class CertificateFiles:
+    """Creates, renews and inspects a cluster's certificates. All methods raise CertificateError.
+
+    Methods that write files return their paths. The authority's key is `ca_key`, by default `ca.key` next to `ca`.
+    """
+
+    def __init__(self, env: Env, config: ClusterConfig, ca_key: str | None = None) -> None:
+        if config.tls is None:
+            raise CertificateError(f"{config.source} has no [tls] table; add the line [tls] to use the default paths")
+        if "{node}" in config.tls.ca:
+            raise CertificateError(f"{config.source}: tls: ca contains {{node}}; use one file for all nodes")
+        self._files = env.files
+        self._now_ms = env.clock.wall_ms()
+        self._config = config
+        self._tls = config.tls
+        self._folder = absolute_path("..", config.tls.ca)
+        self._ca_key = ca_key or f"{self._folder}/ca.key"
+
+    def create(self, nodes: Sequence[str], hosts: Sequence[str] = (), days: int = CERTIFICATE_DAYS) -> list[str]:
+        """Create the authority and the certificates of `nodes`, where they are missing. No file is overwritten."""
+        written = []
+        if not self._files.exists(self._tls.ca):
+            for path in (self._ca_key, *(self._paths(node.name)[0] for node in self._config.nodes())):
+                if self._files.exists(path):
+                    raise CertificateError(
+                        f"{self._tls.ca} is missing, but {path} exists; restore the former, or move the latter aside"
+                    )
+            written += self._add_authority([])
+        for node in nodes:
+            if not self._files.exists(self._paths(node)[0]):
+                written += self._issue(node, *self._paths(node), self._hosts(node, hosts), days)
+        return written
+
+    def renew(
+        self, nodes: Sequence[str], hosts: Sequence[str] = (), days: int = CERTIFICATE_DAYS, *, rekey: bool = False
+    ) -> list[str]:
+        """Replace the certificates of `nodes`. Each keeps its hosts, and its key unless `rekey` is set."""
+        wanted = {}
+        for node in nodes:
+            path = self._paths(node)[0]
+            former = hosts_in(self._read(path)[0]) if self._files.exists(path) else []
+            wanted[node] = self._hosts(node, [*former, *hosts])
+        return [path for node in nodes for path in self._issue(node, *self._paths(node), wanted[node], days, rekey)]
+
+    def create_client(self, name: str, days: int = CERTIFICATE_DAYS, *, renew: bool = False) -> list[str]:
+        """Create a client certificate in the directory `clients` next to the authority's certificate."""
+        cert, key = f"{self._folder}/clients/{name}.crt", f"{self._folder}/clients/{name}.key"
+        if self._files.exists(cert) and not renew:
+            raise CertificateError(f"{cert} exists; add --renew to replace it")
+        return self._issue(name, cert, key, [], days)
+
+    def add_authority(self) -> list[str]:
+        """Create a new authority, which signs from now on. The previous one stays trusted, and its key is set aside."""
+        trusted = self._read(self._tls.ca)
+        if len(trusted) > 1:
+            raise CertificateError(
+                f"{self._tls.ca} already has {len(trusted)} authorities; finish that rotation with "
+                f"`{command('cert', 'renew')}` and `{command('cert', 'retire-ca')}`"
+            )
+        written = []
+        if self._files.exists(self._ca_key):
+            former = self._read_key(self._ca_key)
+            if former.public_key() == trusted[0].public_key():  # otherwise an interrupted attempt left this key
+                written.append(self._write(f"{self._ca_key}.old", key_pem(former)))
+        return written + self._add_authority(trusted)
+
+    def retire_authorities(self) -> list[str]:
+        """Stop trusting every authority but the one that signs. All node certificates must be from that one."""
+        current = self._authority().certificate
+        for node in self._config.nodes():
+            path = self._paths(node.name)[0]
+            if not is_signed_by(self._read(path)[0], [current]):
+                raise CertificateError(f"{path} is from an old authority; run `{command('cert', 'renew')}` first")
+        if len(self._read(self._tls.ca)) == 1:
+            return []
+        return [self._write(self._tls.ca, certificates_pem(current))]
+
+    def describe(self, nodes: Sequence[str]) -> list[CertificateInfo]:
+        """Return a summary of each trusted authority, and of the certificates of `nodes`."""
+        trusted = self._read(self._tls.ca)
+        found = [self._summary("ca", self._tls.ca, each, None) for each in trusted]
+        for node in nodes:
+            path = self._paths(node)[0]
+            try:
+                chain = self._read(path)
+            except CertificateError as error:
+                found.append(CertificateInfo(name=node, path=path, problem=str(error)))
+                continue
+            lacking = sorted(set(self._hosts(node, ())) - set(hosts_in(chain[0])) - set(_LOOPBACK_HOSTS))
+            problem = f"does not list {', '.join(lacking)}" if lacking else None
+            if not any(is_signed_by(each, trusted) for each in chain):
+                problem = "is not signed by a trusted authority"
+            found.append(self._summary(node, path, chain[0], problem))
+        return found
+
+    def _summary(self, name: str, path: str, certificate: x509.Certificate, problem: str | None) -> CertificateInfo:
+        expires_ms = int(certificate.not_valid_after_utc.timestamp()) * 1000
+        if expires_ms <= self._now_ms:
+            problem = "has expired"
+        elif problem is None and expires_ms - self._now_ms < EXPIRY_WARNING_DAYS * DAY_MS:
+            problem = f"expires within {EXPIRY_WARNING_DAYS} days"
+        hosts = tuple(hosts_in(certificate))
+        return CertificateInfo(name=name, path=path, expires_ms=expires_ms, hosts=hosts, problem=problem)
+
+    def _paths(self, node: str) -> tuple[str, str]:
+        return path_for(self._tls.cert, node), path_for(self._tls.key, node)
+
+    def _hosts(self, node: str, extra: Sequence[str]) -> list[str]:
+        """Return the hosts that a node's certificate needs. Nodes that share a file share their hosts."""
+        sharing = [each.name for each in self._config.nodes() if self._paths(each.name)[0] == self._paths(node)[0]]
+        hosts = [*(host for name in sharing for host in hosts_of(self._config, name)), *extra]
+        if not hosts:
+            raise CertificateError(f"{node} has no address; add one with --host")
+        try:
+            return list(dict.fromkeys(map(normal_host, hosts)))
+        except ValueError as error:
+            raise CertificateError(f"cannot create a certificate for {node}: {error}") from None
+
+    def _add_authority(self, trusted: Sequence[x509.Certificate]) -> list[str]:
+        authority = Authority.create(self._now_ms, AUTHORITY_DAYS)
+        return [
+            self._write(self._ca_key, key_pem(authority.key)),
+            self._write(self._tls.ca, certificates_pem(authority.certificate, *trusted)),
+        ]
+
+    def _authority(self) -> Authority:
+        trusted = self._read(self._tls.ca)
+        if not self._files.exists(self._ca_key):
+            raise CertificateError(f"the authority's key {self._ca_key} is missing; give its path with --ca-key")
+        key = self._read_key(self._ca_key)
+        for certificate in trusted:
+            if certificate.public_key() == key.public_key():
+                if certificate.not_valid_after_utc.timestamp() * 1000 <= self._now_ms:
+                    raise CertificateError(f"{self._tls.ca} has expired; run `{command('cert', 'rotate-ca')}`")
+                return Authority(certificate, key)
+        raise CertificateError(f"{self._ca_key} is not the key of {self._tls.ca}; give the right one with --ca-key")
+
+    def _issue(
+        self, name: str, cert: str, key_path: str, hosts: Sequence[str], days: int, rekey: bool = False
+    ) -> list[str]:
+        """Write a certificate. An existing key is kept if possible, so that a running node sees one file change."""
+        if len({cert, key_path, self._tls.ca, self._ca_key}) < 4:
+            raise CertificateError(f"the files of {name} would overwrite others; use distinct paths in [tls]")
+        authority = self._authority()
+        is_kept = self._files.exists(key_path) and not rekey
+        key = self._read_key(key_path) if is_kept else new_key()
+        certificate = authority.issue(name, key, hosts, self._now_ms, days)
+        written = [] if is_kept else [self._write(key_path, key_pem(key))]
+        return [*written, self._write(cert, certificates_pem(certificate))]
+
+    def _read(self, path: str) -> list[x509.Certificate]:
+        with _reading(path, "a PEM certificate"):
+            return x509.load_pem_x509_certificates(self._files.read_bytes(path))
+
+    def _read_key(self, path: str) -> PrivateKey:
+        with _reading(path, "an unencrypted elliptic-curve key in PEM format"):
+            key = load_pem_private_key(read_private(self._files, path), None)
+            if not isinstance(key, PrivateKey):
+                raise TypeError(path)
+            return key
+
+    def _write(self, path: str, data: bytes) -> str:
+        try:
+            self._files.make_dirs(absolute_path("..", path))
+            self._files.write_atomic(path, data)
+        except OSError as error:
+            raise CertificateError(f"cannot write {path}: {error.strerror}") from None
+        return path
+
+
+@contextmanager
+def _reading(path: str, expected: str) -> Iterator[None]:
+    """Convert the errors of reading and parsing a file into a CertificateError."""
+    try:
+        yield
+    except FileNotFoundError:
+        raise CertificateError(f"{path} is missing; `{command('cert', 'create')}` creates missing files") from None
+    except OSError as error:
+        raise CertificateError(f"cannot use {path}: {error.strerror}") from None
+    except (ValueError, TypeError, UnsupportedAlgorithm):
+        raise CertificateError(f"{path} is not {expected}; restore it, or move it aside") from None
