@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any
 
+from broker.access.service import AccessService
 from broker.cluster.forwarding import Forwarder
 from broker.cluster.topics import ClusterTopics
 from broker.consume.groups import GroupService
@@ -62,6 +63,7 @@ class BrokerContext:
         self.access = AccessControl(config.access.mode, AuditLog(env.clock, log))
         self.tls: NodeSecurity | None = None
         """The node's TLS state, or None if TLS is not configured."""
+        self.authorizer = AccessService(self.access, state)
         self.settings = BrokerSettings(config, self._saved_overrides())
         self.stats = BrokerStats(config.cluster, env.clock.wall_ms())
         self.earliest_ms = -1
@@ -71,12 +73,12 @@ class BrokerContext:
         self.long_poll = LongPollTable()
         self.pop_waits = PopWaits(state)
         self.pop_batcher = PopBatcher(state)
-        self.consumers = GroupService(state, self.settings, self.pop_waits, log)
+        self.consumers = GroupService(state, self.settings, self.pop_waits, self.authorizer, log)
         self.clients = self.consumers.clients
         self.offsets = OffsetService(state, self.settings, self.clients, self.long_poll, self.pop_waits, self.jobs)
         shared, host = (state, self.settings, self.consumers, self.offsets), config.advertised[0]
-        self.pulls = PullService(*shared, self.long_poll, self.stats, host)
-        self.pops = PopService(*shared, self.pop_batcher, self.pop_waits, self.stats, self.jobs, host)
+        self.pulls = PullService(*shared, self.long_poll, self.stats, self.authorizer, host)
+        self.pops = PopService(*shared, self.pop_batcher, self.pop_waits, self.stats, self.jobs, self.authorizer, host)
         self.acks = AckService(state, self.pop_batcher, self.pop_waits)
         self.address = f"{config.advertised[0]}:{config.advertised[1]}"
         self.master_address = ""
@@ -88,19 +90,29 @@ class BrokerContext:
         self.on_evict: list[Callable[[], None]] = []
         """Callbacks that run every 10 s to drop the state of clients that have gone."""
         self.cluster_topics = ClusterTopics(state)
-        self.requesters = Requesters(self.clients, env.clock)
+        self.requesters = Requesters(self.clients, env.clock, self.authorizer)
         self.on_evict.append(self.requesters.forget_closed)
         self.sends = SendService(state, self.requesters.note)
         self.quotas = self.sends.quotas
-        self.send_backs = SendBackService(state, self.clients, self.stats, self.jobs)
+        self.send_backs = SendBackService(state, self.clients, self.stats, self.jobs, self.authorizer)
         relay = ReplyRelay(state, self.requesters, decode_reply)
         self.replies = ReplyService(state, self.settings, self.sends.completer, relay)
         self.recalls = RecallService(state)
-        self.transactions = TransactionService(state, self.jobs)
+        self.transactions = TransactionService(state, self.jobs, self.authorizer)
         self.forwarder = Forwarder(state, lambda: self.master_address, self.sends.counters)
         self.settings_changed()
         state.on_topics_changed.append(self._topics_changed)
         state.on_groups_changed.append(self._groups_changed)
+        if self.authorizer.is_enforcing:
+            self.access.on_changed.append(self._rights_changed)
+
+    def _rights_changed(self) -> None:
+        """Apply changed users and rules to registered clients and to waiting requests, which are checked again."""
+        self.consumers.drop_unauthorized()
+        self.long_poll.wake_all()
+        self.pop_waits.end_all()
+        self.forwarder.reject_withdrawn()
+        self.state.flush_responses()
 
     def _topics_changed(self, names: list[str]) -> None:
         for name in names:

@@ -13,6 +13,7 @@ from typing import Any, Final, Protocol, TypeVar
 from attrs import frozen
 
 from dledger.errors import DiskFull, LedgerError, Overloaded, TooLarge
+from quorate.access.control import Principal
 
 
 class ErrorCode(Enum):
@@ -69,6 +70,12 @@ def ignore_result(_result: object) -> None:
 
 class Caller(Protocol):
     """The client that made a request. Requests on the same connection have the same `Caller` object."""
+
+    principal: Principal | None
+    """The sender of the request that is being handled, or None with access control off.
+
+    One connection may carry requests of several users, so code that continues later must keep this value.
+    """
 
     @property
     def peer(self) -> tuple[str, int]:

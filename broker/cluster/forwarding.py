@@ -28,6 +28,7 @@ from broker.cluster.peer_messages import (
     first_request_id,
 )
 from broker.service import NOT_LEADER, Caller, Done, ErrorCode, Failure
+from quorate.access.control import Principal
 
 if TYPE_CHECKING:
     from broker.produce.service import SendCounters
@@ -51,9 +52,11 @@ _HEAD = struct.Struct("<BBQ")
 _REQUEST_REST = struct.Struct("<BBHHII")
 """The header fields that follow `_HEAD` in a forwarded request.
 
-They are: encoding, length of the client's host, client's port, length of an unused field (principal, always sent as 0),
-header length, body length.
+They are: encoding, length of the client's host, client's port, length of the user's name, header length, body length.
+The name is empty if the forwarding node has not authenticated the request.
 """
+_NODE_NAME: Final = "@node"
+"""Takes the place of the user's name if the sender is a node of the cluster. No user can have this name."""
 _LEADER_CHANGED: Final = Failure(ErrorCode.OUTCOME_UNKNOWN, "outcome unknown: the leader changed meanwhile")
 _TIMED_OUT: Final = Failure(
     ErrorCode.OUTCOME_UNKNOWN, f"outcome unknown: the leader did not respond within {BUDGET_S} s"
@@ -80,6 +83,9 @@ class Operation(Protocol):
     def caller(self) -> Caller: ...
 
     @property
+    def principal(self) -> Principal | None: ...
+
+    @property
     def payload(self) -> Payload: ...
 
     @property
@@ -94,6 +100,9 @@ class Operation(Protocol):
     @property
     def time_limits_s(self) -> tuple[float, float]:
         """The pair (timeout for finding a leader, timeout for its response). Both start when the request arrives."""
+
+    def withdrawn(self) -> Failure | None:
+        """Return a failure if the sender has lost a right that the operation needs, since it arrived."""
 
     def is_retryable(self, response: bytes) -> bool:
         """Return whether to retry the operation instead of passing this response to the client."""
@@ -155,15 +164,19 @@ class ForwardedConnection:
     The response is sent to the follower that forwarded the request, which passes it on to the client.
     """
 
-    __slots__ = ("_forwarder", "_id", "_peer_id", "attributes", "closed_reason", "peer")
+    __slots__ = ("_forwarder", "_id", "_peer_id", "attributes", "closed_reason", "peer", "principal")
 
     is_forwarded = True
 
-    def __init__(self, forwarder: Forwarder, peer_id: str, request_id: int, peer: tuple[str, int]) -> None:
+    def __init__(
+        self, forwarder: Forwarder, peer_id: str, request_id: int, peer: tuple[str, int], user: str = ""
+    ) -> None:
         self._forwarder = forwarder
         self._peer_id = peer_id
         self._id = request_id
         self.peer = peer
+        is_node = user == _NODE_NAME
+        self.principal = Principal("" if is_node else user, peer[0], is_node) if user else None
         self.attributes: dict[str, Any] = {}
         self.closed_reason: str | None = None
 
@@ -235,19 +248,23 @@ class Forwarder:
         """Confirm with a quorum that this node is still the leader, then call `done`.
 
         This uses ReadIndex (Raft paper, section 8). If the node has lost leadership, `operation` is forwarded to the
-        new leader and `done` is not called. If `with_offsets` is set, buffered consumer offsets are written to the log
-        before the check.
+        new leader and `done` is not called. Nor is it called if the operation fails because a right was withdrawn. If
+        `with_offsets` is set, buffered consumer offsets are written to the log before the check.
         """
         state, group, arrived = self._state, self._group, self._clock.monotonic()
 
         def unconfirmed(reason: str) -> None:
-            if group.is_ready_leader:
+            if (denied := operation.withdrawn()) is not None:
+                operation.fail(denied)
+            elif group.is_ready_leader:
                 done(Failure(ErrorCode.OVERLOADED, f"[OVERLOAD]not answered: {reason}"))
             else:
                 self.submit(operation, arrived)
 
         def checked(reason: str | None) -> None:
-            if reason is None:
+            if reason is None and (denied := operation.withdrawn()) is not None:
+                operation.fail(denied)
+            elif reason is None:
                 done(None)
             else:
                 # Whether this node still leads is clear only at the end of the driver iteration.
@@ -318,11 +335,14 @@ class Forwarder:
         request_id = self._next_id
         encoding, header, body = pending.payload
         host, port = pending.caller.peer[0].encode(), pending.caller.peer[1]
+        principal = operation.principal
+        user = b"" if principal is None else (_NODE_NAME if principal.is_node else principal.user).encode()
         message = b"".join(
             (
                 _HEAD.pack(REQUEST, _WIRE_VERSION, request_id),
-                _REQUEST_REST.pack(encoding, len(host), port, 0, len(header), len(body)),
+                _REQUEST_REST.pack(encoding, len(host), port, len(user), len(header), len(body)),
                 host,
+                user,
                 header,
                 body,
             )
@@ -358,6 +378,8 @@ class Forwarder:
 
     def _hold_again(self, pending: _Pending) -> None:
         """Put a request back among those that wait for a leader, at the position given by its arrival time."""
+        if self._is_rejected(pending):
+            return
         held = self._held
         at = 0
         while at < len(held) and held[at].order < pending.order:
@@ -365,6 +387,22 @@ class Forwarder:
         held.insert(at, pending)
         self._held_bytes += pending.nbytes
         self._work.set()
+
+    def reject_withdrawn(self) -> None:
+        """Fail the requests that wait for a leader and are no longer allowed. Call this after rights have changed."""
+        self._held = deque([pending for pending in self._held if not self._is_rejected(pending)])
+        self._held_bytes = sum(pending.nbytes for pending in self._held)
+
+    def _is_rejected(self, pending: _Pending) -> bool:
+        """Fail a request if its sender has lost a right. Return whether that was the case."""
+        operation = pending.operation
+        failure = None if operation is None else operation.withdrawn()
+        if operation is None or failure is None:
+            return False
+        if operation.is_send:
+            self._counters.count(failure, operation.is_oneway)
+        operation.fail(_LEADER_CHANGED if pending.maybe_done else failure)
+        return True
 
     def leadership_changed(self) -> None:
         """Handle a leadership change.
@@ -508,7 +546,8 @@ class Forwarder:
             return
         host = bytes(payload[position : position + host_length]).decode("ascii", "replace")
         self.served_total += 1
-        conn = ForwardedConnection(self, peer_id, request_id, (host, port))
+        user = str(payload[position + host_length : header_at], "ascii", "replace") if principal_length else ""
+        conn = ForwardedConnection(self, peer_id, request_id, (host, port), user)
         operation = (encoding, bytes(payload[header_at:body_at]), bytes(payload[body_at:]))
         if group.is_ready_leader:
             self._execute(conn, operation)

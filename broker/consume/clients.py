@@ -13,6 +13,7 @@ from attrs import Factory, define
 
 from broker.consume.subscriptions import Subscription
 from broker.service import Caller
+from quorate.access.control import Principal
 
 SCAN_INTERVAL_S: Final = 10.0
 GROUPS_PER_CONNECTION_MAX: Final = 10_000
@@ -36,6 +37,8 @@ class Member:
     """Time of the last heartbeat, in monotonic seconds."""
     last_seen_ms: int
     """Wall time of the last heartbeat, for display."""
+    principal: Principal | None
+    """The sender of the last heartbeat."""
 
 
 @define(eq=False)
@@ -166,10 +169,11 @@ class ClientTable:
         changed = member is None or member.client_id != client_id
         if member is None:
             _memberships(conn).consumers[group_name] = None
-            group.members[conn] = Member(conn, client_id, language, version, now, wall_ms)
+            group.members[conn] = Member(conn, client_id, language, version, now, wall_ms, conn.principal)
         else:
             member.client_id, member.language, member.version = client_id, language, version
             member.last_seen, member.last_seen_ms = now, wall_ms
+            member.principal = conn.principal
         reported = group.reported.get(client_id)
         affects_pulls = changed or settings != (group.consume_type, group.message_model, group.consume_from_where)
         group.consume_type, group.message_model, group.consume_from_where = settings
@@ -216,10 +220,11 @@ class ClientTable:
         members = self._producers.setdefault(group_name, {})
         member = members.get(conn)
         if member is None:
-            members[conn] = Member(conn, client_id, language, version, now, wall_ms)
+            members[conn] = Member(conn, client_id, language, version, now, wall_ms, conn.principal)
         else:
             member.client_id, member.language, member.version = client_id, language, version
             member.last_seen, member.last_seen_ms = now, wall_ms
+            member.principal = conn.principal
 
     # -------------------------------------------------------------------------------------------------- leaving
 

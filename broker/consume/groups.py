@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple
 
+from broker.access.service import AccessService
 from broker.consume.clients import ClientTable, ConsumerGroup
 from broker.consume.offsets import validate_queue
 from broker.consume.subscriptions import Subscription
@@ -17,7 +18,7 @@ from broker.state.groups import retry_topic_config
 from broker.state.machine import BrokerState
 from quorate.remoting.bodies import SubscriptionGroupConfig
 from quorate.remoting.message import MessageQueue
-from quorate.remoting.names import validate_group
+from quorate.remoting.names import GROUP_NAME_LIMIT, validate_group
 from quorate.runtime.logs import Logger
 
 CREATING_MAX: Final = 1_000
@@ -26,6 +27,7 @@ CREATING_MAX: Final = 1_000
 Beyond the limit nothing is created, and a later client request tries again.
 """
 QUEUES_PER_LOCK_MAX: Final = 65_536
+REJECTED_NAMED_MAX: Final = 32
 
 
 class ClientInfo(NamedTuple):
@@ -57,10 +59,13 @@ class Locks(NamedTuple):
 class GroupService:
     """Registers this node's clients. On the leader, also auto-creates consumer groups and grants queue locks."""
 
-    def __init__(self, state: BrokerState, settings: BrokerSettings, pop_waits: PopWaits, log: Logger) -> None:
+    def __init__(
+        self, state: BrokerState, settings: BrokerSettings, pop_waits: PopWaits, access: AccessService, log: Logger
+    ) -> None:
         self._state = state
         self._settings = settings
         self._pop_waits = pop_waits
+        self._access = access
         self._log = log
         self._creating: set[str] = set()
         self.clients = ClientTable(state.config.client_expiry_s, self._notify_members)
@@ -114,11 +119,23 @@ class GroupService:
 
     def heartbeat(
         self, caller: Caller, client: ClientInfo, consumers: Sequence[ConsumerInfo], producer_groups: Sequence[str]
-    ) -> bool:
+    ) -> bool | Failure:
         """Register the caller in the given groups. Return whether a consumer group's members or topics changed.
 
-        Consumer groups that do not exist and cannot be created are ignored.
+        Consumer groups that do not exist and cannot be created are ignored. If the caller lacks the rights for some
+        consumer groups, it is registered in the others, and the result is a failure that names the rejected groups.
         """
+        access = self._access
+        rejected: dict[str, Failure] = {}
+        if access.is_on:
+            for consumer in consumers:
+                topics = [subscription.topic for subscription in consumer.subscriptions or ()]
+                failure = access.check_consume(caller.principal, consumer.group, topics)
+                if failure is not None:
+                    rejected[consumer.group] = failure
+            consumers = [consumer for consumer in consumers if consumer.group not in rejected]
+            if (consumers or producer_groups) and (taken := access.claim_client_id(caller.principal, client.client_id)):
+                return taken
         clock = self._state.env.clock
         now, wall_ms = clock.monotonic(), clock.wall_ms()
         changed = False
@@ -127,7 +144,20 @@ class GroupService:
                 changed |= self.clients.heartbeat_consumer(caller, *client, *consumer, now, wall_ms)
         for name in producer_groups:
             self.clients.heartbeat_producer(caller, *client, name, now, wall_ms)
-        return changed
+        return _groups_rejected(rejected) if rejected else changed
+
+    def drop_unauthorized(self) -> None:
+        """Unregister the consumers and producers whose user has lost a right that the registration needs."""
+        clients, access = self.clients, self._access
+        for group in list(clients.consumer_groups()):
+            for member in list(group.members.values()):
+                topics = group.reported.get(member.client_id, ())
+                if access.recheck_consume(member.principal, group.name, topics) is not None:
+                    clients.unregister(member.conn, member.client_id, "", group.name)
+        for name, members in clients.producer_groups().items():
+            for member in members:
+                if not access.is_user(member.principal):
+                    clients.unregister(member.conn, member.client_id, name, "")
 
     def unregister(self, caller: Caller, client_id: str, producer_group: str, consumer_group: str) -> None:
         """Remove a client from the named groups, and release its locks. Either name may be empty."""
@@ -195,6 +225,12 @@ class GroupService:
             done(failure)
         else:
             self._state.locks.unlock(group, client_id, queues, lambda failed: done(failed and OUTCOME_UNKNOWN))
+
+
+def _groups_rejected(rejected: dict[str, Failure]) -> Failure:
+    names = ", ".join(name[:GROUP_NAME_LIMIT] for name in list(rejected)[:REJECTED_NAMED_MAX])
+    reason = next(iter(rejected.values())).message
+    return Failure(ErrorCode.FORBIDDEN, f"{reason} These consumer groups were not registered: {names}")
 
 
 def _validate_locks(group: str, client_id: str, queues: Sequence[MessageQueue]) -> Failure | None:

@@ -114,7 +114,7 @@ class LongPollTable:
                     self._queues.setdefault(parked.queue, []).append(parked)
 
     def wake_all(self) -> None:
-        """Resume all waiting pulls, so that their offsets are validated again. Called when this node becomes leader."""
+        """Resume all waiting pulls, so that they are validated again after a change of leader or of access rights."""
         queues, self._queues = self._queues, {}
         for held in queues.values():
             for parked in held:

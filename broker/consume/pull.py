@@ -15,6 +15,7 @@ import trio
 from attrs import frozen
 from msgspec import Struct
 
+from broker.access.service import AccessService
 from broker.consume.filters import UNITS_SCANNED_MAX, PropertyScan, pick_units, units_scanned
 from broker.consume.groups import GroupService
 from broker.consume.long_poll import SHORT_POLLING_MS, SUSPEND_MAX_MS, LongPollTable, Parked
@@ -28,6 +29,7 @@ from broker.sql92.filters import Filter
 from broker.state.machine import BrokerState
 from broker.storage.queue_repair import UnitsLost
 from broker.storage.records import UNIT, UNIT_BYTES, Ranges, bytes_of_messages, ranges_of
+from quorate.access.control import Principal
 from quorate.remoting.bodies import SubscriptionGroupConfig
 from quorate.remoting.codes import PERM_READ
 from quorate.runtime.env import Buffer
@@ -136,6 +138,7 @@ class _Pull(Struct):
     request: PullRequest
     done: Callback[PullResult]
     zero_copy: ZeroCopy | None
+    principal: Principal | None
     sql92: Filter | None = None
     low: int = 0
     high: int = 0
@@ -153,6 +156,7 @@ class PullService:
         offsets: OffsetService,
         long_poll: LongPollTable,
         stats: BrokerStats,
+        access: AccessService,
         host: str,
     ) -> None:
         """`host` names this broker in error messages."""
@@ -164,6 +168,7 @@ class PullService:
         self._offsets = offsets
         self._long_poll = long_poll
         self._stats = stats
+        self._access = access
         self._host = host
         self._monotonic = state.env.clock.monotonic
         self._memory_reach = state.env.ids.memory_bytes * 2 // 5
@@ -179,7 +184,7 @@ class PullService:
         If the caller disconnects while the pull waits for messages, `done` is never called. It is not called
         either if `zero_copy` writes the response itself.
         """
-        pull = _Pull(caller, request, done, zero_copy)
+        pull = _Pull(caller, request, done, zero_copy, caller.principal)
         failure = self._validate(pull)
         if failure is not None:
             done(failure)
@@ -321,7 +326,10 @@ class PullService:
     def _resume(self, pull: _Pull) -> None:
         """Run a waiting pull again, because a message has arrived or its wait has expired."""
         try:
-            failure = self._validate(pull)
+            failure = None
+            if pull.principal is not None:
+                failure = self._access.recheck_consume(pull.principal, pull.request.group, [pull.request.topic])
+            failure = failure or self._validate(pull)
             if failure is None:
                 self._attempt(pull)
             else:

@@ -145,7 +145,7 @@ class PopWaits:
             waiting.expire()
 
     def end_all(self) -> None:
-        """Give all waiting requests an empty result, after this node has lost leadership."""
+        """End all waiting requests, after this node has lost leadership or access rights have changed."""
         for key, waiters in list(self._by_key.items()):
             self._remove(key)
             for waiting in waiters.waiting:

@@ -12,6 +12,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from broker.state.groups import STORED_TOPIC_LIMIT
+from quorate.access.config import AccessMode
 from quorate.remoting.codes import RETRY_TOPIC_PREFIX
 from quorate.remoting.pop_info import RETRY, RETRY_V2, pop_retry_topic
 
@@ -25,8 +27,11 @@ def retry_topics_of(state: BrokerState, group: str, topic: str) -> list[str]:
         return []
     v1, v2 = pop_retry_topic(group, topic, RETRY), pop_retry_topic(group, topic, RETRY_V2)
     names = []
-    if state.topics.get(v1) is not None and (_has_offset(state, group, v1) or not is_shared(state, group, v1)):
-        names.append(v1)
+    if state.topics.get(v1) is not None:
+        # A shared topic may hold another user's messages.
+        may_share = state.config.access.mode is not AccessMode.ENFORCE and _has_offset(state, group, v1)
+        if may_share or not is_shared(state, group, v1):
+            names.append(v1)
     if state.topics.get(v2) is not None:
         names.append(v2)
     return names
@@ -39,9 +44,18 @@ def is_shared(state: BrokerState, group: str, name: str) -> bool:
     """
     if "+" in name:
         return False
-    rest = name.removeprefix(RETRY_TOPIC_PREFIX)
-    others = (rest[:at] for at, character in enumerate(rest) if character == "_" and rest[:at] != group)
-    return holds_pull_retries(state, name) or any(_has_offset(state, other, name) for other in others)
+    return holds_pull_retries(state, name) or any(other != group for other in pop_readers_of(state, name))
+
+
+def split_names(name: str) -> list[tuple[str, str]]:
+    """Return each (group, topic) whose POP retry topic, in the form `%RETRY%<group>_<topic>`, would be `name`."""
+    rest = name.removeprefix(RETRY_TOPIC_PREFIX) if len(name) <= STORED_TOPIC_LIMIT else ""
+    return [(rest[:at], rest[at + 1 :]) for at, character in enumerate(rest) if character == "_"]
+
+
+def pop_readers_of(state: BrokerState, name: str) -> list[str]:
+    """Return the groups that have read `name` as their POP retry topic of the form `%RETRY%<group>_<topic>`."""
+    return [group for group, _topic in split_names(name) if _has_offset(state, group, name)]
 
 
 def holds_pull_retries(state: BrokerState, name: str) -> bool:

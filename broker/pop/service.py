@@ -13,6 +13,7 @@ from typing import Final, NamedTuple
 
 from attrs import Factory, define, frozen
 
+from broker.access.service import AccessService
 from broker.consume.groups import GroupService
 from broker.consume.long_poll import SHORT_POLLING_MS, SUSPEND_MAX_MS
 from broker.consume.offsets import OffsetService
@@ -32,6 +33,7 @@ from broker.settings import BrokerSettings
 from broker.sql92.filters import filter_of
 from broker.state.groups import STORED_TOPIC_LIMIT
 from broker.state.machine import BrokerState
+from quorate.access.control import Principal
 from quorate.remoting.bodies import TopicConfig
 from quorate.remoting.codes import PERM_READ, RETRY_TOPIC_PREFIX
 from quorate.remoting.names import validate_group, validate_topic
@@ -111,6 +113,7 @@ class _Pop:
     wanted: MessageFilter
     retry_limit: int | None
     """The consumer's limit of redeliveries, or None if the group's limit applies."""
+    principal: Principal | None
 
 
 class PopService:
@@ -126,6 +129,7 @@ class PopService:
         waits: PopWaits,
         stats: BrokerStats,
         jobs: Jobs,
+        access: AccessService,
         host: str,
     ) -> None:
         """`host` names this broker in error messages."""
@@ -136,6 +140,7 @@ class PopService:
         self._waits = waits
         self._stats = stats
         self._jobs = jobs
+        self._access = access
         self._host = host
         self._selector = Selector(state, batcher, offsets.resets)
         self._ordered = OrderedSelector(state, waits, self._selector)
@@ -189,9 +194,8 @@ class PopService:
                 return compiled
             wanted = MessageFilter(sql92=compiled)
         limit = request.retry_limit
-        return _Pop(
-            caller, request, done, wanted, limit if limit is not None and limit > group.retry_max_times else None
-        )
+        limit = limit if limit is not None and limit > group.retry_max_times else None
+        return _Pop(caller, request, done, wanted, limit, caller.principal)
 
     # ---------------------------------------------------------------------------------------------------- selecting
 
@@ -265,7 +269,9 @@ class PopService:
         if selection is not None and pop.request.is_ordered:
             selection = self._ordered.reconcile(selection, pop.request.attempt_id)
         self._waits.wake(*needed.queue)  # other pops have skipped this queue meanwhile
-        if selection is not None and selection.messages:
+        if (failure := self._withdrawn(pop)) is not None:
+            pop.done(failure)
+        elif selection is not None and selection.messages:
             self._log(pop, [selection])
         elif not (self._state.is_ready_leader and self._attempt(pop)):
             self._wait(pop)
@@ -364,7 +370,11 @@ class PopService:
         return self._state.topics.get(pop.request.topic) is not None and self._attempt(pop)
 
     def _complete_empty(self, pop: _Pop) -> None:
-        pop.done(Popped(self._clock.wall_ms()))
+        pop.done(self._withdrawn(pop) or Popped(self._clock.wall_ms()))
+
+    def _withdrawn(self, pop: _Pop) -> Failure | None:
+        """Return a failure if the pop's user has lost a right while the pop was waiting."""
+        return self._access.recheck_consume(pop.principal, pop.request.group, [pop.request.topic])
 
     def _park(
         self, caller: Caller, key: WaitKey, wait_ms: int, retry: Callable[[], bool], expire: Callable[[], None]

@@ -36,7 +36,8 @@ def _half(topic: bytes, queue_id: int, group: str, pairs: dict[bytes, bytes]) ->
     """Return where to store a half message. Any requested delay starts when the transaction commits."""
     unique = pairs[b"UNIQ_KEY"]
     pairs.pop(b"POP_CK", None)
-    pairs.setdefault(b"PGROUP", group.encode())
+    # A separator in the group's name would add properties, such as another REAL_TOPIC.
+    pairs.setdefault(b"PGROUP", group.encode().partition(b"\x02")[0])
     pairs[b"__transactionId__"] = unique
     pairs[b"REAL_TOPIC"] = topic
     pairs[b"REAL_QID"] = b"%d" % queue_id

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 import trio
 from attrs import Factory, define, frozen
@@ -26,11 +26,13 @@ from quorate.remoting.message import host_to_bytes
 from quorate.remoting.names import validate_topic
 
 if TYPE_CHECKING:
+    from broker.access.service import AccessService
     from broker.consume.clients import ClientTable
     from broker.produce.properties import PropertyCompleter
     from broker.produce.request import SendRequest
     from broker.settings import BrokerSettings
     from broker.state.machine import BrokerState
+    from quorate.access.control import Principal
     from quorate.runtime.env import Clock
 
 PUSH_S: Final = 2.0
@@ -106,6 +108,13 @@ class _Kept:
     until: float
 
 
+class _Requester(NamedTuple):
+    """A connection, and the user who gave a client id on that connection."""
+
+    caller: Caller
+    principal: Principal | None
+
+
 class Requesters:
     """Finds the connection of a client that waits for a reply (request-reply messaging).
 
@@ -113,12 +122,13 @@ class Requesters:
     client id in each request message is used as well.
     """
 
-    def __init__(self, clients: ClientTable, clock: Clock) -> None:
+    def __init__(self, clients: ClientTable, clock: Clock, access: AccessService) -> None:
+        self._access = access
         self._clients = clients
         self._clock = clock
-        self._senders: dict[str, Caller] = {}
+        self._senders: dict[str, _Requester] = {}
         """Maps a client id to the connection on which that client last sent a message that expects a reply."""
-        self._producers: dict[str, Caller] = {}
+        self._producers: dict[str, _Requester] = {}
         """Maps a producer's client id to its connection. Rebuilt on demand from the heartbeat table."""
         self._read_again_at = 0.0
 
@@ -132,33 +142,40 @@ class Requesters:
         if topic.startswith(RETRY_TOPIC_PREFIX) or b"CLUSTER\x01" in properties:
             return
         client_id = find_property(properties, b"REPLY_TO_CLIENT\x01")
-        if client_id:
+        if client_id and self._access.claim_client_id(caller.principal, client_id.decode()) is None:
             name = client_id.decode()
             self._senders.pop(name, None)
             if len(self._senders) >= SENDERS_MAX:
                 del self._senders[next(iter(self._senders))]
-            self._senders[name] = caller
+            self._senders[name] = _Requester(caller, caller.principal)
 
     def find(self, client_id: str) -> Caller | None:
         """Return the client's open connection to this node, or None."""
         for known in (self._producers, self._senders):
-            caller = known.get(client_id)
-            if caller is not None and not caller.is_closed:
+            caller = self._usable(known, client_id)
+            if caller is not None:
                 return caller
         now = self._clock.monotonic()
         if now < self._read_again_at:
             return None
         self._read_again_at = now + READ_AGAIN_S
         self._producers = {
-            member.client_id: member.conn for members in self._clients.producer_groups().values() for member in members
+            member.client_id: _Requester(member.conn, member.principal)
+            for members in self._clients.producer_groups().values()
+            for member in members
         }
-        caller = self._producers.get(client_id)
-        return caller if caller is not None and not caller.is_closed else None
+        return self._usable(self._producers, client_id)
+
+    def _usable(self, known: dict[str, _Requester], client_id: str) -> Caller | None:
+        found = known.get(client_id)
+        if found is None or found.caller.is_closed or not self._access.may_receive_reply(found.principal, client_id):
+            return None
+        return found.caller
 
     def forget_closed(self) -> None:
         """Drop connections that have ended."""
-        self._senders = {name: caller for name, caller in self._senders.items() if not caller.is_closed}
-        self._producers = {name: caller for name, caller in self._producers.items() if not caller.is_closed}
+        self._senders = {name: each for name, each in self._senders.items() if not each.caller.is_closed}
+        self._producers = {name: each for name, each in self._producers.items() if not each.caller.is_closed}
 
 
 class ReplyRelay:

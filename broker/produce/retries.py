@@ -25,12 +25,15 @@ from broker.storage.records import (
 )
 from broker.timers.levels import DELAYS_MS
 from dledger.errors import NotLeader, Overloaded, TooLarge
+from quorate.access.control import Principal
+from quorate.access.model import Action
 from quorate.remoting.bodies import SubscriptionGroupConfig
 from quorate.remoting.codes import PERM_WRITE
 from quorate.remoting.message import offset_msg_id
 from quorate.remoting.pop_info import normal_topic
 
 if TYPE_CHECKING:
+    from broker.access.service import AccessService
     from broker.consume.clients import ClientTable
     from broker.monitoring.stats import BrokerStats
     from broker.state.machine import BrokerState
@@ -134,8 +137,11 @@ class SendBack:
 class SendBackService:
     """Copies messages that a consumer failed to process to the consumer group's retry or dead-letter topic."""
 
-    def __init__(self, state: BrokerState, clients: ClientTable, stats: BrokerStats, jobs: Jobs) -> None:
+    def __init__(
+        self, state: BrokerState, clients: ClientTable, stats: BrokerStats, jobs: Jobs, access: AccessService
+    ) -> None:
         self._state = state
+        self._access = access
         self._clients = clients
         self._stats = stats
         self._jobs = jobs
@@ -151,9 +157,11 @@ class SendBackService:
 
     def send_back(self, caller: Caller, request: SendBack, done: Done) -> None:
         """Schedule a failed message for redelivery, or make it a dead letter if its retries are exhausted."""
-        self._send_back(caller, request, done, None)
+        self._send_back(caller, caller.principal, request, done, None)
 
-    def _send_back(self, caller: Caller, request: SendBack, done: Done, from_disk: bytes | None) -> None:
+    def _send_back(
+        self, caller: Caller, principal: Principal | None, request: SendBack, done: Done, from_disk: bytes | None
+    ) -> None:
         """Read the message that a consumer failed to process, and schedule its redelivery.
 
         If the message is not in memory, a background job reads it and calls this method again. `from_disk` is then the
@@ -169,12 +177,12 @@ class SendBackService:
             return
 
         async def read_and_retry() -> None:
-            self._send_back(caller, request, done, await state.reader.read_message_cold(position) or b"")
+            self._send_back(caller, principal, request, done, await state.reader.read_message_cold(position) or b"")
             state.group.schedule_iteration()
 
         data = from_disk or (state.reader.read_message(position) if position >= 0 else None)
         if data is not None:
-            self._redeliver(request, group, decode_record(data), done)
+            self._redeliver(principal, request, group, decode_record(data), done)
         elif from_disk is not None or not state.reader.is_cold(position):
             done(Failure(ErrorCode.FAILED, f"look message by offset failed, {position}"))
         elif not self._jobs.start(read_and_retry, done, caller.peer_text):
@@ -199,7 +207,9 @@ class SendBackService:
             )
         return group
 
-    def _redeliver(self, request: SendBack, group: SubscriptionGroupConfig, record: Record, done: Done) -> None:
+    def _redeliver(
+        self, principal: Principal | None, request: SendBack, group: SubscriptionGroupConfig, record: Record, done: Done
+    ) -> None:
         """Schedule the redelivery of the failed message `record`, or store it as a dead letter.
 
         The group's retry or dead-letter topic is created if needed.
@@ -207,6 +217,10 @@ class SendBackService:
         state, name = self._state, request.group
         if state.tables.fences.is_fenced(record.topic, record.properties, request.position):
             done(None)  # its topic was deleted
+            return
+        denied = self._access.check_stored(principal, Action.SUB, record, name)
+        if denied is not None:
+            done(denied)
             return
         self._stats.count_send_back(request.origin_topic, name)
         limit = group.retry_max_times if request.max_reconsume_times is None else request.max_reconsume_times

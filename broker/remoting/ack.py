@@ -47,12 +47,12 @@ class PopAckProcessor:
         self._service = broker.acks
 
     def ack(self, request: Command, conn: Client) -> None:
-        _info, receipt = _receipt_of(request)
+        _info, receipt = receipt_of(request)
         self._service.ack(conn, receipt, respond_when_done(self._state, request, conn))
 
     def ack_batch(self, request: Command, conn: Client) -> None:
         receipts = []
-        for ack in _batches_of(request):
+        for ack in batches_of(request):
             topic = stored_topic(ack.consumer_group, ack.topic, ack.retry)
             key = BatchKey(ack.consumer_group, topic, ack.queue_id, ack.start_offset, ack.pop_time)
             receipts.append(BatchReceipt(key, _bits_of(ack), ack.revive_queue_id == ORDERED))
@@ -61,7 +61,7 @@ class PopAckProcessor:
     def change_invisible_time(self, request: Command, conn: Client) -> None:
         invisible_ms = require(request.ext, "invisibleTime", int)
         suspend = invisible_ms == 0 and optional(request.ext, "suspend", bool, False)
-        info, receipt = _receipt_of(request)
+        info, receipt = receipt_of(request)
 
         def done(result: Renewal | Failure) -> None:
             if isinstance(result, Failure):
@@ -75,7 +75,7 @@ class PopAckProcessor:
         self._service.change_invisible_time(conn, receipt, invisible_ms, done, suspend=suspend)
 
 
-def _receipt_of(request: Command) -> tuple[PopInfo, Receipt]:
+def receipt_of(request: Command) -> tuple[PopInfo, Receipt]:
     """Return the request's parsed `extraInfo` field, and the `Receipt` that identifies the popped message.
 
     Raises HeaderError.
@@ -91,7 +91,7 @@ def _receipt_of(request: Command) -> tuple[PopInfo, Receipt]:
     return info, Receipt(key, require(ext, "offset", int), info.is_ordered)
 
 
-def _batches_of(request: Command) -> list[BatchAck]:
+def batches_of(request: Command) -> list[BatchAck]:
     """Decode the body of a BATCH_ACK_MESSAGE. Raises BodyError."""
     plain = loads(request.body) if request.body else {}
     acks = plain.get("acks") if isinstance(plain, dict) else None

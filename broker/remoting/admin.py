@@ -19,6 +19,7 @@ from broker.state.deletions import delete_group, delete_topic
 from broker.state.groups import check_upgraded
 from broker.state.topics import is_system_topic, validate_attributes
 from broker.storage.store_times import store_time_at
+from quorate.access.describe import describe_access
 from quorate.remoting.bodies import (
     BrokerStatsData,
     ConnectionInfo,
@@ -413,6 +414,10 @@ class AdminProcessor:
     def get_runtime_info(self, request: Command, conn: Client) -> bytes:
         body = encode_body(KVTable(table=runtime_info(self._broker)), raw_keys=False)
         return encode_response(request, ResponseCode.SUCCESS, body=body)
+
+    def describe_access(self, request: Command, conn: Client) -> bytes:
+        """Handle ACCESS_DESCRIBE: return the access mode, and the counters and recent events of the audit log."""
+        return encode_response(request, ResponseCode.SUCCESS, body=describe_access(self._broker.access))
 
     def view_stats(self, request: Command, conn: Client) -> bytes:
         """Handle VIEW_BROKER_STATS_DATA: return the minute, hour and day values of one statistic."""

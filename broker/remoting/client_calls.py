@@ -7,8 +7,11 @@ from typing import TYPE_CHECKING, Final, cast
 
 import trio
 
-from broker.remoting.responses import Client, start_job
+from broker.access.service import READ
+from broker.remoting.responses import Client, failure_response, start_job
 from broker.service import Caller
+from broker.storage.records import decode_record
+from quorate.access.control import Principal
 from quorate.remoting.bodies import GetConsumerStatusBody, decode_consumer_status, encode_body
 from quorate.remoting.codes import (
     VERSION_RESET_OFFSET_PUSH,
@@ -22,6 +25,7 @@ from quorate.remoting.connection import Connection
 from quorate.remoting.errors import BodyError, ConnectionLost, RequestTimeout
 from quorate.remoting.headers import require
 from quorate.remoting.message import parse_offset_msg_id
+from quorate.remoting.signature import ACCESS_KEY, SECURITY_TOKEN, SIGNATURE
 
 if TYPE_CHECKING:
     from broker.consume.clients import Member
@@ -68,20 +72,37 @@ class ClientCallProcessor:
             return encode_response(request, ResponseCode.INVALID_PARAMETER, remark=str(error))
         state = self._broker.state
         if not state.reader.is_cold(offset):
-            return self._consume(request, conn, offset, state.reader.read_message(offset))
-        if start_job(self._broker.jobs, self._consume_cold, request, conn, offset):
+            return self._consume(request, conn, conn.principal, offset, state.reader.read_message(offset))
+        if start_job(self._broker.jobs, self._consume_cold, request, conn, conn.principal, offset):
             return None
         return encode_response(request, ResponseCode.SYSTEM_BUSY, remark="[OVERLOAD]too many queries wait for the disk")
 
-    async def _consume_cold(self, request: Command, conn: Client, offset: int) -> bytes | None:
+    async def _consume_cold(
+        self, request: Command, conn: Client, principal: Principal | None, offset: int
+    ) -> bytes | None:
         record = await self._broker.state.reader.read_message_cold(offset)
-        return self._consume(request, conn, offset, record)
+        return self._consume(request, conn, principal, offset, record)
 
-    def _consume(self, request: Command, conn: Client, offset: int, record: bytes | memoryview | None) -> bytes | None:
+    def _consume(
+        self,
+        request: Command,
+        conn: Client,
+        principal: Principal | None,
+        offset: int,
+        record: bytes | memoryview | None,
+    ) -> bytes | None:
         if record is None:
             remark = f"can not find message by the offset, {offset}"
             return encode_response(request, ResponseCode.SYSTEM_ERROR, remark=remark)
-        ext = dict(request.ext)
+        denied = self._broker.authorizer.check_stored(
+            principal, READ, decode_record(record), request.ext["consumerGroup"]
+        )
+        if denied is not None:
+            return failure_response(request, denied, {})
+        # The consumer could replay the administrator's signature under another request code.
+        ext = {
+            name: value for name, value in request.ext.items() if name not in (ACCESS_KEY, SECURITY_TOKEN, SIGNATURE)
+        }
         ext["brokerName"] = self._broker.config.broker_name
         ext.setdefault("topicSysFlag", "0")
         ext.setdefault("groupSysFlag", "0")

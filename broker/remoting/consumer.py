@@ -57,6 +57,8 @@ class ConsumerProcessor:
             consumers.append(ConsumerInfo(consumer.group_name, settings, subscriptions))
         client = ClientInfo(data.client_id, request.language, request.version)
         changed = self._groups.heartbeat(conn, client, consumers, [each.group_name for each in data.producer_data_set])
+        if isinstance(changed, Failure):
+            return failure_response(request, changed, {})
         ext = {"IS_SUPPORT_HEART_BEAT_V2": True, "IS_SUB_CHANGE": changed}
         return encode_response(request, ResponseCode.SUCCESS, ext)
 

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
 from broker.cluster.forwarding import BUDGET_S, HOLD_S, Retry
 from broker.remoting.responses import Client, failure_response
 from broker.remoting.stale_offsets import stale_offset_response
-from broker.service import DISK_FULL, Failure
+from broker.service import DISK_FULL, ErrorCode, Failure
 from quorate.remoting.codes import RequestCode, ResponseCode
 from quorate.remoting.command import Command
 from quorate.remoting.frames import Frame, FrameReader, peek_code
@@ -32,7 +33,8 @@ _OFFSET_QUERY: Final = int(RequestCode.QUERY_CONSUMER_OFFSET)
 _OFFSET_RESPONSES: Final = frozenset({ResponseCode.SUCCESS, ResponseCode.QUERY_NOT_FOUND})
 """The only response codes that may be returned for QUERY_CONSUMER_OFFSET.
 
-Clients would mistake any other error for "no offset is stored" (see `stale_offsets`).
+Clients would mistake any other error for "no offset is stored" (see `stale_offsets`). This includes NO_PERMISSION
+for a request that this node has allowed, because the leader may not have the newest access table yet.
 """
 _NEVER_LOGGED: Final = b'{"code":14,'
 """The first bytes of a response header with the code SERVICE_NOT_AVAILABLE.
@@ -44,16 +46,45 @@ _DISK_FULL: Final = DISK_FULL.message.encode()
 _HEADER_SCAN_BYTES: Final = 1_024
 
 
+def rejection_fields(code: int) -> dict[str, str] | None:
+    """Return the header fields that an error response to a request with this code must carry."""
+    return _SEND_FIELDS if code in _WITH_SEND_FIELDS else None
+
+
 class RemotingOperation:
-    """Wraps a remoting request so that it can be forwarded to the leader. Implements `Operation`."""
+    """Wraps a remoting request so that it can be forwarded to the leader. Implements `Operation`.
 
-    __slots__ = ("_is_idempotent", "_request", "_state", "caller", "is_oneway", "is_send", "payload", "time_limits_s")
+    `recheck` implements `withdrawn`. It is None unless this node enforces access control.
+    """
 
-    def __init__(self, state: BrokerState, conn: Client, request: Command, frame: Frame, is_idempotent: bool) -> None:
+    __slots__ = (
+        "_is_idempotent",
+        "_recheck",
+        "_request",
+        "_state",
+        "caller",
+        "is_oneway",
+        "is_send",
+        "payload",
+        "principal",
+        "time_limits_s",
+    )
+
+    def __init__(
+        self,
+        state: BrokerState,
+        conn: Client,
+        request: Command,
+        frame: Frame,
+        is_idempotent: bool,
+        recheck: Callable[[], Failure | None] | None,
+    ) -> None:
+        self._recheck = recheck
         self._state = state
         self._request = request
         self._is_idempotent = is_idempotent
         self.caller = conn
+        self.principal = conn.principal
         self.payload = frame
         self.is_oneway = request.is_oneway
         self.is_send = request.code in _SENDS
@@ -67,6 +98,9 @@ class RemotingOperation:
         properties = body if self._request.code == RequestCode.SEND_BATCH_MESSAGE else header
         return Retry.DEDUPLICATED if self.is_send and b"UNIQ_KEY" in properties else Retry.NEVER
 
+    def withdrawn(self) -> Failure | None:
+        return None if self._recheck is None else self._recheck()
+
     def is_retryable(self, response: bytes) -> bool:
         if self._request.code == _OFFSET_QUERY:
             return any(peek_code(frame) not in _OFFSET_RESPONSES for frame in FrameReader().parse(response))
@@ -79,10 +113,9 @@ class RemotingOperation:
 
     def fail(self, failure: Failure, last_response: bytes | None = None) -> None:
         request = self._request
-        if request.code == _OFFSET_QUERY:
+        if request.code == _OFFSET_QUERY and failure.code is not ErrorCode.FORBIDDEN:
             response = stale_offset_response(self._state, request)  # never an error
         else:
-            fields = _SEND_FIELDS if request.code in _WITH_SEND_FIELDS else None
-            response = last_response or failure_response(request, failure, fields)
+            response = last_response or failure_response(request, failure, rejection_fields(request.code))
         if response is not None:
             self.respond(response)

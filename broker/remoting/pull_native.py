@@ -173,6 +173,8 @@ class NativePulls:
         # A new group is not logged yet, and pulls of a recreated topic must be checked every time.
         if hot is None or group not in state.groups.committed or state.offsets.was_recreated(topic):
             return
+        if self._broker.access.is_on:
+            return  # the C extension does not check signatures
         found = hot.pull_key(frame[0], frame[1])
         if found is None:
             return

@@ -6,6 +6,7 @@ from collections.abc import Iterable
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
+from broker.access.service import READ
 from broker.jobs import TOO_MANY_READS
 from broker.remoting.responses import (
     Client,
@@ -16,8 +17,9 @@ from broker.remoting.responses import (
 )
 from broker.remoting.stale_offsets import respond_with_stale_offset
 from broker.service import ErrorCode, Failure
-from broker.storage.records import UNIT
+from broker.storage.records import UNIT, decode_record
 from broker.storage.store_times import LOWER, earliest_store_time
+from quorate.access.control import Principal
 from quorate.remoting.bodies import ConsumeQueueData, QueryConsumeQueueResponseBody, SubscriptionData, encode_body
 from quorate.remoting.codes import ResponseCode
 from quorate.remoting.command import Command, encode_response
@@ -72,18 +74,20 @@ class QueryProcessor:
         """Handle VIEW_MESSAGE_BY_ID: return the message at a physical offset."""
         offset = require(request.ext, "offset", int)
         if self._state.reader.is_cold(offset):
-            return _in_job(self._broker, self._view_cold, request, conn, offset)
+            return _in_job(self._broker, self._view_cold, request, conn, (conn.principal, offset))
         record = self._state.reader.read_message(offset)
-        return self._view_response(request, offset, None if record is None else bytes(record))
+        return self._view_response(request, conn.principal, offset, None if record is None else bytes(record))
 
-    async def _view_cold(self, request: Command, conn: Client, offset: int) -> bytes:
-        return self._view_response(request, offset, await self._state.reader.read_message_cold(offset))
+    async def _view_cold(self, request: Command, conn: Client, what: tuple[Principal | None, int]) -> bytes:
+        return self._view_response(request, *what, await self._state.reader.read_message_cold(what[1]))
 
-    @staticmethod
-    def _view_response(request: Command, offset: int, record: bytes | None) -> bytes:
+    def _view_response(self, request: Command, principal: Principal | None, offset: int, record: bytes | None) -> bytes:
         if record is None:
             remark = f"can not find message by the offset, {offset}"
             return encode_response(request, ResponseCode.SYSTEM_ERROR, remark=remark)
+        access = self._broker.authorizer
+        if access.is_on and (denied := access.check_stored(principal, READ, decode_record(record))) is not None:
+            return failure_response(request, denied, {})
         return encode_response(request, ResponseCode.SUCCESS, body=record)
 
     def query_message(self, request: Command, conn: Client) -> bytes | None:
@@ -118,6 +122,9 @@ class QueryProcessor:
         return self._query_response(request, _as_many_as_fit(filter(None, records)))
 
     def _query_response(self, request: Command, found: list[bytes]) -> bytes:
+        if self._broker.authorizer.is_on:
+            # The index compares only hashes, so a chosen key can match the messages of any topic.
+            found = [record for record in found if decode_record(record).topic == request.ext["topic"].encode()]
         index = self._state.index
         ext = {
             "indexLastUpdateTimestamp": index.last_store_timestamp if found else 0,

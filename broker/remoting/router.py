@@ -2,7 +2,7 @@
 
 All frames of one socket read are handled in one call. Sends and pulls are the hot paths, so their handlers get the raw
 frames. Any other request is decoded first. Depending on its code, it is then served immediately, served once this node
-has confirmed its leadership, or forwarded to the leader.
+has confirmed its leadership, or forwarded to the leader. With access control on, every request passes the `Gate` first.
 """
 
 from __future__ import annotations
@@ -11,7 +11,8 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Final, cast
 
 from broker.errors import UNEXPECTED
-from broker.remoting.forward import RemotingOperation
+from broker.remoting.forward import RemotingOperation, rejection_fields
+from broker.remoting.gate import Gate
 from broker.remoting.overload import PAUSE_S, Overload, is_oneway
 from broker.remoting.responses import RESPONSE_CODES, Client, DirectClient
 from broker.remoting.routes import (
@@ -74,8 +75,11 @@ class Router:
         # Plain numbers as keys: comparing with an enum member costs a call.
         self._routes = {int(code): route for code, route in routes.items() if isinstance(route, Route)}
         hot = {int(code): route for code, route in routes.items() if isinstance(route, HotRoute)}
+        self._gate: Gate | None = None
+        if broker.access.is_on:
+            self._gate = Gate(broker, {int(code): route.permission for code, route in routes.items()})
         self._hot_on_others: dict[int, HotHandler] = {
-            code: _time_sliced(route.handler) for code, route in hot.items() if route.node is ANY
+            code: _time_sliced(self._guarded(code, route.handler)) for code, route in hot.items() if route.node is ANY
         }
         self._hot_on_leader: dict[int, HotHandler] = {**self._hot_on_others}
         self._sends = {code: route.handler for code, route in hot.items() if route.node is LEADER}
@@ -93,9 +97,35 @@ class Router:
     def _choose_sends(self) -> None:
         """Choose the handlers for sends. The C extension does not check quotas, so it is not used if any are set."""
         quotas = self._broker.quotas
-        self._native = {} if quotas.are_set else self._all_native
+        self._native = {} if quotas.are_set or self._gate is not None else self._all_native
         for code, send in self._sends.items():
-            self._hot_on_leader[code] = self._send.handle_with_quotas if quotas.are_set else send
+            self._hot_on_leader[code] = self._guarded(code, self._send.handle_with_quotas if quotas.are_set else send)
+
+    def _guarded(self, code: int, handler: HotHandler) -> HotHandler:
+        """Wrap a send or pull handler in the access check. With access control off, return it unchanged."""
+        gate = self._gate
+        if gate is None:
+            return handler
+
+        def handle_if_admitted(frame: Frame, conn: Client) -> None:
+            if self._admit(gate, code, decode_frame(frame), frame, conn):
+                handler(frame, conn)
+
+        return handle_if_admitted
+
+    def _admit(self, gate: Gate, code: int, request: Command, frame: Frame, conn: Client) -> bool:
+        """Return whether access control allows the request. If not, the request has been rejected."""
+        try:
+            verdict = gate.admit(code, request, frame, conn)
+        except BAD_INPUT as error:
+            self._reject(frame, conn, ResponseCode.SYSTEM_ERROR, str(error))
+            return False
+        except UNEXPECTED as error:
+            self._respond_to_exception(frame, conn, error)
+            return False
+        if isinstance(verdict, Failure):
+            self._reject(frame, conn, RESPONSE_CODES[verdict.code], verdict.message, rejection_fields(code))
+        return verdict is True
 
     # ------------------------------------------------------------------------------------------------ FrameHandler
 
@@ -193,6 +223,9 @@ class Router:
         """
         request = decode_frame(frame)
         route = self._routes.get(code)
+        gate = self._gate
+        if gate is not None and (route or code in self._sends) and not self._admit(gate, code, request, frame, conn):
+            return
         if route is None:
             if code in self._hot_on_leader:
                 self._forward_send(request, frame, conn)
@@ -223,16 +256,20 @@ class Router:
             with suppress(HeaderError):
                 header = decode_send(frame)
                 self._broker.requesters.note(conn, header.topic, header.properties.encode())
-        self._forwarder.submit(RemotingOperation(self._broker.state, conn, request, frame, False))
+        self._forwarder.submit(self._operation(None, request, frame, conn))
 
-    def _operation(self, route: Route, request: Command, frame: Frame, conn: Client) -> RemotingOperation:
-        return RemotingOperation(self._broker.state, conn, request, frame, route.effect is READS)
+    def _operation(self, route: Route | None, request: Command, frame: Frame, conn: Client) -> RemotingOperation:
+        """Wrap a request for forwarding. `route` is None for a send."""
+        recheck = None if self._gate is None else self._gate.recheck(request, frame, conn)
+        is_idempotent = route is not None and route.effect is READS
+        return RemotingOperation(self._broker.state, conn, request, frame, is_idempotent, recheck)
 
     def _confirm(self, route: Route, request: Command, frame: Frame, conn: Client) -> None:
         """Serve the request once a quorum has confirmed that this node leads."""
 
         def done(failure: Failure | None) -> None:
             if failure is None:
+                conn.principal = operation.principal  # another user's request may have arrived meanwhile
                 self._serve(route, request, frame, conn)
             elif request.code == RequestCode.QUERY_CONSUMER_OFFSET:
                 respond_with_stale_offset(self._broker, request, conn)
@@ -245,6 +282,8 @@ class Router:
 
     def _serve(self, route: Route, request: Command, frame: Frame, conn: Client) -> None:
         try:
+            if self._gate is not None:
+                conn = self._gate.audited(request, frame, conn)
             response = route.handler(request, conn)
             if response is not None and not request.is_oneway:
                 conn.write(response)
@@ -258,10 +297,10 @@ class Router:
 
     # ------------------------------------------------------------------------------------------------------ failures
 
-    def _reject(self, frame: Frame, conn: Client, code: int, remark: str) -> None:
+    def _reject(self, frame: Frame, conn: Client, code: int, remark: str, fields: dict[str, str] | None = None) -> None:
         request = decode_frame(frame)
         if not request.is_oneway:
-            conn.write(encode_response(request, code, {}, remark=remark))
+            conn.write(encode_response(request, code, fields or {}, remark=remark))
         elif request.code in self._sends:
             self._counters.dropped_oneway["rejected"] += 1
 

@@ -1,8 +1,9 @@
 """The request dispatch table: the handler of each request code, and the conditions under which it runs.
 
 A row of the table is a `Route` (unrelated to topic routes). It says which node serves the request, whether the leader
-confirms its leadership first, whether the node's log is needed, and whether the request may be retried. There are no
-defaults, so that no condition can be forgotten. A code without a row gets REQUEST_CODE_NOT_SUPPORTED.
+confirms its leadership first, whether the node's log is needed, whether the request may be retried, and which
+permission it needs. There are no defaults, so that no condition can be forgotten. A code without a row gets
+REQUEST_CODE_NOT_SUPPORTED.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ from collections.abc import Callable
 from enum import Enum
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from broker.remoting import permissions as needs
 from broker.remoting.ack import PopAckProcessor
 from broker.remoting.admin import AdminProcessor
 from broker.remoting.assignment import AssignmentProcessor
@@ -107,6 +109,7 @@ class Route(NamedTuple):
     lead: Lead
     log: Log
     effect: Effect
+    permission: needs.Permission
 
 
 class HotRoute(NamedTuple):
@@ -121,6 +124,7 @@ class HotRoute(NamedTuple):
     lead: Lead
     log: Log
     effect: Effect
+    permission: needs.Permission
     take_native: NativeSends | None = None
     """An optional C function that handles many consecutive frames in one call. Frames it skips go to `handler`."""
 
@@ -157,137 +161,216 @@ def routes_of(broker: BrokerContext, send: SendProcessor, pull: PullProcessor) -
 
 def _messages(send: SendProcessor, pull: PullProcessor, send_back: SendBackProcessor) -> Routes:
     return {
-        RequestCode.SEND_MESSAGE: HotRoute(send.handle_send, LEADER, ASSUMED, LOG, CHANGES),
-        RequestCode.SEND_MESSAGE_V2: HotRoute(send.handle_send, LEADER, ASSUMED, LOG, CHANGES, send.take_native),
-        RequestCode.SEND_BATCH_MESSAGE: HotRoute(send.handle_send, LEADER, ASSUMED, LOG, CHANGES, send.take_native),
-        RequestCode.CONSUMER_SEND_MSG_BACK: Route(send_back.handle, LEADER, ASSUMED, LOG, CHANGES),
+        RequestCode.SEND_MESSAGE: HotRoute(send.handle_send, LEADER, ASSUMED, LOG, CHANGES, needs.SEND),
+        RequestCode.SEND_MESSAGE_V2: HotRoute(
+            send.handle_send, LEADER, ASSUMED, LOG, CHANGES, needs.SEND, send.take_native
+        ),
+        RequestCode.SEND_BATCH_MESSAGE: HotRoute(
+            send.handle_send, LEADER, ASSUMED, LOG, CHANGES, needs.SEND, send.take_native
+        ),
+        RequestCode.CONSUMER_SEND_MSG_BACK: Route(send_back.handle, LEADER, ASSUMED, LOG, CHANGES, needs.SEND_BACK),
         # Without the log a pull is rejected, not forwarded. The client then tries another node.
-        RequestCode.PULL_MESSAGE: HotRoute(pull.handle, ANY, ASSUMED, NO_LOG, READS),
-        RequestCode.LITE_PULL_MESSAGE: HotRoute(pull.handle, ANY, ASSUMED, NO_LOG, READS),
+        RequestCode.PULL_MESSAGE: HotRoute(pull.handle, ANY, ASSUMED, NO_LOG, READS, needs.PULL),
+        RequestCode.LITE_PULL_MESSAGE: HotRoute(pull.handle, ANY, ASSUMED, NO_LOG, READS, needs.PULL),
     }
 
 
 def _transactions(transactions: TransactionProcessor) -> Routes:
     return {
-        RequestCode.END_TRANSACTION: Route(transactions.end, LEADER, ASSUMED, LOG, CHANGES),
-        RequestCode.RESUME_CHECK_HALF_MESSAGE: Route(transactions.resume, LEADER, ASSUMED, LOG, CHANGES),
+        RequestCode.END_TRANSACTION: Route(transactions.end, LEADER, ASSUMED, LOG, CHANGES, needs.END_TRANSACTION),
+        RequestCode.RESUME_CHECK_HALF_MESSAGE: Route(
+            transactions.resume, LEADER, ASSUMED, LOG, CHANGES, needs.RESUME_TRANSACTION
+        ),
     }
 
 
 def _replies(replies: ReplyProcessor) -> Routes:
     return {
-        RequestCode.SEND_REPLY_MESSAGE: Route(replies.handle, LEADER, ASSUMED, LOG, CHANGES),
-        RequestCode.SEND_REPLY_MESSAGE_V2: Route(replies.handle, LEADER, ASSUMED, LOG, CHANGES),
+        RequestCode.SEND_REPLY_MESSAGE: Route(replies.handle, LEADER, ASSUMED, LOG, CHANGES, needs.REPLY),
+        RequestCode.SEND_REPLY_MESSAGE_V2: Route(replies.handle, LEADER, ASSUMED, LOG, CHANGES, needs.REPLY),
     }
 
 
 def _timers(recall: RecallProcessor) -> Routes:
     return {
-        RequestCode.RECALL_MESSAGE: Route(recall.handle, LEADER, ASSUMED, LOG, CHANGES),
+        RequestCode.RECALL_MESSAGE: Route(recall.handle, LEADER, ASSUMED, LOG, CHANGES, needs.RECALL),
     }
 
 
 def _lookups(query: QueryProcessor) -> Routes:
     return {
-        RequestCode.QUERY_MESSAGE: Route(query.query_message, ANY, ASSUMED, LOG, READS),
-        RequestCode.VIEW_MESSAGE_BY_ID: Route(query.view_message, HOLDER, CONFIRMED, LOG, READS),
-        RequestCode.QUERY_CONSUMER_OFFSET: Route(query.query_consumer_offset, LEADER, CONFIRMED, LOG, READS),
-        RequestCode.SEARCH_OFFSET_BY_TIMESTAMP: Route(query.search_offset, LEADER, CONFIRMED, LOG, READS),
-        RequestCode.GET_MAX_OFFSET: Route(query.max_offset, LEADER, CONFIRMED, LOG, READS),
-        RequestCode.GET_MIN_OFFSET: Route(query.min_offset, ANY, ASSUMED, LOG, READS),
-        RequestCode.GET_EARLIEST_MSG_STORETIME: Route(query.earliest_store_time, ANY, ASSUMED, LOG, READS),
-        RequestCode.QUERY_CONSUME_QUEUE: Route(query.query_consume_queue, ANY, ASSUMED, LOG, READS),
+        RequestCode.QUERY_MESSAGE: Route(query.query_message, ANY, ASSUMED, LOG, READS, needs.READ_TOPIC),
+        RequestCode.VIEW_MESSAGE_BY_ID: Route(query.view_message, HOLDER, CONFIRMED, LOG, READS, needs.VIEW_MESSAGE),
+        RequestCode.QUERY_CONSUMER_OFFSET: Route(
+            query.query_consumer_offset, LEADER, CONFIRMED, LOG, READS, needs.READ_OFFSET
+        ),
+        RequestCode.SEARCH_OFFSET_BY_TIMESTAMP: Route(
+            query.search_offset, LEADER, CONFIRMED, LOG, READS, needs.INSPECT_TOPIC
+        ),
+        RequestCode.GET_MAX_OFFSET: Route(query.max_offset, LEADER, CONFIRMED, LOG, READS, needs.INSPECT_TOPIC),
+        RequestCode.GET_MIN_OFFSET: Route(query.min_offset, ANY, ASSUMED, LOG, READS, needs.INSPECT_TOPIC),
+        RequestCode.GET_EARLIEST_MSG_STORETIME: Route(
+            query.earliest_store_time, ANY, ASSUMED, LOG, READS, needs.INSPECT_TOPIC
+        ),
+        RequestCode.QUERY_CONSUME_QUEUE: Route(
+            query.query_consume_queue, ANY, ASSUMED, LOG, READS, needs.CONSUME_QUEUE
+        ),
     }
 
 
 def _pops(pop: PopProcessor, acks: PopAckProcessor) -> Routes:
     return {
-        RequestCode.POP_MESSAGE: Route(pop.pop, LEADER, ASSUMED, LOG, CHANGES),
+        RequestCode.POP_MESSAGE: Route(pop.pop, LEADER, ASSUMED, LOG, CHANGES, needs.POP),
         # Acknowledgements are idempotent.
-        RequestCode.ACK_MESSAGE: Route(acks.ack, LEADER, ASSUMED, LOG, READS),
-        RequestCode.BATCH_ACK_MESSAGE: Route(acks.ack_batch, LEADER, ASSUMED, LOG, READS),
+        RequestCode.ACK_MESSAGE: Route(acks.ack, LEADER, ASSUMED, LOG, READS, needs.ACK),
+        RequestCode.BATCH_ACK_MESSAGE: Route(acks.ack_batch, LEADER, ASSUMED, LOG, READS, needs.ACK_BATCH),
         # Nothing is logged if the message is no longer in flight, so leadership must be confirmed.
-        RequestCode.CHANGE_MESSAGE_INVISIBLETIME: Route(acks.change_invisible_time, LEADER, CONFIRMED, LOG, CHANGES),
-        RequestCode.NOTIFICATION: Route(pop.notification, LEADER, ASSUMED, LOG, READS),
-        RequestCode.POLLING_INFO: Route(pop.polling_info, LEADER, ASSUMED, LOG, READS),
+        RequestCode.CHANGE_MESSAGE_INVISIBLETIME: Route(
+            acks.change_invisible_time, LEADER, CONFIRMED, LOG, CHANGES, needs.ACK
+        ),
+        RequestCode.NOTIFICATION: Route(pop.notification, LEADER, ASSUMED, LOG, READS, needs.POP),
+        RequestCode.POLLING_INFO: Route(pop.polling_info, LEADER, ASSUMED, LOG, READS, needs.POP),
     }
 
 
 def _clients(consumer: ConsumerProcessor, assignment: AssignmentProcessor, calls: ClientCallProcessor) -> Routes:
     return {
-        RequestCode.HEART_BEAT: Route(consumer.heartbeat, ANY, ASSUMED, NO_LOG, CHANGES),
-        RequestCode.UNREGISTER_CLIENT: Route(consumer.unregister, ANY, ASSUMED, NO_LOG, CHANGES),
-        RequestCode.GET_CONSUMER_LIST_BY_GROUP: Route(consumer.consumer_list, ANY, ASSUMED, NO_LOG, READS),
-        RequestCode.CHECK_CLIENT_CONFIG: Route(consumer.check_client_config, ANY, ASSUMED, NO_LOG, READS),
-        RequestCode.UPDATE_CONSUMER_OFFSET: Route(consumer.update_offset, LEADER, ASSUMED, LOG, CHANGES),
+        RequestCode.HEART_BEAT: Route(consumer.heartbeat, ANY, ASSUMED, NO_LOG, CHANGES, needs.HEARTBEAT),
+        RequestCode.UNREGISTER_CLIENT: Route(consumer.unregister, ANY, ASSUMED, NO_LOG, CHANGES, needs.UNREGISTER),
+        RequestCode.GET_CONSUMER_LIST_BY_GROUP: Route(
+            consumer.consumer_list, ANY, ASSUMED, NO_LOG, READS, needs.READ_GROUP
+        ),
+        RequestCode.CHECK_CLIENT_CONFIG: Route(
+            consumer.check_client_config, ANY, ASSUMED, NO_LOG, READS, needs.CLIENT_CONFIG
+        ),
+        RequestCode.UPDATE_CONSUMER_OFFSET: Route(
+            consumer.update_offset, LEADER, ASSUMED, LOG, CHANGES, needs.WRITE_OFFSET
+        ),
         # The renewal of a lock is not logged, so leadership must be confirmed.
-        RequestCode.LOCK_BATCH_MQ: Route(consumer.lock, LEADER, CONFIRMED, LOG, CHANGES),
-        RequestCode.UNLOCK_BATCH_MQ: Route(consumer.unlock, LEADER, ASSUMED, LOG, CHANGES),
-        RequestCode.QUERY_ASSIGNMENT: Route(assignment.query, ANY, ASSUMED, LOG, READS),
-        RequestCode.SET_MESSAGE_REQUEST_MODE: Route(assignment.set_mode, LEADER, ASSUMED, LOG, CHANGES),
-        RequestCode.GET_CONSUMER_RUNNING_INFO: Route(calls.running_info, ANY, ASSUMED, NO_LOG, READS),
-        RequestCode.CONSUME_MESSAGE_DIRECTLY: Route(calls.consume_directly, ANY, ASSUMED, LOG, CHANGES),
-        RequestCode.INVOKE_BROKER_TO_GET_CONSUMER_STATUS: Route(calls.consumer_status, ANY, ASSUMED, NO_LOG, READS),
+        RequestCode.LOCK_BATCH_MQ: Route(consumer.lock, LEADER, CONFIRMED, LOG, CHANGES, needs.LOCK),
+        RequestCode.UNLOCK_BATCH_MQ: Route(consumer.unlock, LEADER, ASSUMED, LOG, CHANGES, needs.LOCK),
+        RequestCode.QUERY_ASSIGNMENT: Route(assignment.query, ANY, ASSUMED, LOG, READS, needs.ASSIGNMENT),
+        RequestCode.SET_MESSAGE_REQUEST_MODE: Route(assignment.set_mode, LEADER, ASSUMED, LOG, CHANGES, needs.SET_MODE),
+        RequestCode.GET_CONSUMER_RUNNING_INFO: Route(
+            calls.running_info, ANY, ASSUMED, NO_LOG, READS, needs.GET_CONSUMER
+        ),
+        RequestCode.CONSUME_MESSAGE_DIRECTLY: Route(
+            calls.consume_directly, ANY, ASSUMED, LOG, CHANGES, needs.CONSUME_DIRECTLY
+        ),
+        RequestCode.INVOKE_BROKER_TO_GET_CONSUMER_STATUS: Route(
+            calls.consumer_status, ANY, ASSUMED, NO_LOG, READS, needs.GET_GROUP_AND_TOPIC
+        ),
     }
 
 
 def _administration(admin: AdminProcessor) -> Routes:
     return {
         # A request that finds nothing to change is not logged, so leadership must be confirmed.
-        RequestCode.UPDATE_AND_CREATE_TOPIC: Route(admin.create_topic, LEADER, CONFIRMED, LOG, CHANGES),
-        RequestCode.UPDATE_AND_CREATE_TOPIC_LIST: Route(admin.create_topics, LEADER, CONFIRMED, LOG, CHANGES),
-        RequestCode.UPDATE_AND_CREATE_STATIC_TOPIC: Route(admin.create_static_topic, LEADER, CONFIRMED, LOG, CHANGES),
-        RequestCode.CREATE_CLUSTER_TOPICS: Route(admin.create_cluster_topics, LEADER, CONFIRMED, LOG, CHANGES),
-        RequestCode.DELETE_TOPIC_IN_BROKER: Route(admin.delete_topic, LEADER, CONFIRMED, LOG, CHANGES),
-        RequestCode.GET_ALL_TOPIC_CONFIG: Route(admin.all_topic_configs, ANY, CONFIRMED, LOG, READS),
-        RequestCode.GET_TOPIC_CONFIG: Route(admin.topic_config, ANY, CONFIRMED, LOG, READS),
-        RequestCode.GET_TOPIC_STATS_INFO: Route(admin.topic_stats, ANY, CONFIRMED, LOG, READS),
-        RequestCode.GET_SYSTEM_TOPIC_LIST_FROM_BROKER: Route(admin.system_topics, ANY, ASSUMED, NO_LOG, READS),
-        RequestCode.QUERY_TOPIC_CONSUME_BY_WHO: Route(admin.who_consumes, ANY, CONFIRMED, LOG, READS),
-        RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP: Route(admin.create_group, LEADER, CONFIRMED, LOG, CHANGES),
-        RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP_LIST: Route(
-            admin.create_groups, LEADER, CONFIRMED, LOG, CHANGES
+        RequestCode.UPDATE_AND_CREATE_TOPIC: Route(
+            admin.create_topic, LEADER, CONFIRMED, LOG, CHANGES, needs.CREATE_TOPIC
         ),
-        RequestCode.DELETE_SUBSCRIPTIONGROUP: Route(admin.delete_group, LEADER, CONFIRMED, LOG, CHANGES),
-        RequestCode.GET_ALL_SUBSCRIPTIONGROUP_CONFIG: Route(admin.all_group_configs, ANY, CONFIRMED, LOG, READS),
-        RequestCode.GET_SUBSCRIPTIONGROUP_CONFIG: Route(admin.group_config, ANY, CONFIRMED, LOG, READS),
-        RequestCode.GET_CONSUMER_CONNECTION_LIST: Route(admin.consumer_connections, ANY, ASSUMED, NO_LOG, READS),
-        RequestCode.GET_PRODUCER_CONNECTION_LIST: Route(admin.producer_connections, ANY, ASSUMED, NO_LOG, READS),
-        RequestCode.GET_ALL_PRODUCER_INFO: Route(admin.all_producers, ANY, ASSUMED, NO_LOG, READS),
-        RequestCode.QUERY_TOPICS_BY_CONSUMER: Route(admin.topics_of_group, ANY, CONFIRMED, LOG, READS),
-        RequestCode.QUERY_SUBSCRIPTION_BY_CONSUMER: Route(admin.subscription_of_group, ANY, ASSUMED, NO_LOG, READS),
-        RequestCode.UPDATE_BROKER_CONFIG: Route(admin.update_config, ANY, ASSUMED, NO_LOG, CHANGES),
-        RequestCode.GET_BROKER_CONFIG: Route(admin.get_config, ANY, ASSUMED, NO_LOG, READS),
-        RequestCode.GET_BROKER_RUNTIME_INFO: Route(admin.get_runtime_info, ANY, ASSUMED, NO_LOG, READS),
-        RequestCode.VIEW_BROKER_STATS_DATA: Route(admin.view_stats, ANY, ASSUMED, NO_LOG, READS),
-        RequestCode.CLEAN_EXPIRED_CONSUMEQUEUE: Route(admin.clean_consume_queues, ANY, ASSUMED, LOG, CHANGES),
-        RequestCode.CLEAN_UNUSED_TOPIC: Route(admin.clean_unused_topics, ANY, ASSUMED, NO_LOG, CHANGES),
-        RequestCode.GET_BROKER_HA_STATUS: Route(admin.ha_status, ANY, ASSUMED, NO_LOG, READS),
-        RequestCode.GET_BROKER_EPOCH_CACHE: Route(admin.epoch_cache, ANY, ASSUMED, NO_LOG, READS),
+        RequestCode.UPDATE_AND_CREATE_TOPIC_LIST: Route(
+            admin.create_topics, LEADER, CONFIRMED, LOG, CHANGES, needs.CREATE_TOPICS
+        ),
+        RequestCode.UPDATE_AND_CREATE_STATIC_TOPIC: Route(
+            admin.create_static_topic, LEADER, CONFIRMED, LOG, CHANGES, needs.CREATE_TOPIC
+        ),
+        RequestCode.CREATE_CLUSTER_TOPICS: Route(
+            admin.create_cluster_topics, LEADER, CONFIRMED, LOG, CHANGES, needs.NODE
+        ),
+        RequestCode.DELETE_TOPIC_IN_BROKER: Route(
+            admin.delete_topic, LEADER, CONFIRMED, LOG, CHANGES, needs.DELETE_TOPIC
+        ),
+        RequestCode.GET_ALL_TOPIC_CONFIG: Route(admin.all_topic_configs, ANY, CONFIRMED, LOG, READS, needs.GET_CLUSTER),
+        RequestCode.GET_TOPIC_CONFIG: Route(admin.topic_config, ANY, CONFIRMED, LOG, READS, needs.INSPECT_TOPIC),
+        RequestCode.GET_TOPIC_STATS_INFO: Route(admin.topic_stats, ANY, CONFIRMED, LOG, READS, needs.INSPECT_TOPIC),
+        RequestCode.GET_SYSTEM_TOPIC_LIST_FROM_BROKER: Route(
+            admin.system_topics, ANY, ASSUMED, NO_LOG, READS, needs.GET_CLUSTER
+        ),
+        RequestCode.QUERY_TOPIC_CONSUME_BY_WHO: Route(admin.who_consumes, ANY, CONFIRMED, LOG, READS, needs.GET_TOPIC),
+        RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP: Route(
+            admin.create_group, LEADER, CONFIRMED, LOG, CHANGES, needs.CREATE_GROUP
+        ),
+        RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP_LIST: Route(
+            admin.create_groups, LEADER, CONFIRMED, LOG, CHANGES, needs.CREATE_GROUPS
+        ),
+        RequestCode.DELETE_SUBSCRIPTIONGROUP: Route(
+            admin.delete_group, LEADER, CONFIRMED, LOG, CHANGES, needs.DELETE_GROUP
+        ),
+        RequestCode.GET_ALL_SUBSCRIPTIONGROUP_CONFIG: Route(
+            admin.all_group_configs, ANY, CONFIRMED, LOG, READS, needs.GET_CLUSTER
+        ),
+        RequestCode.GET_SUBSCRIPTIONGROUP_CONFIG: Route(
+            admin.group_config, ANY, CONFIRMED, LOG, READS, needs.READ_GROUP_CONFIG
+        ),
+        RequestCode.GET_CONSUMER_CONNECTION_LIST: Route(
+            admin.consumer_connections, ANY, ASSUMED, NO_LOG, READS, needs.READ_GROUP
+        ),
+        RequestCode.GET_PRODUCER_CONNECTION_LIST: Route(
+            admin.producer_connections, ANY, ASSUMED, NO_LOG, READS, needs.GET_CLUSTER
+        ),
+        RequestCode.GET_ALL_PRODUCER_INFO: Route(admin.all_producers, ANY, ASSUMED, NO_LOG, READS, needs.GET_CLUSTER),
+        RequestCode.QUERY_TOPICS_BY_CONSUMER: Route(admin.topics_of_group, ANY, CONFIRMED, LOG, READS, needs.GET_GROUP),
+        RequestCode.QUERY_SUBSCRIPTION_BY_CONSUMER: Route(
+            admin.subscription_of_group, ANY, ASSUMED, NO_LOG, READS, needs.GET_GROUP_AND_TOPIC
+        ),
+        RequestCode.UPDATE_BROKER_CONFIG: Route(
+            admin.update_config, ANY, ASSUMED, NO_LOG, CHANGES, needs.UPDATE_SETTINGS
+        ),
+        RequestCode.GET_BROKER_CONFIG: Route(admin.get_config, ANY, ASSUMED, NO_LOG, READS, needs.GET_CLUSTER),
+        RequestCode.GET_BROKER_RUNTIME_INFO: Route(
+            admin.get_runtime_info, ANY, ASSUMED, NO_LOG, READS, needs.GET_CLUSTER
+        ),
+        RequestCode.ACCESS_DESCRIBE: Route(admin.describe_access, ANY, ASSUMED, NO_LOG, READS, needs.READ_AUDIT_LOG),
+        RequestCode.VIEW_BROKER_STATS_DATA: Route(admin.view_stats, ANY, ASSUMED, NO_LOG, READS, needs.GET_CLUSTER),
+        RequestCode.CLEAN_EXPIRED_CONSUMEQUEUE: Route(
+            admin.clean_consume_queues, ANY, ASSUMED, LOG, CHANGES, needs.UPDATE_CLUSTER
+        ),
+        RequestCode.CLEAN_UNUSED_TOPIC: Route(
+            admin.clean_unused_topics, ANY, ASSUMED, NO_LOG, CHANGES, needs.UPDATE_CLUSTER
+        ),
+        RequestCode.GET_BROKER_HA_STATUS: Route(admin.ha_status, ANY, ASSUMED, NO_LOG, READS, needs.GET_CLUSTER),
+        RequestCode.GET_BROKER_EPOCH_CACHE: Route(admin.epoch_cache, ANY, ASSUMED, NO_LOG, READS, needs.GET_CLUSTER),
     }
 
 
 def _progress(progress: ProgressProcessor) -> Routes:
     return {
-        RequestCode.GET_CONSUME_STATS: Route(progress.consume_stats, ANY, WITH_OFFSETS, LOG, READS),
-        RequestCode.GET_BROKER_CONSUME_STATS: Route(progress.broker_consume_stats, ANY, WITH_OFFSETS, LOG, READS),
-        RequestCode.QUERY_CONSUME_TIME_SPAN: Route(progress.consume_time_span, ANY, WITH_OFFSETS, LOG, READS),
-        RequestCode.GET_ALL_CONSUMER_OFFSET: Route(progress.all_consumer_offsets, ANY, WITH_OFFSETS, LOG, READS),
-        RequestCode.GET_ALL_DELAY_OFFSET: Route(progress.all_delay_offsets, ANY, CONFIRMED, LOG, READS),
-        RequestCode.INVOKE_BROKER_TO_RESET_OFFSET: Route(progress.reset_offset, LEADER, WITH_OFFSETS, LOG, CHANGES),
+        RequestCode.GET_CONSUME_STATS: Route(
+            progress.consume_stats, ANY, WITH_OFFSETS, LOG, READS, needs.CONSUME_STATS
+        ),
+        RequestCode.GET_BROKER_CONSUME_STATS: Route(
+            progress.broker_consume_stats, ANY, WITH_OFFSETS, LOG, READS, needs.GET_CLUSTER
+        ),
+        RequestCode.QUERY_CONSUME_TIME_SPAN: Route(
+            progress.consume_time_span, ANY, WITH_OFFSETS, LOG, READS, needs.GET_GROUP_AND_TOPIC
+        ),
+        RequestCode.GET_ALL_CONSUMER_OFFSET: Route(
+            progress.all_consumer_offsets, ANY, WITH_OFFSETS, LOG, READS, needs.GET_CLUSTER
+        ),
+        RequestCode.GET_ALL_DELAY_OFFSET: Route(
+            progress.all_delay_offsets, ANY, CONFIRMED, LOG, READS, needs.GET_CLUSTER
+        ),
+        RequestCode.INVOKE_BROKER_TO_RESET_OFFSET: Route(
+            progress.reset_offset, LEADER, WITH_OFFSETS, LOG, CHANGES, needs.RESET_OFFSET
+        ),
         # Nothing is logged if the source has no offsets.
-        RequestCode.CLONE_GROUP_OFFSET: Route(progress.clone_offsets, LEADER, WITH_OFFSETS, LOG, CHANGES),
+        RequestCode.CLONE_GROUP_OFFSET: Route(
+            progress.clone_offsets, LEADER, WITH_OFFSETS, LOG, CHANGES, needs.CLONE_OFFSETS
+        ),
     }
 
 
 def _raft(raft: RaftProcessor) -> Routes:
     return {
-        RequestCode.DELETE_EXPIRED_COMMITLOG: Route(raft.delete_expired_log, LEADER, ASSUMED, LOG, CHANGES),
-        RequestCode.RAFT_DESCRIBE: Route(raft.describe, ANY, ASSUMED, NO_LOG, READS),
-        RequestCode.RAFT_TRANSFER: Route(raft.transfer, LEADER, ASSUMED, LOG, CHANGES),
-        RequestCode.RAFT_CHANGE_MEMBERS: Route(raft.change_members, LEADER, ASSUMED, LOG, CHANGES),
-        RequestCode.RAFT_ACCEPT_LOSS: Route(raft.accept_loss, ANY, ASSUMED, NO_LOG, CHANGES),
-        RequestCode.RAFT_DELETE_EXPIRED: Route(raft.delete_expired, LEADER, ASSUMED, LOG, CHANGES),
-        RequestCode.RAFT_BACKUP_MANIFEST: Route(raft.backup_manifest, ANY, ASSUMED, NO_LOG, READS),
-        RequestCode.RAFT_BACKUP_CHUNK: Route(raft.backup_chunk, ANY, ASSUMED, NO_LOG, READS),
+        RequestCode.DELETE_EXPIRED_COMMITLOG: Route(
+            raft.delete_expired_log, LEADER, ASSUMED, LOG, CHANGES, needs.UPDATE_CLUSTER
+        ),
+        RequestCode.RAFT_DESCRIBE: Route(raft.describe, ANY, ASSUMED, NO_LOG, READS, needs.GET_CLUSTER),
+        RequestCode.RAFT_TRANSFER: Route(raft.transfer, LEADER, ASSUMED, LOG, CHANGES, needs.TRANSFER),
+        RequestCode.RAFT_CHANGE_MEMBERS: Route(raft.change_members, LEADER, ASSUMED, LOG, CHANGES, needs.SUPER_CHANGE),
+        RequestCode.RAFT_ACCEPT_LOSS: Route(raft.accept_loss, ANY, ASSUMED, NO_LOG, CHANGES, needs.SUPER_CHANGE),
+        RequestCode.RAFT_DELETE_EXPIRED: Route(raft.delete_expired, LEADER, ASSUMED, LOG, CHANGES, needs.SUPER_CHANGE),
+        RequestCode.RAFT_BACKUP_MANIFEST: Route(raft.backup_manifest, ANY, ASSUMED, NO_LOG, READS, needs.SUPER),
+        RequestCode.RAFT_BACKUP_CHUNK: Route(raft.backup_chunk, ANY, ASSUMED, NO_LOG, READS, needs.SUPER),
     }

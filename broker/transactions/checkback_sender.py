@@ -60,6 +60,9 @@ class CheckBackSender:
         """
         group = find_property(half.properties, b"PGROUP\x01") or b""
         members = self._broker.clients.producers(group.decode())
+        if self._broker.authorizer.is_enforcing:
+            # Any user can join any producer group.
+            members = [each for each in members if self._broker.authorizer.may_receive_check_back(each.principal, half)]
         for _ in members:
             self._next_member += 1
             producer = members[self._next_member % len(members)].conn

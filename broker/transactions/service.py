@@ -6,6 +6,7 @@ A transaction begins with a send (`broker.produce`). Its id is the queue offset 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from broker.jobs import TOO_MANY_READS, Jobs
@@ -16,8 +17,11 @@ from broker.state.topics import CHECK_MAX_TIME_TOPIC, HALF_TOPIC
 from broker.storage.records import decode_record, find_property
 from broker.transactions.resolve import Decision, TransactionResolver
 from dledger.errors import NotLeader, Overloaded, TooLarge
+from quorate.access.control import Principal
+from quorate.access.model import Action
 
 if TYPE_CHECKING:
+    from broker.access.service import AccessService
     from broker.state.machine import BrokerState
 
 _GIVEN_UP: Final = CHECK_MAX_TIME_TOPIC.encode()
@@ -27,7 +31,8 @@ _NOT_FOUND: Final = Failure(ErrorCode.FAILED, "Find prepared transaction message
 class TransactionService:
     """Validates and carries out requests to commit, roll back or reopen a transaction."""
 
-    def __init__(self, state: BrokerState, jobs: Jobs) -> None:
+    def __init__(self, state: BrokerState, jobs: Jobs, access: AccessService) -> None:
+        self._access = access
         self._state = state
         self._jobs = jobs
         self.resolver = TransactionResolver(state)
@@ -40,11 +45,12 @@ class TransactionService:
         `group` and `position` must be the producer group and the log position of the transaction's half message. Only
         the first decision takes effect. Repeating that decision succeeds, and requesting the opposite fails.
         """
-        self._end(caller, group, transaction, position, decision, done, None)
+        self._end(caller, caller.principal, group, transaction, position, decision, done, None)
 
     def _end(
         self,
         caller: Caller,
+        principal: Principal | None,
         group: str,
         transaction: int,
         position: int,
@@ -64,7 +70,7 @@ class TransactionService:
 
         async def read_and_retry(physical: int) -> None:
             data = await state.reader.read_message_cold(physical)
-            self._end(caller, group, transaction, position, decision, done, data or b"")
+            self._end(caller, principal, group, transaction, position, decision, done, data or b"")
             state.group.schedule_iteration()
 
         if not 0 <= transaction < state.queues.max_offset(HALF_TOPIC, 0):
@@ -82,7 +88,9 @@ class TransactionService:
                 done(_NOT_FOUND)
             return
         half = decode_record(data)
-        if find_property(half.properties, b"PGROUP\x01") != group.encode():
+        if (denied := self._access.check_stored(principal, Action.PUB, half)) is not None:
+            done(denied)
+        elif find_property(half.properties, b"PGROUP\x01") != group.encode():
             done(Failure(ErrorCode.FAILED, "The producer group wrong"))
         elif position != (half.prepared_offset or half.physical_offset):
             done(Failure(ErrorCode.FAILED, "The commit log offset wrong"))
@@ -102,14 +110,16 @@ class TransactionService:
 
         If the broker had given up on the transaction after too many check-backs, the transaction is reopened.
         """
-        self._start(caller, lambda: self._resume(position, done), done)
+        self._start(caller, partial(self._resume, caller.principal, position, done), done)
 
-    async def _resume(self, position: int, done: Done) -> None:
+    async def _resume(self, principal: Principal | None, position: int, done: Done) -> None:
         state, table = self._state, self._state.transactions
         data = await state.reader.read_message_cold(position)
         half = decode_record(data) if data is not None else None
         if half is None or half.topic not in (HALF, _GIVEN_UP):
             done(Failure(ErrorCode.FAILED, f"there is no half message at {position}"))
+        elif (denied := self._access.check_stored(principal, Action.UPDATE, half)) is not None:
+            done(denied)
         elif half.topic == HALF:
             transaction = table.transaction_of(half.queue_offset)
             if self.resolver.is_ending(transaction) or not table.is_open(transaction):

@@ -136,6 +136,7 @@ class Connection:
         "paused_until",
         "peer",
         "peer_text",
+        "principal",
     )
 
     is_forwarded = False
@@ -191,6 +192,8 @@ class Connection:
         """
         self.attributes: dict[str, Any] = {}
         """Free-form state that request handlers keep about this connection, such as the client id and group."""
+        self.principal: Any = None
+        """The authenticated sender of the request that a broker is handling, or None with access control off."""
         self.closed_reason: str | None = None
         self.has_sent_request = False
         """Whether this side has ever sent a request. Until it has, no incoming frame can be a response."""

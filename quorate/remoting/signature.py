@@ -11,6 +11,7 @@ from quorate.remoting.command import Command
 
 ACCESS_KEY: Final = "AccessKey"
 SIGNATURE: Final = "Signature"
+SECURITY_TOKEN: Final = "SecurityToken"
 
 _UNSIGNED_IN_OLD_JAVA: Final = "_UNIQUE_KEY_QUERY"
 _OLD_JAVA_VERSION_MAX: Final = 399

@@ -15,10 +15,13 @@ def lines_of(path: str) -> list[str]:
     return re.findall(r"^\s+RequestCode\.(\w+): ", (ROOT / path).read_text(), re.MULTILINE)
 
 
-def documented(part: str) -> set[str]:
+def section_of(part: str) -> str:
     text = (ROOT / "docs/reference/protocol-support.md").read_text()
-    section = text.split(f"## {part}\n", 1)[1].split("\n## ", 1)[0]
-    rows = re.findall(r"^\| (\d+) \| (\w+) \|", section, re.MULTILINE)
+    return text.split(f"## {part}\n", 1)[1].split("\n## ", 1)[0]
+
+
+def documented(part: str) -> set[str]:
+    rows = re.findall(r"^\| (\d+) \| (\w+) \|", section_of(part), re.MULTILINE)
     for code, name in rows:
         assert RequestCode[name] == int(code)
     assert len(rows) == len({name for _, name in rows}), "a code is listed twice"
@@ -27,6 +30,12 @@ def documented(part: str) -> set[str]:
 
 def test_the_page_lists_what_a_broker_serves(tmp_path: Path) -> None:
     assert documented("Brokers") == {RequestCode(code).name for code in ProcessorRig(tmp_path).routes}
+
+
+def test_the_page_states_the_permission_of_each_broker_request(tmp_path: Path) -> None:
+    rows = re.findall(r"^\| (\d+) \| \w+ \| ([^|]*) \|", section_of("Brokers"), re.MULTILINE)
+    routes = ProcessorRig(tmp_path).routes
+    assert {int(code): text for code, text in rows} == {code: route.permission.text for code, route in routes.items()}
 
 
 def test_each_code_has_one_line_in_the_route_table(tmp_path: Path) -> None:

@@ -327,6 +327,7 @@ class MemoryConnection:
     has_time_slice = True
     has_memory = True
     is_forwarded = False
+    principal: Any = None
     closed_reason: str | None = None
 
     def __init__(self, peer: tuple[str, int] = ("10.0.0.5", 50001)) -> None:

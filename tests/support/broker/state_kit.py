@@ -13,6 +13,7 @@ import trio
 import trio.lowlevel
 from attrs import define
 
+from broker.access.service import AccessService
 from broker.config import BrokerConfig
 from broker.jobs import Jobs
 from broker.monitoring.stats import BrokerStats
@@ -25,6 +26,9 @@ from broker.state.checkpoints import TABLES_VERSION, parts_of
 from broker.state.machine import BrokerState
 from broker.storage.records import decode_record
 from dledger.config import GroupConfig
+from quorate.access.audit import AuditLog
+from quorate.access.config import AccessMode
+from quorate.access.control import AccessControl
 from quorate.remoting.codes import RequestCode
 from quorate.remoting.command import Command, encode_request
 from quorate.remoting.frames import Frame, FrameReader, decode_frame
@@ -238,7 +242,9 @@ def send_backs_of(node: Node) -> SendBackProcessor:
     state = node.state
     clients: Any = SimpleNamespace(consumer_group=lambda _name: None)
     jobs = Jobs(state.failures, state.flush_responses)
-    return SendBackProcessor(state, SendBackService(state, clients, BrokerStats("DefaultCluster", START_MS), jobs))
+    access = AccessService(AccessControl(AccessMode.OFF, AuditLog(state.env.clock, state.log)), state)
+    stats = BrokerStats("DefaultCluster", START_MS)
+    return SendBackProcessor(state, SendBackService(state, clients, stats, jobs, access))
 
 
 def log_offset(state: BrokerState, group: str, offset: int, done: Done = ignore_result) -> None:

@@ -17,6 +17,7 @@ from broker.errors import StartupError
 from broker.monitoring.stats import BrokerStats
 from broker.remoting.admin import merge_attributes
 from broker.remoting.incremental import STEPS_AT_ONCE
+from broker.remoting.permissions import OPEN
 from broker.remoting.routes import Effect, Lead, Log, Node, Route
 from broker.service import ignore_result
 from broker.storage.store_times import search_by_time
@@ -848,7 +849,9 @@ async def test_a_bug_in_a_handler_is_logged_once_and_answered(
     def broken(request: Command, conn: Any) -> bytes:
         raise AttributeError("a bug")
 
-    rig.router._routes[RequestCode.GET_MIN_OFFSET] = Route(broken, Node.ANY, Lead.ASSUMED, Log.NEEDED, Effect.READS)
+    rig.router._routes[RequestCode.GET_MIN_OFFSET] = Route(
+        broken, Node.ANY, Lead.ASSUMED, Log.NEEDED, Effect.READS, OPEN
+    )
     for _ in range(3):
         answer = rig.ask(RequestCode.GET_MIN_OFFSET, {"topic": "T", "queueId": 0})
         assert answer.code == ResponseCode.SYSTEM_ERROR and "AttributeError: a bug" in (answer.remark or "")

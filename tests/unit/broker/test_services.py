@@ -33,6 +33,7 @@ class PlainCaller:
     peer_text: str = "10.0.0.5:50001"
     is_closed: bool = False
     is_forwarded: bool = False
+    principal: Any = None
     attributes: dict[str, Any] = Factory(dict)
 
 
@@ -144,6 +145,13 @@ class Echo:
     retry: Retry = Retry.NEVER
     time_limits_s: tuple[float, float] = (HOLD_S, BUDGET_S)
     results: list[bytes | Failure] = Factory(list)
+
+    @property
+    def principal(self) -> None:
+        return None
+
+    def withdrawn(self) -> None:
+        return None
 
     def is_retryable(self, response: bytes) -> bool:
         return False

@@ -1,0 +1,240 @@
+"""The access service: translates broker operations into the rights that they need, for every protocol.
+
+Each `check` method returns the `Failure` with which to reject the request, or None if the request may be served. A
+missing right is written to the audit log. In audit mode the result is still None, and with access control off nothing
+is checked.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from typing import TYPE_CHECKING, Final
+
+from broker.pop.retry_topics import holds_pull_retries, pop_readers_of, split_names
+from broker.service import ErrorCode, Failure
+from broker.state.topics import CHECK_MAX_TIME_TOPIC, HALF_TOPIC, TIMER_TOPIC, TRACE_TOPIC
+from broker.storage.records import UNIT_RANGE, Record, find_property
+from quorate.access.config import AccessMode
+from quorate.access.control import AccessControl, Principal
+from quorate.access.model import Action, Kind
+from quorate.remoting.codes import RETRY_TOPIC_PREFIX, SCHEDULE_TOPIC, SYSTEM_TOPIC_TEMPLATE
+
+if TYPE_CHECKING:
+    from broker.state.machine import BrokerState
+
+Right = tuple[Action, Kind, str]
+"""A right that a request needs: any one of the actions, on the resource with this type and name."""
+
+READ: Final = Action.SUB | Action.GET
+INSPECT: Final = Action.PUB | Action.SUB | Action.GET
+"""The actions that allow a user to see a topic's offsets and configuration."""
+CLIENT_IDS_MAX: Final = 200_000
+CLIENT_IDS_PER_USER_MAX: Final = 50_000
+CLIENT_ID_LENGTH: Final = 256
+"""Client ids that begin with the same characters, up to this length, count as one id."""
+
+_NOBODY: Final = Principal("", "")
+_WAITING_TOPICS: Final = frozenset({SCHEDULE_TOPIC, TIMER_TOPIC, HALF_TOPIC, CHECK_MAX_TIME_TOPIC})
+"""The system topics that hold messages of other topics. Only in these is REAL_TOPIC set by the broker."""
+
+
+class AccessService:
+    """Decides whether a principal may send, consume or administer. A principal of None has no rights."""
+
+    def __init__(self, control: AccessControl, state: BrokerState) -> None:
+        self.control = control
+        self.is_on = control.is_on
+        self.is_enforcing = control.mode is AccessMode.ENFORCE
+        self._state = state
+        self._owners: dict[str, tuple[str, float]] = {}
+        """Maps a client id to its user and the monotonic time at which that claim expires. The oldest comes first."""
+        self._owned: Counter[str] = Counter()
+
+    # --------------------------------------------------------------------------------------------------- principals
+
+    def is_user(self, principal: Principal | None) -> bool:
+        """Return whether the principal is a user who exists, and is neither disabled nor blocked."""
+        user = None if principal is None else self.control.user(principal.user)
+        return user is not None and self.control.is_active(user)
+
+    def check_user(self, principal: Principal | None) -> Failure | None:
+        """Check that the principal is an active user. No rule is needed."""
+        if not self.is_on or self.is_user(principal):
+            return None
+        principal = principal or _NOBODY
+        return self._reject(principal, f"User:{principal.user} is disabled.")
+
+    def check_super(self, principal: Principal | None, what: str, *, also_in_audit: bool = False) -> Failure | None:
+        """Check that the principal is an administrator. `what` completes the phrase "has no permission to"."""
+        return _failure(self.control.check_super(principal or _NOBODY, what, also_in_audit=also_in_audit))
+
+    def _reject(self, principal: Principal, reason: str) -> Failure | None:
+        if not self.is_enforcing and not principal.user:
+            return None  # audit mode has already recorded the missing signature
+        return _failure(self.control.reject(principal, reason))
+
+    # ------------------------------------------------------------------------------------------------------- rights
+
+    def check(self, principal: Principal | None, rights: Iterable[Right]) -> Failure | None:
+        """Check that the principal has all of the rights."""
+        if not self.is_on:
+            return None
+        principal = principal or _NOBODY
+        reason = self._denial(principal, rights)
+        return None if reason is None else self._reject(principal, reason)
+
+    def allows(self, principal: Principal | None, rights: Iterable[Right]) -> bool:
+        """Return whether the rules give the principal all of the rights. The mode is ignored, and nothing is logged."""
+        return self._denial(principal or _NOBODY, rights) is None
+
+    def _denial(self, principal: Principal, rights: Iterable[Right]) -> str | None:
+        for right in rights:
+            reason = self.control.denial(principal, *right)
+            if reason is not None:
+                return reason
+        return None
+
+    def topic_rights(self, any_of: Action, topic: str, group: str = "") -> Iterator[Right]:
+        """Yield the rights needed for an action on a topic. `group` is the consumer group that acts, if any.
+
+        A retry topic belongs to the group in its name, whose consumers also send to it. If the name is ambiguous (see
+        `broker.pop.retry_topics`), rights on every group that uses the topic are needed.
+        """
+        if not topic.startswith(RETRY_TOPIC_PREFIX):
+            yield any_of, Kind.TOPIC, topic
+            return
+        if Action.PUB in any_of:
+            any_of = any_of & ~Action.PUB | Action.SUB
+        owner, plus, origin = topic.removeprefix(RETRY_TOPIC_PREFIX).partition("+")
+        if plus:
+            yield any_of, Kind.GROUP, owner
+            yield any_of, Kind.TOPIC, origin
+            return
+        if group and owner.startswith(f"{group}_") and not holds_pull_retries(self._state, topic):
+            yield any_of, Kind.GROUP, group
+            yield any_of, Kind.TOPIC, owner[len(group) + 1 :]
+        else:
+            yield any_of, Kind.GROUP, owner
+        for reader in pop_readers_of(self._state, topic):
+            yield any_of, Kind.GROUP, reader
+
+    def group_rights(self, any_of: Action, group: str, topics: Iterable[str] = ()) -> Iterator[Right]:
+        """Yield the rights needed for an action on a consumer group and on each of the topics."""
+        yield any_of, Kind.GROUP, group
+        for topic in topics:
+            yield from self.topic_rights(any_of, topic, group)
+
+    def check_cluster(self, principal: Principal | None, action: Action) -> Failure | None:
+        return self.check(principal, [(action, Kind.CLUSTER, self._state.config.cluster)])
+
+    # ---------------------------------------------------------------------------------------- sending and consuming
+
+    def check_send(self, principal: Principal | None, topic: str, template: str = "") -> Failure | None:
+        """Check a send to `topic`. If the send creates the topic, it copies the configuration of `template`."""
+        if topic == TRACE_TOPIC:
+            return self.check_user(principal)
+        return self.check(principal, self._send_rights(topic, template))
+
+    def _send_rights(self, topic: str, template: str) -> Iterator[Right]:
+        state = self._state
+        yield from self.topic_rights(Action.PUB, topic)
+        if template != SYSTEM_TOPIC_TEMPLATE and state.topics.get(topic) is None and state.topics.get(template):
+            yield from self.topic_rights(INSPECT, template)
+        if topic.startswith(RETRY_TOPIC_PREFIX) and not holds_pull_retries(state, topic):
+            # Until a group with this very name exists, other groups may take the topic for their POP retry topic.
+            for group, origin in split_names(topic):
+                if state.groups.get(group) is not None and state.topics.get(origin) is not None:
+                    yield Action.SUB, Kind.GROUP, group
+
+    def check_reply(self, principal: Principal | None, topic: str) -> Failure | None:
+        """Check a reply that is to be stored in `topic`.
+
+        A reply can be pushed to any client whichever topic it names, so it always needs the cluster's reply topic too.
+        """
+        names = f"{self._state.config.cluster}_REPLY_TOPIC", topic
+        return self.check(principal, (right for name in names for right in self._send_rights(name, "")))
+
+    def check_consume(self, principal: Principal | None, group: str, topics: Iterable[str] = ()) -> Failure | None:
+        """Check that the principal may consume each of the topics as a member of `group`."""
+        return self.check(principal, self.group_rights(Action.SUB, group, topics))
+
+    def recheck_consume(self, principal: Principal | None, group: str, topics: Iterable[str]) -> Failure | None:
+        """Repeat `check_consume` for a request that has waited. Audit mode does not count the request a second time."""
+        return self.check_consume(principal, group, topics) if self.is_enforcing else None
+
+    def check_offset(self, principal: Principal | None, action: Action, group: str, topic: str) -> Failure | None:
+        """Check reading (GET) or writing (UPDATE) a group's offset, which the group's consumers may also do."""
+        if self.is_on and self.allows(principal, self.group_rights(action, group, [topic])):
+            return None
+        return self.check_consume(principal, group, [topic])
+
+    def check_stored(
+        self, principal: Principal | None, any_of: Action, message: Record, group: str = ""
+    ) -> Failure | None:
+        """Check an action on the topic of a stored message, or on its real topic if the message is still waiting."""
+        if not self.is_on:
+            return None
+        topic = message.topic.decode(errors="replace")
+        # A producer can make part of a message body look like a record that spans other topics' messages.
+        unit = self._state.queues.units(topic, message.queue_id, message.queue_offset, 1)
+        if not unit or UNIT_RANGE.unpack_from(unit) != (message.physical_offset, message.size):
+            return self.check_super(principal, "use a message that is in no queue")
+        if topic in _WAITING_TOPICS:
+            topic = real_topic(message)
+        return self.check(principal, self.topic_rights(any_of, topic, group))
+
+    def may_receive_check_back(self, principal: Principal | None, half: Record) -> bool:
+        """Return whether the rules allow asking a producer about a transaction, which shows it the half message."""
+        return self.allows(principal, self.topic_rights(Action.PUB, real_topic(half)))
+
+    # --------------------------------------------------------------------------------------------------- client ids
+
+    def claim_client_id(self, principal: Principal | None, client_id: str) -> Failure | None:
+        """Reserve a client id for the principal's user, and fail if another user has it.
+
+        Replies and queue locks are addressed by client id. A reservation holds on this node only, and ends when the id
+        has been unused for as long as a registration lasts without a heartbeat.
+        """
+        if principal is None or not principal.user:
+            return None
+        now = self._state.env.clock.monotonic()
+        owners, key = self._owners, client_id[:CLIENT_ID_LENGTH]
+        if self._is_taken(principal, key):
+            return self._reject(principal, f"User:{principal.user} cannot use the client id {key} of another user.")
+        if key in owners:
+            self._release(key)
+        while owners and (len(owners) >= CLIENT_IDS_MAX or next(iter(owners.values()))[1] <= now):
+            self._release(next(iter(owners)))
+        if self._owned[principal.user] >= CLIENT_IDS_PER_USER_MAX:
+            return self._reject(principal, f"User:{principal.user} uses too many client ids.")
+        owners[key] = principal.user, now + self._state.config.client_expiry_s
+        self._owned[principal.user] += 1
+        return None
+
+    def may_receive_reply(self, principal: Principal | None, client_id: str) -> bool:
+        """Return whether a reply that is addressed to `client_id` may be pushed to the principal."""
+        if not self.is_enforcing:
+            return True
+        return self.is_user(principal) and not self._is_taken(principal or _NOBODY, client_id[:CLIENT_ID_LENGTH])
+
+    def _is_taken(self, principal: Principal, key: str) -> bool:
+        user, until = self._owners.get(key, (principal.user, 0.0))
+        return (
+            user != principal.user and until > self._state.env.clock.monotonic() and self.is_user(Principal(user, ""))
+        )
+
+    def _release(self, key: str) -> None:
+        user, _until = self._owners.pop(key)
+        self._owned[user] -= 1
+        if not self._owned[user]:
+            del self._owned[user]
+
+
+def real_topic(waiting: Record) -> str:
+    """Return the topic to which a delayed message or a half message will be delivered."""
+    return (find_property(waiting.properties, b"REAL_TOPIC\x01") or waiting.topic).decode(errors="replace")
+
+
+def _failure(reason: str | None) -> Failure | None:
+    return None if reason is None else Failure(ErrorCode.FORBIDDEN, reason)

@@ -1,0 +1,135 @@
+"""Authenticates and authorizes each request before the router serves, holds or forwards it.
+
+The router uses this module only if access control is on.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, cast
+
+from broker.cluster.forwarding import ForwardedConnection
+from broker.remoting.permissions import Attempt, Permission
+from broker.remoting.responses import Client
+from broker.service import ErrorCode, Failure
+from quorate.access.authentication import authenticate
+from quorate.access.nodes import node_principal
+from quorate.remoting.codes import FLAG_ONEWAY, RequestCode, ResponseCode
+from quorate.remoting.command import Command
+from quorate.remoting.connection import Connection
+from quorate.remoting.errors import RemoteProtocolError
+from quorate.remoting.frames import Frame, FrameReader, decode_frame
+from quorate.remoting.signature import ACCESS_KEY
+
+if TYPE_CHECKING:
+    from broker.context import BrokerContext
+    from quorate.runtime.env import Buffer
+
+
+class Gate:
+    """Checks the signature and the rights of requests. `permissions` maps each request code to its permission."""
+
+    def __init__(self, broker: BrokerContext, permissions: dict[int, Permission]) -> None:
+        self._broker = broker
+        self._control = broker.access
+        self._access = broker.authorizer
+        self._permissions = permissions
+
+    def admit(self, code: int, request: Command, frame: Frame, conn: Client) -> Failure | bool:
+        """Check a request that is dispatched as `code`, and set `conn.principal` to its sender.
+
+        Returns True to serve the request, a Failure to reject it, and False if it must get no response. Raises
+        HeaderError or BodyError if the names in the request cannot be read, and RemoteProtocolError for two codes.
+        """
+        if request.code != code:
+            raise RemoteProtocolError("the header has two different request codes")
+        permission = self._permissions[code]
+        forwarded = conn.principal if conn.is_forwarded else None
+        conn.principal = None
+        if permission.is_open:
+            return True
+        principal = forwarded or (node_principal(conn) if permission.is_for_nodes else None)
+        if principal is None or not principal.is_node:
+            if self._lacks_table(request.ext.get(ACCESS_KEY, "") if principal is None else principal.user):
+                _turn_away(conn)
+                return False
+            found = principal or authenticate(self._control, request, conn.peer[0])
+            if isinstance(found, str):
+                return Failure(ErrorCode.FORBIDDEN, found)
+            principal = found
+        conn.principal = principal
+        return self._check(permission, Attempt(self._broker, principal, request, frame)) or True
+
+    def _check(self, permission: Permission, attempt: Attempt) -> Failure | None:
+        is_node = attempt.principal.is_node and permission.is_for_nodes
+        # A forwarded or waiting request was authenticated with another version of the table.
+        return (None if is_node else self._access.check_user(attempt.principal)) or permission.check(attempt)
+
+    def _lacks_table(self, user: str) -> bool:
+        """Return whether this node cannot decide about the user's requests until it has an access table."""
+        return self._access.is_enforcing and self._control.table is None and user not in self._control.local.users
+
+    def recheck(self, request: Command, frame: Frame, conn: Client) -> Callable[[], Failure | None] | None:
+        """Return a function that tells whether the request that was just admitted has lost a right since.
+
+        Returns None if the request cannot be rejected.
+        """
+        principal, control = conn.principal, self._control
+        if principal is None or not self._access.is_enforcing:
+            return None
+        attempt, version = Attempt(self._broker, principal, request, frame), control.version
+
+        def withdrawn() -> Failure | None:
+            nonlocal version
+            failure = None if version == control.version else self._check(self._permissions[request.code], attempt)
+            if failure is None:
+                version = control.version
+            return failure
+
+        return withdrawn
+
+    def audited(self, request: Command, frame: Frame, conn: Client) -> Client:
+        """Return the connection to pass to the request's handler, which records an administrative change."""
+        change, principal = self._permissions[request.code].change, conn.principal
+        if change is None or principal is None:
+            return conn
+        detail = f"{RequestCode(request.code).name} {change(Attempt(self._broker, principal, request, frame))}".strip()
+
+        def record(prefix: str) -> None:
+            self._control.audit.record("changed", principal.user, principal.host, prefix + detail)
+
+        observed = _Observed(conn, request.is_oneway, record)
+        request.flag &= ~FLAG_ONEWAY  # the outcome is known only from the response
+        return cast(Client, observed)
+
+
+class _Observed:
+    """Wraps the connection of an administrative request, and calls `record(prefix)` if the response reports a change.
+
+    The response to a one-way request is not passed on.
+    """
+
+    def __init__(self, conn: Client, is_oneway: bool, record: Callable[[str], None]) -> None:
+        self._conn = conn
+        self._is_oneway = is_oneway
+        self._record = record
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._conn, name)
+
+    def write(self, data: Buffer) -> None:
+        for response in map(decode_frame, FrameReader().parse(data)):
+            if response.code == ResponseCode.SUCCESS:
+                self._record("")
+            elif "outcome unknown" in (response.remark or ""):
+                self._record("outcome unknown: ")
+        if not self._is_oneway:
+            self._conn.write(data)
+
+
+def _turn_away(conn: Client) -> None:
+    """Make the client try again without giving it an error, which consumers would mistake for "no offset is stored"."""
+    if isinstance(conn, ForwardedConnection):
+        conn.bounce()
+    else:
+        cast(Connection, conn).close("this broker has not received the access table yet")
