@@ -81,6 +81,9 @@ class ControlJournal:
         """Whether an fsync has failed. The file's content is then unknown, even if a later fsync succeeds."""
         if not files.exists(path):
             files.write_atomic(path, _MAGIC)
+        elif files.permissions(path) & 0o007:
+            # Releases before 0.3.0 let all users read the journal, which now receives secret keys.
+            files.write_atomic(path, files.read_bytes(path))
         self._file = files.open(path)
         self._end = self._load()
 

@@ -1,4 +1,4 @@
-"""Request handlers of the name server, one per request code.
+"""Request handlers of the name server, one per request code, each with the permission that it requires.
 
 Reads and broker registrations get an immediate response. A handler that changes replicated operator settings returns a
 `Change` instead. A single worker task replicates each `Change` and then responds, so only one command is in flight at a
@@ -8,13 +8,10 @@ time (docs/decisions/0003-pysyncobj-for-the-control-plane-only.md).
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Protocol
 
-from attrs import frozen
-
+from namesrv.access import NamesrvAccess, Permission
 from namesrv.config import Settings
-from namesrv.registry import Command as ControlCommand
-from namesrv.registry import Registry
+from namesrv.registry import Change, Registry
 from namesrv.route_manager import EXPIRY_S, DeltaMismatch, Ignored, Registration, Rejected, RouteManager
 from quorate.remoting.bodies import (
     DataVersion,
@@ -41,6 +38,7 @@ from quorate.remoting.codes import (
     ResponseCode,
 )
 from quorate.remoting.command import Command, encode_response
+from quorate.remoting.connection import Connection
 from quorate.remoting.errors import BodyError, HeaderError
 from quorate.remoting.headers import optional, require
 from quorate.remoting.topic_versions import TOPICS_GONE, TOPICS_SINCE, TOPICS_VERSION
@@ -49,25 +47,8 @@ from quorate.runtime.logs import Logger
 ORDER_NAMESPACE = "ORDER_TOPIC_CONFIG"
 
 
-class Peer(Protocol):
-    """The part of a connection's interface that the handlers need."""
-
-    @property
-    def peer_text(self) -> str: ...
-
-
-@frozen
-class Change:
-    """A requested change to the operator settings, which must be replicated before the client gets a response.
-
-    `respond` builds that response after `command` has been applied.
-    """
-
-    command: ControlCommand
-    respond: Callable[[], bytes]
-
-
-Handler = Callable[[Command, Peer], bytes | Change]
+Handler = Callable[[Command, Connection], bytes | Change | None]
+"""A request handler. It returns None if it responds later."""
 
 
 class Processors:
@@ -77,6 +58,7 @@ class Processors:
         self,
         routes: RouteManager,
         registry: Registry,
+        access: NamesrvAccess,
         *,
         settings: Settings,
         save_settings: Callable[[Settings], None],
@@ -85,44 +67,53 @@ class Processors:
     ) -> None:
         self._routes = routes
         self._registry = registry
+        self._access = access
         self.settings = settings
         self._save_settings = save_settings
         self._now = now
         self._log = log
-        self._handlers: dict[int, Handler] = {
-            RequestCode.PUT_KV_CONFIG: self._put_kv,
-            RequestCode.GET_KV_CONFIG: self._get_kv,
-            RequestCode.DELETE_KV_CONFIG: self._delete_kv,
-            RequestCode.GET_KVLIST_BY_NAMESPACE: self._list_kv,
-            RequestCode.REGISTER_BROKER: self._register_broker,
-            RequestCode.UNREGISTER_BROKER: self._unregister_broker,
-            RequestCode.QUERY_DATA_VERSION: self._query_data_version,
-            RequestCode.BROKER_HEARTBEAT: self._broker_heartbeat,
-            RequestCode.GET_ROUTEINFO_BY_TOPIC: self._route,
-            RequestCode.GET_BROKER_CLUSTER_INFO: self._cluster_info,
-            RequestCode.GET_BROKER_MEMBER_GROUP: self._member_group,
-            RequestCode.GET_ALL_TOPIC_LIST_FROM_NAMESERVER: self._all_topics,
-            RequestCode.GET_TOPICS_BY_CLUSTER: self._topics_of_cluster,
-            RequestCode.GET_SYSTEM_TOPIC_LIST_FROM_NS: self._system_topics,
-            RequestCode.GET_UNIT_TOPIC_LIST: self._unit_topics,
-            RequestCode.GET_HAS_UNIT_SUB_TOPIC_LIST: self._unit_subscription_topics,
-            RequestCode.GET_HAS_UNIT_SUB_UNUNIT_TOPIC_LIST: self._ununit_subscription_topics,
-            RequestCode.DELETE_TOPIC_IN_NAMESRV: self._delete_topic,
-            RequestCode.WIPE_WRITE_PERM_OF_BROKER: self._wipe_write_perm,
-            RequestCode.ADD_WRITE_PERM_OF_BROKER: self._add_write_perm,
-            RequestCode.GET_NAMESRV_CONFIG: self._get_config,
-            RequestCode.UPDATE_NAMESRV_CONFIG: self._update_config,
+        self._handlers: dict[int, tuple[Handler, Permission]] = {
+            RequestCode.PUT_KV_CONFIG: (self._put_kv, Permission.UPDATE_CLUSTER),
+            RequestCode.GET_KV_CONFIG: (self._get_kv, Permission.GET_CLUSTER),
+            RequestCode.DELETE_KV_CONFIG: (self._delete_kv, Permission.UPDATE_CLUSTER),
+            RequestCode.GET_KVLIST_BY_NAMESPACE: (self._list_kv, Permission.GET_CLUSTER),
+            RequestCode.REGISTER_BROKER: (self._register_broker, Permission.NODE_OR_SUPER),
+            RequestCode.UNREGISTER_BROKER: (self._unregister_broker, Permission.NODE_OR_SUPER),
+            RequestCode.QUERY_DATA_VERSION: (self._query_data_version, Permission.NODE_OR_SUPER),
+            RequestCode.BROKER_HEARTBEAT: (self._broker_heartbeat, Permission.NODE_OR_SUPER),
+            RequestCode.GET_ROUTEINFO_BY_TOPIC: (self._route, Permission.ROUTES),
+            RequestCode.GET_BROKER_CLUSTER_INFO: (self._cluster_info, Permission.ROUTES),
+            RequestCode.GET_BROKER_MEMBER_GROUP: (self._member_group, Permission.GET_CLUSTER),
+            RequestCode.GET_ALL_TOPIC_LIST_FROM_NAMESERVER: (self._all_topics, Permission.GET_CLUSTER),
+            RequestCode.GET_TOPICS_BY_CLUSTER: (self._topics_of_cluster, Permission.GET_CLUSTER),
+            RequestCode.GET_SYSTEM_TOPIC_LIST_FROM_NS: (self._system_topics, Permission.GET_CLUSTER),
+            RequestCode.GET_UNIT_TOPIC_LIST: (self._unit_topics, Permission.GET_CLUSTER),
+            RequestCode.GET_HAS_UNIT_SUB_TOPIC_LIST: (self._unit_subscription_topics, Permission.GET_CLUSTER),
+            RequestCode.GET_HAS_UNIT_SUB_UNUNIT_TOPIC_LIST: (self._ununit_subscription_topics, Permission.GET_CLUSTER),
+            RequestCode.DELETE_TOPIC_IN_NAMESRV: (self._delete_topic, Permission.DELETE_TOPIC),
+            RequestCode.WIPE_WRITE_PERM_OF_BROKER: (self._wipe_write_perm, Permission.UPDATE_CLUSTER),
+            RequestCode.ADD_WRITE_PERM_OF_BROKER: (self._add_write_perm, Permission.UPDATE_CLUSTER),
+            RequestCode.GET_NAMESRV_CONFIG: (self._get_config, Permission.GET_CLUSTER),
+            RequestCode.UPDATE_NAMESRV_CONFIG: (self._update_config, Permission.UPDATE_CLUSTER),
+            RequestCode.NODE_CHALLENGE: (access.proofs.challenge, Permission.ANYONE),
+            RequestCode.NODE_PROOF: (access.proofs.verify, Permission.ANYONE),
+            RequestCode.ACCESS_FETCH_TABLE: (access.fetch_table, Permission.NODE),
+            RequestCode.ACCESS_CHANGE_TABLE: (access.change_table, Permission.NODE),
+            RequestCode.ACCESS_DESCRIBE: (access.describe, Permission.SUPER),
         }
 
-    def handle(self, request: Command, connection: Peer) -> bytes | Change:
-        """Handle one request. A malformed or unsupported request gets an error response and never raises."""
-        handler = self._handlers.get(request.code)
-        if handler is None:
+    def handle(self, request: Command, connection: Connection) -> bytes | Change | None:
+        """Handle one request. A forbidden, malformed or unsupported request gets an error response and never raises."""
+        if request.code not in self._handlers:
             return encode_response(
                 request,
                 ResponseCode.REQUEST_CODE_NOT_SUPPORTED,
                 remark=f" request type {request.code} not supported",
             )
+        handler, permission = self._handlers[request.code]
+        reason = self._access.check(permission, request, connection)
+        if reason is not None:
+            return encode_response(request, ResponseCode.NO_PERMISSION, remark=reason)
         try:
             return handler(request, connection)
         except (HeaderError, BodyError) as error:
@@ -130,15 +121,15 @@ class Processors:
 
     # ------------------------------------------------------------------------------------------------------- KV config
 
-    def _put_kv(self, request: Command, connection: Peer) -> Change:
+    def _put_kv(self, request: Command, connection: Connection) -> Change:
         names = (require(request.ext, name, str) for name in ("namespace", "key", "value"))
         return Change(("kv_put", *names), lambda: encode_response(request, ResponseCode.SUCCESS))
 
-    def _delete_kv(self, request: Command, connection: Peer) -> Change:
+    def _delete_kv(self, request: Command, connection: Connection) -> Change:
         names = (require(request.ext, name, str) for name in ("namespace", "key"))
         return Change(("kv_delete", *names), lambda: encode_response(request, ResponseCode.SUCCESS))
 
-    def _get_kv(self, request: Command, connection: Peer) -> bytes:
+    def _get_kv(self, request: Command, connection: Connection) -> bytes:
         namespace = require(request.ext, "namespace", str)
         key = require(request.ext, "key", str)
         value = self._registry.state.kv.get(namespace, {}).get(key)
@@ -151,7 +142,7 @@ class Processors:
             )
         return encode_response(request, ResponseCode.SUCCESS, {"value": value})
 
-    def _list_kv(self, request: Command, connection: Peer) -> bytes:
+    def _list_kv(self, request: Command, connection: Connection) -> bytes:
         namespace = require(request.ext, "namespace", str)
         table = self._registry.state.kv.get(namespace)
         if not table:
@@ -162,7 +153,7 @@ class Processors:
 
     # --------------------------------------------------------------------------------------------------------- brokers
 
-    def _register_broker(self, request: Command, connection: Peer) -> bytes:
+    def _register_broker(self, request: Command, connection: Connection) -> bytes:
         ext = request.ext
         body = bytes(request.body)
         expected_crc = optional(ext, "bodyCrc32", int, 0)
@@ -216,14 +207,14 @@ class Processors:
             response_ext[TOPICS_VERSION] = result.topics_version
         return encode_response(request, ResponseCode.SUCCESS, response_ext, response)
 
-    def _unregister_broker(self, request: Command, connection: Peer) -> bytes:
+    def _unregister_broker(self, request: Command, connection: Connection) -> bytes:
         cluster = require(request.ext, "clusterName", str)
         address = require(request.ext, "brokerAddr", str)
         if self._routes.unregister(cluster, address):
             self._log.info("broker unregistered", cluster=cluster, address=address)
         return encode_response(request, ResponseCode.SUCCESS)
 
-    def _query_data_version(self, request: Command, connection: Peer) -> bytes:
+    def _query_data_version(self, request: Command, connection: Connection) -> bytes:
         ext = request.ext
         changed, held_version = self._routes.query_data_version(
             require(ext, "clusterName", str),
@@ -236,7 +227,7 @@ class Processors:
         body = encode_body(held_version) if held_version is not None else b""
         return encode_response(request, ResponseCode.SUCCESS, {"changed": changed}, body)
 
-    def _broker_heartbeat(self, request: Command, connection: Peer) -> bytes:
+    def _broker_heartbeat(self, request: Command, connection: Connection) -> bytes:
         ext = request.ext
         timeout_ms = optional(ext, "heartbeatTimeoutMills", int, 0)
         self._routes.heartbeat(
@@ -249,7 +240,7 @@ class Processors:
 
     # ---------------------------------------------------------------------------------------------------------- routes
 
-    def _route(self, request: Command, connection: Peer) -> bytes:
+    def _route(self, request: Command, connection: Connection) -> bytes:
         topic = require(request.ext, "topic", str)
         route = self._routes.route(topic)
         if route is None or (topic == SYSTEM_TOPIC_TEMPLATE and not _may_create_topics(route)):
@@ -265,11 +256,11 @@ class Processors:
         )
         return encode_response(request, ResponseCode.SUCCESS, body=encode_topic_route(route, standard_json=strict))
 
-    def _cluster_info(self, request: Command, connection: Peer) -> bytes:
+    def _cluster_info(self, request: Command, connection: Connection) -> bytes:
         ext = {"controlPlaneStale": "true"} if self._registry.stale else None  # for `status` and `doctor`
         return encode_response(request, ResponseCode.SUCCESS, ext, encode_body(self._routes.cluster_info()))
 
-    def _member_group(self, request: Command, connection: Peer) -> bytes:
+    def _member_group(self, request: Command, connection: Connection) -> bytes:
         group = self._routes.member_group(
             require(request.ext, "clusterName", str), require(request.ext, "brokerName", str)
         )
@@ -284,29 +275,29 @@ class Processors:
         body = encode_body(TopicList(topic_list=topics(), broker_addr=broker_address))
         return encode_response(request, ResponseCode.SUCCESS, body=body)
 
-    def _all_topics(self, request: Command, connection: Peer) -> bytes:
+    def _all_topics(self, request: Command, connection: Connection) -> bytes:
         return self._topic_list(request, self.settings.enable_all_topic_list, self._routes.topics)
 
-    def _topics_of_cluster(self, request: Command, connection: Peer) -> bytes:
+    def _topics_of_cluster(self, request: Command, connection: Connection) -> bytes:
         cluster = require(request.ext, "cluster", str)
         return self._topic_list(
             request, self.settings.enable_topic_list, lambda: self._routes.topics_of_cluster(cluster)
         )
 
-    def _system_topics(self, request: Command, connection: Peer) -> bytes:
+    def _system_topics(self, request: Command, connection: Connection) -> bytes:
         topics, address = self._routes.system_topics()
         return self._topic_list(request, True, lambda: topics, address)
 
-    def _unit_topics(self, request: Command, connection: Peer) -> bytes:
+    def _unit_topics(self, request: Command, connection: Connection) -> bytes:
         return self._topic_list(request, self.settings.enable_topic_list, self._routes.unit_topics)
 
-    def _unit_subscription_topics(self, request: Command, connection: Peer) -> bytes:
+    def _unit_subscription_topics(self, request: Command, connection: Connection) -> bytes:
         return self._topic_list(request, self.settings.enable_topic_list, self._routes.unit_subscription_topics)
 
-    def _ununit_subscription_topics(self, request: Command, connection: Peer) -> bytes:
+    def _ununit_subscription_topics(self, request: Command, connection: Connection) -> bytes:
         return self._topic_list(request, self.settings.enable_topic_list, self._routes.ununit_subscription_topics)
 
-    def _delete_topic(self, request: Command, connection: Peer) -> bytes:
+    def _delete_topic(self, request: Command, connection: Connection) -> bytes:
         topic = require(request.ext, "topic", str)
         cluster = optional(request.ext, "clusterName", str, "")
         self._routes.delete_topic(topic, cluster or None)
@@ -315,7 +306,7 @@ class Processors:
 
     # ----------------------------------------------------------------------------------------------------- permissions
 
-    def _wipe_write_perm(self, request: Command, connection: Peer) -> bytes | Change:
+    def _wipe_write_perm(self, request: Command, connection: Connection) -> bytes | Change:
         broker = require(request.ext, "brokerName", str)
         count = self._routes.topic_count(broker)
 
@@ -328,7 +319,7 @@ class Processors:
             return respond()
         return Change(("wipe", broker), respond)
 
-    def _add_write_perm(self, request: Command, connection: Peer) -> bytes | Change:
+    def _add_write_perm(self, request: Command, connection: Connection) -> bytes | Change:
         broker = require(request.ext, "brokerName", str)
 
         def respond() -> bytes:
@@ -342,10 +333,10 @@ class Processors:
 
     # -------------------------------------------------------------------------------------------------------- settings
 
-    def _get_config(self, request: Command, connection: Peer) -> bytes:
+    def _get_config(self, request: Command, connection: Connection) -> bytes:
         return encode_response(request, ResponseCode.SUCCESS, body=encode_properties_text(self.settings.properties()))
 
-    def _update_config(self, request: Command, connection: Peer) -> bytes:
+    def _update_config(self, request: Command, connection: Connection) -> bytes:
         properties = decode_properties_text(request.body)
         if not properties:
             return encode_response(request, ResponseCode.SYSTEM_ERROR, remark="string2Properties error")

@@ -1,8 +1,10 @@
 """The control plane's state machine, and its unreplicated implementation for a single name server.
 
 The control plane stores operator settings that no broker knows: key-value configuration (including that of ordered
-topics) and the names of brokers whose write permission is revoked ("wiped"). Expect tens of writes per hour and a few
-kilobytes in total. The state machine is deterministic, so PySyncObj can replicate it (`registry_pysyncobj`).
+topics), the names of brokers whose write permission is revoked ("wiped"), and the access table. Expect tens of writes
+per hour and a few kilobytes in total.
+
+The state machine is deterministic, so PySyncObj can replicate it (`registry_pysyncobj`).
 """
 
 from __future__ import annotations
@@ -12,19 +14,24 @@ from typing import Any, Protocol
 
 import cbor2
 import trio
-from attrs import frozen
+from attrs import field, frozen
 
 from namesrv.mirror import Mirror
+from quorate.access.changes import CHANGE_BYTES_MAX, Proposal
+from quorate.access.table import TABLE_BYTES_MAX, AccessTable
+from quorate.remoting.codes import ResponseCode
 from quorate.runtime.env import Env
 
 Command = tuple[str, ...]
-"""A control-plane command: ("kv_put", namespace, key, value), ("kv_delete", namespace, key), ("wipe", broker) or
-("unwipe", broker)."""
+"""A control-plane command: ("kv_put", namespace, key, value), ("kv_delete", namespace, key), ("wipe", broker),
+("unwipe", broker) or ("access", encoded `Proposal`, id for a new table)."""
 
+ACCESS_COMMAND = "access"
+ACCESS_COMMAND_LIMIT_BYTES = CHANGE_BYTES_MAX + 4096
 COMMAND_LIMIT_BYTES = 64 * 1024
 STATE_LIMIT_BYTES = 8 * 1024 * 1024
 _REQUESTS_REMEMBERED = 1_000
-_ARITY = {"kv_put": 4, "kv_delete": 3, "wipe": 2, "unwipe": 2}
+_ARITY = {"kv_put": 4, "kv_delete": 3, "wipe": 2, "unwipe": 2, ACCESS_COMMAND: 3}
 
 
 class RegistryUnavailable(Exception):
@@ -36,7 +43,7 @@ class OutcomeUnknown(RegistryUnavailable):
 
 
 class CommandRejected(Exception):
-    """The command is unknown, too large, or would make the state too large. Nothing was changed."""
+    """The command is unknown, invalid, too large, or would make the state too large. Nothing was changed."""
 
 
 @frozen
@@ -48,6 +55,19 @@ class Outcome:
     changed: bool
 
 
+@frozen
+class Change:
+    """A requested change to the operator settings, which must be replicated before the client gets a response.
+
+    `respond` builds that response after `command` has been applied.
+    """
+
+    command: Command = field(repr=False)
+    respond: Callable[[], bytes]
+    rejection_code: ResponseCode = ResponseCode.SYSTEM_ERROR
+    """The response code if the state machine rejects the command."""
+
+
 class ControlState:
     """The operator settings that name servers replicate, as a deterministic state machine."""
 
@@ -55,10 +75,18 @@ class ControlState:
         self.version = 0
         self.kv: dict[str, dict[str, str]] = {}
         self.wiped: dict[str, bool] = {}
+        self.access = b""
+        """The encoded access table, or b"" if there has never been a user. Encoded, so that snapshots stay cheap."""
         self._requests: dict[bytes, tuple[int, bool]] = {}
 
+    def access_table(self) -> AccessTable:
+        return AccessTable.decode(self.access) if self.access else AccessTable()
+
     def apply(self, request_id: bytes, command: Command) -> Outcome:
-        """Apply a command idempotently: a repeated request id changes nothing and returns the first outcome."""
+        """Apply a command idempotently: a repeated request id changes nothing and returns the first outcome.
+
+        Raises CommandRejected, in which case nothing has changed.
+        """
         known = self._requests.get(request_id)
         if known is not None:
             return Outcome(*known)
@@ -90,8 +118,24 @@ class ControlState:
                 return changed
             case ("unwipe", broker):
                 return self.wiped.pop(broker, None) is not None
+            case ("access", proposal, new_id):
+                return self._change_access(proposal, new_id)
             case _:
                 return False  # a command from a newer release, which all name servers of this release skip
+
+    def _change_access(self, proposal: str, new_id: str) -> bool:
+        before = self.access_table()
+        try:
+            after = Proposal.decode(proposal).applied_to(before, new_id)
+        except ValueError as error:
+            raise CommandRejected(str(error)) from None
+        if after is before:
+            return False
+        encoded = after.encode()
+        if len(encoded) > TABLE_BYTES_MAX:
+            raise CommandRejected(f"the users and rules would take more than {TABLE_BYTES_MAX} bytes; use prefixes")
+        self.access = encoded
+        return True
 
     def snapshot(self) -> bytes:
         return cbor2.dumps(
@@ -100,6 +144,7 @@ class ControlState:
                 "kv": self.kv,
                 "wiped": sorted(self.wiped),
                 "requests": [[request, *outcome] for request, outcome in self._requests.items()],
+                **({"access": self.access} if self.access else {}),
             },
             canonical=True,
         )
@@ -116,6 +161,7 @@ class ControlState:
                 for namespace, table in document["kv"].items()
             }
             state.wiped = {str(name): True for name in document["wiped"]}
+            state.access = bytes(memoryview(document.get("access", b"")))
             state._requests = {
                 bytes(request): (int(version), bool(changed)) for request, version, changed in document["requests"]
             }
@@ -129,8 +175,9 @@ def check(command: Command) -> None:
     if len(command) != _ARITY.get(command[0]):
         raise CommandRejected(f"unknown control-plane command {command[0]}")
     size = sum(len(part.encode()) for part in command)
-    if size > COMMAND_LIMIT_BYTES:
-        raise CommandRejected(f"{size} bytes are over the control plane's limit of {COMMAND_LIMIT_BYTES}")
+    limit = ACCESS_COMMAND_LIMIT_BYTES if command[0] == ACCESS_COMMAND else COMMAND_LIMIT_BYTES
+    if size > limit:
+        raise CommandRejected(f"{size} bytes are over the control plane's limit of {limit}")
 
 
 Listener = Callable[[ControlState], None]
@@ -146,6 +193,9 @@ class Registry(Protocol):
     @property
     def stale(self) -> bool:
         """Whether `state` may be out of date because this name server cannot reach a quorum."""
+
+    def older_peers(self) -> list[str]:
+        """Return the names of the other name servers that are not known to store the access table."""
 
     def listen(self, listener: Listener) -> None:
         """Call `listener` with the current state now and after each change. Later calls run in the event loop."""
@@ -176,6 +226,9 @@ class LocalRegistry:
     @property
     def stale(self) -> bool:
         return False
+
+    def older_peers(self) -> list[str]:
+        return []
 
     def listen(self, listener: Listener) -> None:
         """Call `listener` with the current state now, and with each new state."""

@@ -18,11 +18,13 @@ from __future__ import annotations
 
 import encodings.latin_1  # noqa: F401 - pickle needs it for bytes, and would import it on first use
 import io
+import os
 import pickle
 import sys
 import threading
 import types
 from collections.abc import Iterable
+from functools import partial
 from ipaddress import ip_address
 from typing import Any
 
@@ -33,6 +35,7 @@ from namesrv.config import NamesrvConfig
 from namesrv.control_journal import ControlJournal, adopt_library_journal
 from namesrv.mirror import Mirror, MirrorDamaged
 from namesrv.registry import (
+    ACCESS_COMMAND_LIMIT_BYTES,
     STATE_LIMIT_BYTES,
     Command,
     CommandRejected,
@@ -44,6 +47,7 @@ from namesrv.registry import (
     check,
 )
 from quorate.runtime.env import Env, Files
+from quorate.runtime.files import FILE_MODE
 
 PROPOSAL_S = 5.0
 _RETRY_S = 0.2
@@ -96,6 +100,7 @@ if "pysyncobj" in sys.modules:
     raise ImportError("pysyncobj was imported before its unpickler could be restricted")
 sys.modules["pysyncobj.pickle"] = _restricted_pickle()
 
+import pysyncobj.serializer  # noqa: E402
 import pysyncobj.syncobj  # noqa: E402
 from pysyncobj import FAIL_REASON, HAS_CRYPTO, SyncObj, SyncObjConf, SyncObjException, replicated  # noqa: E402
 from pysyncobj.transport import TCPTransport  # noqa: E402
@@ -107,6 +112,11 @@ if not hasattr(pysyncobj.syncobj, "createJournal"):
     raise ImportError(f"pysyncobj {PYSYNCOBJ_VERSION} has an unsupported journal API; install an older version")
 # The library expects a path, and would open its own journal there. Here the setting is the journal itself.
 pysyncobj.syncobj.createJournal = lambda journal: journal
+# The library itself writes a snapshot that it receives from the leader, and that snapshot contains secret keys.
+pysyncobj.serializer.open = partial(open, opener=partial(os.open, mode=FILE_MODE))
+
+_STORES_ACCESS_TABLE = {"type": "stores_access_table"}
+"""The first message on each connection between name servers. Releases before 0.3.0 neither send nor read it."""
 
 _NEVER_LOGGED = frozenset({FAIL_REASON.QUEUE_FULL, FAIL_REASON.MISSING_LEADER, FAIL_REASON.NOT_LEADER})
 
@@ -119,6 +129,17 @@ class _Transport(TCPTransport):  # type: ignore[misc]  # the library has no type
 
     def send(self, node: Any, message: Any) -> bool:
         return bool(self._syncObj.journal.sync() and super().send(node, message))
+
+    def _onNodeConnected(self, node: Any) -> None:
+        self._syncObj.stores_access_table[node.id] = False
+        super().send(node, _STORES_ACCESS_TABLE)
+        super()._onNodeConnected(node)
+
+    def _onMessageReceived(self, node: Any, message: Any) -> None:
+        if message == _STORES_ACCESS_TABLE:
+            self._syncObj.stores_access_table[node.id] = True
+        else:
+            super()._onMessageReceived(node, message)
 
     def _createServer(self) -> None:
         """Create the listening socket, and arrange for it to be reopened if it closes.
@@ -141,6 +162,8 @@ class _ReplicatedState(SyncObj):  # type: ignore[misc]  # the library has no typ
     def __init__(self, address: str, others: list[str], conf: Any, machine: _Machine) -> None:
         self._machine = machine
         self.journal: ControlJournal = conf.journalFile
+        self.stores_access_table: dict[str, bool] = {}
+        """What each peer, by address, said about itself on its most recent connection."""
         super().__init__(address, others, conf, transportClass=_Transport)
 
     @replicated  # type: ignore[untyped-decorator]
@@ -163,7 +186,10 @@ class _Machine:
         is the same on every name server.
         """
         before = self.state.snapshot()
-        outcome = self.state.apply(request_id, tuple(cbor2.loads(command)))
+        try:
+            outcome = self.state.apply(request_id, tuple(cbor2.loads(command)))
+        except CommandRejected as error:
+            return str(error)
         snapshot = self.state.snapshot()
         if len(snapshot) > STATE_LIMIT_BYTES:
             self.state = ControlState.restore(before)
@@ -259,6 +285,19 @@ class ReplicatedRegistry:
         """Whether this name server cannot reach a quorum. It then serves reads from its last known state."""
         return self._library is None or not self._library.isReady() or not self._library.hasQuorum
 
+    def older_peers(self) -> list[str]:
+        """Return the names of the other name servers that are not known to store the access table.
+
+        An older name server would skip changes of the table, and omit the table from its snapshots. Once a table
+        exists, all name servers have been upgraded, so one that is down no longer counts.
+        """
+        known = {} if self._library is None else self._library.stores_access_table
+        return [
+            name
+            for name, (host, port) in self._config.peers.items()
+            if name != self._config.name and not known.get(f"{host}:{port}", bool(self._state.access))
+        ]
+
     def listen(self, listener: Listener) -> None:
         """Call `listener` with the current state now, and with each new state."""
         self._listeners.append(listener)
@@ -294,6 +333,8 @@ class ReplicatedRegistry:
             raftMinTimeout=0.5,
             raftMaxTimeout=1.0,
             appendEntriesPeriod=0.1,
+            # The library splits a command that is larger than a batch, and can then drop its last part.
+            appendEntriesBatchSizeBytes=2 * ACCESS_COMMAND_LIMIT_BYTES,
             connectionRetryTime=0.5,
             connectionTimeout=2.0,
             leaderFallbackTimeout=2.0,

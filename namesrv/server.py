@@ -7,11 +7,13 @@ from collections.abc import Callable
 import trio
 from attrs import evolve
 
+from namesrv.access import NamesrvAccess
 from namesrv.config import NamesrvConfig, Settings
 from namesrv.mirror import Mirror
-from namesrv.processors import Change, Processors
-from namesrv.registry import CommandRejected, LocalRegistry, OutcomeUnknown, Registry, RegistryUnavailable
+from namesrv.processors import Processors
+from namesrv.registry import Change, CommandRejected, LocalRegistry, OutcomeUnknown, Registry, RegistryUnavailable
 from namesrv.route_manager import RouteManager
+from quorate.access.admin_file import AdminFile
 from quorate.remoting.bodies import decode_properties_text, encode_properties_text
 from quorate.remoting.codes import ResponseCode
 from quorate.remoting.command import Command, encode_response
@@ -42,6 +44,7 @@ class NameServer:
             CHANGES_WAITING_MAX
         )
         self.routes = RouteManager()
+        self.access = NamesrvAccess(env, config, self._log)
         self.registry: Registry | None = None
         self.address: tuple[str, int] | None = None
         """The listening address, set once `run` has started."""
@@ -49,8 +52,11 @@ class NameServer:
     async def run(self, *, task_status: trio.TaskStatus[tuple[str, int]] = trio.TASK_STATUS_IGNORED) -> None:
         """Serve until cancelled. Passes the listening address to `task_status.started`.
 
-        Raises OSError (port in use, directory not writable), `quorate.runtime.files.Locked` or MirrorDamaged.
+        Raises OSError (port in use, directory not writable), `quorate.runtime.files.Locked` or MirrorDamaged. Raises
+        ValueError for an invalid admin file or settings file.
         """
+        control, admin_path = self.access.control, self._config.access.admin_file
+        admin_file = AdminFile(self._env, admin_path, control, self._log) if control.is_on else None
         files = self._env.files
         files.make_dirs(self._config.data_dir)
         with files.lock(f"{self._config.data_dir}/lock"):
@@ -60,16 +66,22 @@ class NameServer:
                 processors = Processors(
                     self.routes,
                     registry,
+                    self.access,
                     settings=self._load_settings(listener.address[1]),
                     save_settings=self._save_settings,
                     now=self._env.clock.monotonic,
                     log=self._log,
                 )
                 registry.listen(lambda state: self.routes.set_wiped(frozenset(state.wiped)))
+                self.access.follow(registry)
                 async with trio.open_nursery() as nursery:
                     await nursery.start(registry.run)
                     if self.tls is not None:
                         nursery.start_soon(self.tls.run)
+                    if self._config.secrets.accepted:
+                        nursery.start_soon(self.access.run)
+                    if admin_file is not None:
+                        nursery.start_soon(admin_file.run)
                     nursery.start_soon(self._drop_silent_brokers, processors)
                     nursery.start_soon(self._change_control_plane, registry)
                     handler = _Frames(processors, self.routes, self._submit, self._log.info)
@@ -147,7 +159,7 @@ class NameServer:
             except RegistryUnavailable as error:
                 response = encode_response(request, ResponseCode.SYSTEM_ERROR, remark=f"nothing was changed: {error}")
             except CommandRejected as error:
-                response = encode_response(request, ResponseCode.SYSTEM_ERROR, remark=str(error))
+                response = encode_response(request, change.rejection_code, remark=str(error))
             if not request.is_oneway:
                 connection.write(response)
                 connection.flush()

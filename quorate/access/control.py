@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Final, NamedTuple
 
 from attrs import field, frozen
@@ -33,6 +33,12 @@ class LocalUsers:
 
     users: Mapping[str, User] = field(factory=dict)
     blocked: frozenset[str] = frozenset()
+
+    def validate_change(self, names: Iterable[str]) -> None:
+        """Raise ValueError if a change to the access table names a user of the admin file."""
+        for name in names:
+            if name in self.users:
+                raise ValueError(f"user {name} is defined in the admin file; edit that file on each host instead")
 
 
 class AccessControl:

@@ -120,6 +120,10 @@ class Rule:
     is_default: bool = False
     """Whether RocketMQ's tools list the rule under the policy type Default, not Custom. Decisions ignore this."""
 
+    def __str__(self) -> str:
+        text = f"{'Allow' if self.is_allowed else 'Deny'} {','.join(action_names(self.actions))} on {self.resource}"
+        return f"{text} from {','.join(self.sources)}" if self.sources else text
+
     def applies_to(self, host: str) -> bool:
         """Return whether the rule covers a client with the IP address `host`."""
         if not self.sources:

@@ -14,6 +14,8 @@ from quorate.access.model import Resource, Rule, User, action_names, parse_actio
 from quorate.runtime.env import Files
 
 TABLE_BYTES_MAX: Final = 4 * 1024 * 1024
+FETCH_HOLD_S: Final = 2.0
+"""The longest time for which a name server holds a broker's request for a newer table."""
 COPY_FILE: Final = "access.cbor"
 """The name of the file in a broker's data directory that holds the broker's copy of the table."""
 

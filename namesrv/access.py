@@ -1,0 +1,165 @@
+"""The name server's access control: checks each request, and serves the access table to brokers."""
+
+from __future__ import annotations
+
+from enum import Enum, auto
+from typing import Final
+
+import cbor2
+
+from namesrv.config import NamesrvConfig
+from namesrv.registry import ACCESS_COMMAND, Change, ControlState, Registry
+from quorate.access.audit import AuditLog
+from quorate.access.authentication import authenticate
+from quorate.access.changes import Proposal
+from quorate.access.control import AccessControl
+from quorate.access.describe import describe_access
+from quorate.access.model import Action, Kind
+from quorate.access.nodes import NodeProofs, Session, node_principal, session_of
+from quorate.access.table import FETCH_HOLD_S, AccessTable
+from quorate.remoting.codes import ResponseCode
+from quorate.remoting.command import Command, encode_response
+from quorate.remoting.connection import Connection
+from quorate.remoting.errors import BodyError
+from quorate.runtime.env import Env
+from quorate.runtime.logs import Logger
+
+_TABLE_ID_BYTES: Final = 8
+
+
+class Permission(Enum):
+    """Who may send a request to a name server. A Super user may send all requests except those for NODE."""
+
+    ANYONE = auto()
+    ROUTES = auto()
+    """Anyone if `open_routes` is set, and otherwise any node or valid user."""
+    GET_CLUSTER = auto()
+    UPDATE_CLUSTER = auto()
+    DELETE_TOPIC = auto()
+    NODE_OR_SUPER = auto()
+    SUPER = auto()
+    """A Super user, in audit mode too."""
+    NODE = auto()
+    """A node that has proved the cluster secret, even if access control is off."""
+
+
+class NamesrvAccess:
+    """Checks a name server's requests, and handles those with which brokers fetch and change the access table."""
+
+    def __init__(self, env: Env, config: NamesrvConfig, log: Logger) -> None:
+        self._env = env
+        self._config = config
+        self.control = AccessControl(config.access.mode, AuditLog(env.clock, log))
+        self.proofs = NodeProofs(env, "namesrv", config.secrets, config.tls, self.control.audit)
+        self._registry: Registry | None = None
+        self._encoded = b""
+        self._table = AccessTable()
+        self._held: dict[Connection, Command] = {}
+        """The fetch that each broker has waiting for a change."""
+
+    def follow(self, registry: Registry) -> None:
+        """Take the access table from `registry`, now and after each change."""
+        self._registry = registry
+        self.control.set_table(self._table)
+        registry.listen(self._state_changed)
+
+    def _state_changed(self, state: ControlState) -> None:
+        if state.access != self._encoded:
+            self._encoded, self._table = state.access, state.access_table()
+            self.control.set_table(self._table)
+            self._release(self._table_body())
+
+    # ---------------------------------------------------------------------------------------------------------- checks
+
+    def check(self, permission: Permission, request: Command, connection: Connection) -> str | None:
+        """Return the reason for rejecting a request, or None if the request may be served."""
+        control = self.control
+        if permission is Permission.NODE:
+            if node_principal(connection) is not None:
+                return None
+            reason = f"only a node of the cluster may send request {request.code}"
+            control.audit.record("rejected", "", connection.peer[0], reason)
+            return reason
+        if not control.is_on or permission is Permission.ANYONE:
+            return None
+        if permission is Permission.ROUTES and self._config.access.open_routes:
+            return None
+        if permission in (Permission.ROUTES, Permission.NODE_OR_SUPER) and node_principal(connection) is not None:
+            return None
+        principal = authenticate(control, request, connection.peer[0])
+        if isinstance(principal, str):
+            return principal
+        match permission:
+            case Permission.ROUTES:
+                return None
+            case Permission.GET_CLUSTER:
+                return control.check(principal, Action.GET, Kind.CLUSTER, self._config.cluster)
+            case Permission.UPDATE_CLUSTER:
+                return control.check(principal, Action.UPDATE, Kind.CLUSTER, self._config.cluster)
+            case Permission.DELETE_TOPIC:
+                return control.check(principal, Action.DELETE, Kind.TOPIC, request.ext.get("topic", ""))
+            case Permission.NODE_OR_SUPER:
+                return control.check_super(principal, "act as a broker")
+            case Permission.SUPER:
+                return control.check_super(principal, "read the audit log", also_in_audit=True)
+
+    def describe(self, request: Command, connection: Connection) -> bytes:
+        """Handle ACCESS_DESCRIBE."""
+        return encode_response(request, ResponseCode.SUCCESS, body=describe_access(self.control))
+
+    # ------------------------------------------------------------------------------------------------------- the table
+
+    def fetch_table(self, request: Command, connection: Connection) -> bytes | None:
+        """Handle ACCESS_FETCH_TABLE, a long poll. Its body is the id and version that the broker last saw here."""
+        session = _session(connection)
+        seen = session.open(request)
+        if not self._table.id and (self._registry is None or self._registry.stale):
+            # A name server with a new disk must not tell a new broker that there are no users.
+            return encode_response(request, ResponseCode.SYSTEM_ERROR, remark="no quorum of name servers")
+        if seen != cbor2.dumps([self._table.id, self._table.version]):
+            return session.respond(request, self._table_body())
+        self._held[connection] = request
+        return None
+
+    def _table_body(self) -> bytes:
+        return cbor2.dumps([self._table.id, self._table.version, self._encoded or self._table.encode()])
+
+    def _release(self, body: bytes) -> None:
+        held, self._held = self._held, {}
+        for connection, request in held.items():
+            connection.write(_session(connection).respond(request, body))
+            connection.flush()
+
+    async def run(self) -> None:
+        """Periodically end the waiting fetches with an empty body, so that brokers notice a dead connection."""
+        while True:
+            await self._env.clock.sleep(FETCH_HOLD_S)
+            self._release(b"")
+
+    def change_table(self, request: Command, connection: Connection) -> bytes | Change:
+        """Handle ACCESS_CHANGE_TABLE. The broker has checked the author's permission. The response is the new table."""
+        session = _session(connection)
+        try:
+            proposal = Proposal.decode(session.open(request))
+            self.control.local.validate_change(proposal.change.names())
+            detail = f"{proposal.change.describe()} (through the broker at {connection.peer[0]})"
+        except ValueError as error:
+            return encode_response(request, ResponseCode.NO_PERMISSION, remark=str(error))
+        older = [] if self._registry is None else self._registry.older_peers()
+        if older:
+            remark = f"start or upgrade these name servers before changing users: {', '.join(older)}"
+            return encode_response(request, ResponseCode.SYSTEM_ERROR, remark=remark)
+
+        def respond() -> bytes:
+            self.control.audit.record("changed", proposal.user, proposal.host, detail)
+            return session.respond(request, self._table_body())
+
+        command = ACCESS_COMMAND, proposal.encode().decode(), self._env.ids.salt(_TABLE_ID_BYTES).hex()
+        return Change(command, respond, rejection_code=ResponseCode.NO_PERMISSION)
+
+
+def _session(connection: Connection) -> Session:
+    session = session_of(connection)
+    if session is None:
+        raise BodyError("the connection has no node session")
+    return session
