@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any
 
+from broker.access.mirror import AccessMirror
 from broker.access.service import AccessService
 from broker.cluster.forwarding import Forwarder
 from broker.cluster.topics import ClusterTopics
@@ -27,6 +28,7 @@ from broker.state.topics import TRACE_TOPIC
 from broker.transactions.service import TransactionService
 from quorate.access.audit import AuditLog
 from quorate.access.control import AccessControl
+from quorate.access.nodes import NodeProofs
 from quorate.remoting.bodies import TopicConfig, TopicRouteData
 from quorate.remoting.codes import PERM_READ_WRITE
 
@@ -61,6 +63,8 @@ class BrokerContext:
         self.group = group
         self.log = log
         self.access = AccessControl(config.access.mode, AuditLog(env.clock, log))
+        self.node_proofs = NodeProofs(env, "broker", config.secrets, config.tls, self.access.audit)
+        self.access_mirror = AccessMirror(env, config, self.access, self.node_proofs, log)
         self.tls: NodeSecurity | None = None
         """The node's TLS state, or None if TLS is not configured."""
         self.authorizer = AccessService(self.access, state)

@@ -40,6 +40,7 @@ from broker.transactions.checkback_sender import CheckBackSender
 from dledger.errors import LedgerError
 from dledger.group import RaftGroup, Role
 from quorate._native import hot
+from quorate.access.admin_file import AdminFile
 from quorate.remoting.bodies import TopicRouteData
 from quorate.remoting.connection import Limits
 from quorate.remoting.server import serve
@@ -108,6 +109,7 @@ class BrokerNode:
         """The address that the node listens on, or None before it runs."""
         self.metrics_address: tuple[str, int] | None = None
         self._serve_metrics = None if config.metrics is None else self._metrics_service(*config.metrics)
+        self._admin_file: AdminFile | None = None
         self._listener = listener
         self._vip_listen = vip_listen
         self._stop_wanted = trio.Event()
@@ -132,6 +134,7 @@ class BrokerNode:
         """
         with ExitStack() as held:
             self._lock_directory(held)
+            self._load_users()
             listener = await self._listen()
             started = False
 
@@ -180,6 +183,17 @@ class BrokerNode:
                 f"cannot write to {directory} ({error.strerror or error}); choose another directory"
             ) from error
 
+    def _load_users(self) -> None:
+        """Load the admin file and the saved access table, so that the first client is already checked against them."""
+        access = self.broker.access
+        if not access.is_on:
+            return
+        try:
+            self._admin_file = AdminFile(self.env, self.config.access.admin_file, access, self.log)
+        except ValueError as error:
+            raise StartupError(str(error)) from None
+        self.broker.access_mirror.load()
+
     async def _listen(self) -> Listener:
         if self._listener is not None:
             return self._listener
@@ -214,6 +228,9 @@ class BrokerNode:
             self.broker.jobs.attach(nursery)
             if self.broker.tls is not None:
                 nursery.start_soon(self.broker.tls.run)
+            if self._admin_file is not None:
+                nursery.start_soon(self._admin_file.run)
+                await nursery.start(self.broker.access_mirror.run)
             await self._start_group(nursery)
             await nursery.start(Maintenance(self.state).run)
             await nursery.start(DelayService(self.state).run)

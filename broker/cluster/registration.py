@@ -8,6 +8,8 @@ A full registration lists every topic, and takes about 0.1 s with thousands of t
 
 - Quorate's name servers get only the changed topics (`quorate.remoting.topic_versions`).
 - Apache's name servers get a full registration after a change, and otherwise a QUERY_DATA_VERSION as a heartbeat.
+
+A node that has a cluster secret proves it on each connection (`quorate.access.nodes`).
 """
 
 from __future__ import annotations
@@ -19,6 +21,7 @@ import trio
 from attrs import define, evolve, field, frozen
 
 from broker.state.topics import TopicChanges
+from quorate.access.config import AccessMode
 from quorate.remoting.bodies import (
     DataVersion,
     RegisterBrokerBody,
@@ -31,7 +34,7 @@ from quorate.remoting.bodies import (
 )
 from quorate.remoting.codes import MASTER_ID, VERSION, RequestCode, ResponseCode
 from quorate.remoting.command import Command
-from quorate.remoting.errors import ConnectFailed, RemotingError
+from quorate.remoting.errors import ConnectFailed, RemotingError, ResponseError
 from quorate.remoting.pool import Client
 from quorate.remoting.topic_versions import TOPICS_GONE, TOPICS_SINCE, TOPICS_VERSION, version_text
 
@@ -89,7 +92,12 @@ class Registration:
     def __init__(self, broker: BrokerContext) -> None:
         self._broker = broker
         self._client = Client(
-            broker.env, log=broker.log, on_lost=self._connection_lost, language="JAVA", backoff_max_s=RETRY_LAST_S
+            broker.env,
+            log=broker.log,
+            on_lost=self._connection_lost,
+            on_connect=self._prove if broker.config.secrets.accepted else None,
+            language="JAVA",
+            backoff_max_s=RETRY_LAST_S,
         )
         self._wanted: dict[str, trio.Event] = {address: trio.Event() for address in broker.config.namesrv}
         self._stopping = False
@@ -99,6 +107,21 @@ class Registration:
         self._known: dict[str, _NamesrvView] = {}
         self.registered_as: dict[str, int] = {}
         """For each name server, the broker id that it last accepted."""
+        broker.access.on_changed.append(self._access_changed)
+
+    def _access_changed(self) -> None:
+        if not self.registered_as:
+            self.wake()
+
+    async def _prove(self, address: str, connection: Connection) -> None:
+        """Prove the cluster secret on a new connection.
+
+        After a rejection the connection is used anyway, because the other node may not require a proof.
+        """
+        try:
+            await self._broker.node_proofs.prove(connection, "namesrv" if address in self._wanted else "broker")
+        except ResponseError as error:
+            self._broker.log.warning("cannot prove the cluster secret", to=address, reason=error.remark)
 
     def wake(self) -> None:
         """Register with all name servers now. Call this when the node's Raft state or its topics have changed."""
@@ -169,7 +192,7 @@ class Registration:
             waiting = [one for one in self._waiting if address in one.addresses]
             is_member = self._is_member()
             if is_member:
-                registered = not self._stopping and await self._register(address)
+                registered = not self._stopping and self._can_check_clients() and await self._register(address)
             else:
                 registered = await self._unregister_non_member(address)
             self._notify_waiting(address, waiting)
@@ -182,6 +205,12 @@ class Registration:
             with clock.move_on_after(wait_s):
                 await wanted.wait()
                 await clock.sleep(DEBOUNCE_S)
+
+    def _can_check_clients(self) -> bool:
+        """Return False while this broker enforces access control without knowing the users, and so must get no
+        clients."""
+        access = self._broker.access
+        return access.mode is not AccessMode.ENFORCE or access.table is not None
 
     def _is_member(self) -> bool:
         """Return whether this node is a member of its Raft group. Only members may appear in routes."""
