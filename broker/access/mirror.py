@@ -32,7 +32,7 @@ FETCH_TIMEOUT_S: Final = FETCH_HOLD_S + 2.0
 CHANGE_TIMEOUT_S: Final = 7.0
 """Longer than a name server waits for a quorum, so that the administrator learns why a change failed."""
 RETRY_S: Final = 0.5
-NO_CONTROL_PLANE: Final = (
+NO_CONTROL_PLANE: Final = "it cannot store users; upgrade it, or with Apache name servers list them in the admin file"
     "it cannot store users; upgrade it, or under Apache's name servers list them in the admin file"
 )
 
