@@ -33,8 +33,6 @@ CHANGE_TIMEOUT_S: Final = 7.0
 """Longer than a name server waits for a quorum, so that the administrator learns why a change failed."""
 RETRY_S: Final = 0.5
 NO_CONTROL_PLANE: Final = "it cannot store users; upgrade it, or with Apache name servers list them in the admin file"
-    "it cannot store users; upgrade it, or under Apache's name servers list them in the admin file"
-)
 
 
 class _Unsupported(RemotingError):
