@@ -27,6 +27,8 @@ from broker.remoting.replies import ReplyProcessor
 from broker.remoting.send import NativeSends, SendProcessor
 from broker.remoting.send_back import SendBackProcessor
 from broker.remoting.transactions import TransactionProcessor
+from broker.remoting.users import UserProcessor
+from quorate.access.nodes import NodeProofs
 from quorate.remoting.codes import RequestCode
 from quorate.remoting.command import Command
 from quorate.remoting.frames import Frame
@@ -156,6 +158,8 @@ def routes_of(broker: BrokerContext, send: SendProcessor, pull: PullProcessor) -
         **_administration(AdminProcessor(broker)),
         **_progress(ProgressProcessor(broker)),
         **_raft(RaftProcessor(broker)),
+        **_users(UserProcessor(broker)),
+        **_node_proofs(broker.node_proofs),
     }
 
 
@@ -373,4 +377,37 @@ def _raft(raft: RaftProcessor) -> Routes:
         RequestCode.RAFT_DELETE_EXPIRED: Route(raft.delete_expired, LEADER, ASSUMED, LOG, CHANGES, needs.SUPER_CHANGE),
         RequestCode.RAFT_BACKUP_MANIFEST: Route(raft.backup_manifest, ANY, ASSUMED, NO_LOG, READS, needs.SUPER),
         RequestCode.RAFT_BACKUP_CHUNK: Route(raft.backup_chunk, ANY, ASSUMED, NO_LOG, READS, needs.SUPER),
+    }
+
+
+def _users(users: UserProcessor) -> Routes:
+    # Users live on the name servers, so any node can serve these requests, even without its log or a leader.
+    def route(handler: Handler) -> Route:
+        return Route(handler, ANY, ASSUMED, NO_LOG, READS, needs.MANAGE_USERS)
+
+    return {
+        RequestCode.AUTH_CREATE_USER: route(users.put_user),
+        RequestCode.AUTH_UPDATE_USER: route(users.put_user),
+        RequestCode.AUTH_DELETE_USER: route(users.delete_user),
+        RequestCode.AUTH_GET_USER: route(users.get_user),
+        RequestCode.AUTH_LIST_USER: route(users.list_users),
+        RequestCode.AUTH_CREATE_ACL: route(users.put_rules),
+        RequestCode.AUTH_UPDATE_ACL: route(users.put_rules),
+        RequestCode.AUTH_DELETE_ACL: route(users.delete_rules),
+        RequestCode.AUTH_GET_ACL: route(users.get_rules),
+        RequestCode.AUTH_LIST_ACL: route(users.list_rules),
+        RequestCode.UPDATE_AND_CREATE_ACL_CONFIG: route(users.put_account),
+        RequestCode.DELETE_ACL_CONFIG: route(users.delete_user),
+        RequestCode.GET_BROKER_CLUSTER_ACL_INFO: route(users.version),
+        RequestCode.UPDATE_GLOBAL_WHITE_ADDRS_CONFIG: route(users.reject_white_list),
+        RequestCode.GET_BROKER_CLUSTER_ACL_CONFIG: route(users.reject_account_dump),
+        RequestCode.ACCESS_EXPORT: route(users.export),
+        RequestCode.ACCESS_IMPORT: route(users.import_users),
+    }
+
+
+def _node_proofs(proofs: NodeProofs) -> Routes:
+    return {
+        RequestCode.NODE_CHALLENGE: Route(proofs.challenge, ANY, ASSUMED, NO_LOG, CHANGES, needs.OPEN),
+        RequestCode.NODE_PROOF: Route(proofs.verify, ANY, ASSUMED, NO_LOG, CHANGES, needs.OPEN),
     }
