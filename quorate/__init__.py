@@ -34,10 +34,13 @@ if TYPE_CHECKING:
     from quorate._produce.receipt import PendingReceipt, SendReceipt
     from quorate._produce.transactions import Transaction, TransactionProducer
     from quorate._session.filters import Sql
+    from quorate.access.credentials import Credentials
     from quorate.admin import Admin
     from quorate.client import Client, connect
     from quorate.consumer import Inbox, ReceivedMessage
     from quorate.errors import (
+        AccessDenied,
+        CertificateError,
         FlushFailed,
         InvalidArgument,
         NoGroup,
@@ -58,8 +61,11 @@ if TYPE_CHECKING:
     from quorate.remoting.message import Message, MessageExt, MessageQueue
 
 _MODULE_OF = {
+    "AccessDenied": "quorate.errors",
     "Admin": "quorate.admin",
+    "CertificateError": "quorate.errors",
     "Client": "quorate.client",
+    "Credentials": "quorate.access.credentials",
     "DeadLetter": "quorate._admin.dead_letters",
     "FlushFailed": "quorate.errors",
     "GroupDescription": "quorate._admin.groups",
@@ -100,8 +106,11 @@ _VARIANTS = ("aio", "blocking")
 """Submodules that offer the same API for asyncio and for programs without an event loop."""
 
 __all__ = [
+    "AccessDenied",
     "Admin",
+    "CertificateError",
     "Client",
+    "Credentials",
     "DeadLetter",
     "FlushFailed",
     "GroupDescription",

@@ -26,12 +26,13 @@ from quorate._produce.recall import recall
 from quorate._produce.receipt import PendingReceipt, SendReceipt
 from quorate._produce.request_reply import Requests
 from quorate._produce.transactions import TransactionProducer, Transactions
-from quorate._session.arguments import Body, Start, Text, addresses_of, filters_of, invisible_time_of, text_of
+from quorate._session.arguments import Body, Start, Text, addresses_of, filters_of, invisible_time_of, path_of, text_of
 from quorate._session.compression import BODY_LIMIT_BYTES, inflate
-from quorate._session.filters import Sql, check_filters
+from quorate._session.filters import Sql, check_access, check_filters
 from quorate._session.heartbeats import HEARTBEAT_S, BrokerRequests, Heartbeats
 from quorate._session.instance import RETRY_PAUSE_S, SETTLE_PAUSE_MAX_S, TRY_ANOTHER_MEMBER, ClientInstance
 from quorate._session.lifetime import connecting, joining
+from quorate.access.credentials import Credentials, resolve_credentials
 from quorate.errors import InvalidArgument, NoRoute, RequestRefused, Unavailable
 from quorate.hooks import Hooks
 from quorate.producer import Producer, set_due
@@ -39,6 +40,8 @@ from quorate.remoting.message import Message, MessageExt, MessageQueue
 from quorate.runtime.env import Env
 
 if TYPE_CHECKING:
+    from os import PathLike
+
     from quorate.admin import Admin
     from quorate.consumer import Inbox
     from quorate.pull import PullConsumer
@@ -80,6 +83,7 @@ class Client:
         log: Any,
         hooks: Sequence[Hooks] = (),
         compress: bool = True,
+        credentials: Credentials | None = None,
     ) -> None:
         instance = ClientInstance(
             env,
@@ -89,6 +93,7 @@ class Client:
             log=log,
             hooks=hooks,
             compress=compress,
+            credentials=credentials,
         )
         self._instance = instance
         self.inboxes: dict[str, Inbox] = {}
@@ -342,6 +347,8 @@ class Client:
 
         Raises InvalidArgument for an invalid name, a filter without a tag, an invalid SQL92 expression, or a second
         inbox for the same group in one client. Raises RuntimeError for `stop_on_signals` outside the main thread.
+        Raises AccessDenied if the user may not consume a topic as `group`. If the permission is withdrawn later, the
+        consumer logs a warning, and resumes once the permission is back.
         """
         from quorate.consumer import Inbox
         from quorate.runtime.system.signals import stopping_on_signals
@@ -365,7 +372,10 @@ class Client:
             producer=self.producer,
             invisible_s=invisible_time_of(invisible_time, pop=pop),
         )
+        await check_access(self._instance, group, filters)
         await check_filters(self._instance, group, filters)
+        if group in self.inboxes:  # another task has joined during the checks
+            raise InvalidArgument(f"this client has joined group {group} already")
         wake = partial(trio.lowlevel.current_trio_token().run_sync_soon, inbox.stop)
         with stopping_on_signals(wake if stop_on_signals else None):
             async with self._joined(inbox):
@@ -471,6 +481,13 @@ async def connect(
     env: Env | None = None,
     hooks: Sequence[Hooks] = (),
     compress: bool = True,
+    access_key: str | None = None,
+    secret_key: str | None = None,
+    credentials: str | PathLike[str] | Credentials | None = None,
+    tls: bool | None = None,
+    ca: str | PathLike[str] | None = None,
+    cert: str | PathLike[str] | None = None,
+    key: str | PathLike[str] | None = None,
 ) -> AsyncIterator[Client]:
     """Open a client for the duration of a `with` block. Connections are made on first use.
 
@@ -479,17 +496,39 @@ async def connect(
     - `hooks` are called for every message sent or received; see `Hooks`.
     - `compress` makes `send` compress bodies of 4 KiB to 256 KiB where that saves space. Pass False if your consumers
       cannot decompress them.
+    - `access_key` and `secret_key` sign every request. They default to QUORATE_ACCESS_KEY and QUORATE_SECRET_KEY.
+    - `credentials` is the path of a TOML file with the keys and, optionally, `ca`, `cert` and `key`. It defaults to
+      QUORATE_CREDENTIALS. With a `Credentials` object instead, the environment variables are ignored.
+    - `ca` is the path of the CA certificate to trust, and turns TLS on. It defaults to QUORATE_CA. `tls=True` without a
+      CA uses the system's trust store, and `tls=False` turns TLS off. Certificates and host names are always verified.
+    - `cert` and `key` are the paths of a client certificate and its private key, for clusters that require one.
 
-    Raises InvalidArgument for an invalid address.
+    Raises InvalidArgument for an invalid address, an incomplete pair of keys, or a file that cannot be used. Later
+    calls raise AccessDenied if the cluster rejects the keys or a permission is missing, and CertificateError if the
+    nodes' certificates cannot be verified.
     """
     from quorate.runtime.logs import get_logger
+    from quorate.runtime.real import environment_variables, real_env
 
     addresses = name_server_addresses(namesrv)
     if env is None:
-        from quorate.runtime.real import real_env
         from quorate.runtime.simulated import simulated_env
 
         env = simulated_env.get() or real_env()
+    try:
+        resolved = resolve_credentials(
+            env.files,
+            environment_variables(),
+            access_key=access_key,
+            secret_key=secret_key,
+            credentials=credentials if isinstance(credentials, Credentials) else path_of("credentials", credentials),
+            tls=tls,
+            ca=path_of("ca", ca),
+            cert=path_of("cert", cert),
+            key=path_of("key", key),
+        )
+    except ValueError as error:
+        raise InvalidArgument(str(error)) from None
     log = get_logger("quorate")
     client = Client(
         env,
@@ -499,6 +538,7 @@ async def connect(
         log=log,
         hooks=hooks,
         compress=compress,
+        credentials=resolved,
     )
     async with _served_by(client.run), client.buffer.flushed():
         yield client

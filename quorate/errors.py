@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 
 from quorate.remoting.codes import ResponseCode
@@ -46,7 +47,7 @@ class RequestRefused(QuorateError):
             name = ResponseCode(code).name
         except ValueError:
             name = "code"
-        super().__init__(f"{name} ({code}) from {address}: {remark}")
+        QuorateError.__init__(self, f"{name} ({code}) from {address}: {remark}")
         self.code = code
         self.remark = remark
         self.address = address
@@ -69,6 +70,62 @@ class SendFailed(QuorateError):
         self.attempts = attempts
         self.maybe_stored = maybe_stored
         self.unique_key = unique_key
+
+
+class _NotSent(SendFailed):
+    """Provides the attributes of `SendFailed` for errors that any request can raise, and that store nothing."""
+
+    topic = ""
+    attempts: list[str] = []  # noqa: RUF012 - always empty
+    maybe_stored = False
+    unique_key = ""
+
+
+class AccessDenied(SendRefused, _NotSent):
+    """The cluster rejected the client's key, or the user lacks a permission. The request had no effect.
+
+    The client does not retry. `remark` names the user and the resource. This class derives from RequestRefused,
+    SendRefused and SendFailed, so handlers for those catch it too.
+    """
+
+    def __str__(self) -> str:
+        hint = next((hint for text, hint in _ACCESS_HINTS.items() if text in self.remark), "")
+        return f"access denied by {self.address}: {self.remark}{hint}"
+
+
+_ACCESS_HINTS = {
+    "username cannot be null": " The cluster requires a key: give a credentials file, or an access key and secret key.",
+    "check signature failed": " The access key is unknown, or the secret key is wrong.",
+    "no matched policies": " An administrator can allow this with `quorate acl grant`.",
+}
+_ACCESS_REMARK = re.compile(r"User:|username cannot be null|check signature failed")
+
+
+def is_access_denied(code: int, remark: str | None) -> bool:
+    """Return whether a response rejects the client's key or permissions.
+
+    The code alone does not tell: NO_PERMISSION also reports a read-only topic, and RocketMQ 4 uses SYSTEM_ERROR.
+    """
+    if code == ResponseCode.NO_PERMISSION:
+        return _ACCESS_REMARK.search(remark or "") is not None
+    return code == ResponseCode.SYSTEM_ERROR and "AclException" in (remark or "")
+
+
+def refusal(code: int, remark: str | None, address: str) -> RequestRefused:
+    """Return the exception for an error response from the node at `address`."""
+    return (AccessDenied if is_access_denied(code, remark) else RequestRefused)(code, remark or "", address)
+
+
+class CertificateError(NoRoute, Unavailable, _NotSent):
+    """TLS failed with every node that could serve the request, so nothing was sent.
+
+    For example, the certificates have expired, are from another CA, or do not cover the host name. The client does not
+    retry. This class derives from NoRoute, Unavailable and SendFailed, so handlers for those catch it too.
+    """
+
+    def __init__(self, text: str) -> None:
+        QuorateError.__init__(self, text)
+        self.maybe_done = False
 
 
 class NoReply(QuorateError, TimeoutError):

@@ -17,7 +17,16 @@ from quorate._session.compression import DEFLATE_FROM_BYTES, DEFLATE_UP_TO_BYTES
 from quorate._session.group_health import UNAVAILABLE, GroupHealth
 from quorate._session.hedging import NEXT_AFTER_S, LeaderChanged, Tries
 from quorate._session.routes import TEMPLATE_QUEUES, TopicRoute
-from quorate.errors import InvalidArgument, NoRoute, RequestRefused, SendFailed, SendRefused
+from quorate.errors import (
+    AccessDenied,
+    CertificateError,
+    InvalidArgument,
+    NoRoute,
+    RequestRefused,
+    SendFailed,
+    SendRefused,
+    is_access_denied,
+)
 from quorate.remoting.codes import (
     RETRY_ON_ANOTHER_BROKER,
     RETRY_TOPIC_PREFIX,
@@ -298,7 +307,10 @@ class Producer:
             problems.append(str(error))
 
     async def find_route(self, topic: str, deadline: float, problems: list[str]) -> TopicRoute | None:
-        """Return a route with a writable queue, retrying until `deadline`. Returns None if there is none by then."""
+        """Return a route with a writable queue, retrying until `deadline`. Returns None if there is none by then.
+
+        Raises AccessDenied or CertificateError, because retrying would not help.
+        """
         client, clock = self._client, self._clock
         while clock.monotonic() < deadline:
             try:
@@ -308,6 +320,8 @@ class Producer:
                         return route
                     problems.append(f"topic {topic} has no writable queue")
                     await client.routes.refresh(topic, for_publish=True)
+            except (AccessDenied, CertificateError):
+                raise
             except (NoRoute, RequestRefused) as error:
                 if not problems or problems[-1] != str(error):
                     problems.append(str(error))
@@ -372,6 +386,7 @@ class Producer:
                     return
                 except (ConnectFailed, ConnectionLost) as error:
                     problems.append(str(error))
+            client.routes.check_certificates(route.addresses(target.broker_name))
         await trio.lowlevel.checkpoint()
         unique_key = message.properties.get(PROPERTY_UNIQ_KEY, "")
         raise SendFailed(message.topic, problems, maybe_stored=False, unique_key=unique_key)
@@ -454,7 +469,7 @@ class _Send:
             while clock.monotonic() < deadline or tries.has_response:
                 route = self.client.routes.at_hand(message.topic)
                 if route is None or not route.writable:
-                    route = await producer.find_route(message.topic, deadline, self.problems)
+                    route = await self._find_route(tries)
                 if route is None:
                     break
                 if self.properties is None:
@@ -475,18 +490,37 @@ class _Send:
                     if self.queue is None and is_without_queue(response):
                         await self._choose_again(tries)
                         continue
-                    if response.code not in RETRY_ON_ANOTHER_BROKER:
-                        if self.maybe_stored or tries.maybe_done or tries.is_open:
+                    is_denied = is_access_denied(response.code, response.remark)
+                    if is_denied or response.code not in RETRY_ON_ANOTHER_BROKER:
+                        if self._may_be_stored(tries):
                             break  # this attempt is not stored, but an earlier one may be
-                        raise SendRefused(response.code, response.remark or "", responder)
+                        raise (AccessDenied if is_denied else SendRefused)(
+                            response.code, response.remark or "", responder
+                        )
                     if response.code in UNAVAILABLE:
                         producer.health.avoid(message.topic, self.targets[responder].broker_name)
                     # A broker also responds with SYSTEM_ERROR if it lost leadership before the outcome was known.
                     self.maybe_stored = self.maybe_stored or response.code == ResponseCode.SYSTEM_ERROR
+                elif not self._may_be_stored(tries):
+                    usable = route.all_addresses() if self.chosen is None else route.addresses(target.broker_name)
+                    self.client.routes.check_certificates(usable)
                 await self._prepare_retry(tries, route, target, is_exhausted=address is None)
-            maybe_stored = self.maybe_stored or tries.maybe_done or tries.is_open
+            maybe_stored = self._may_be_stored(tries)
         unique_key = message.properties.get(PROPERTY_UNIQ_KEY, "")
         raise SendFailed(message.topic, self.problems, maybe_stored=maybe_stored, unique_key=unique_key)
+
+    def _may_be_stored(self, tries: Tries) -> bool:
+        return self.maybe_stored or tries.maybe_done or tries.is_open
+
+    async def _find_route(self, tries: Tries) -> TopicRoute | None:
+        """Call `Producer.find_route`, but raise no error that says "not stored" if an earlier attempt may be stored."""
+        try:
+            return await self.producer.find_route(self.message.topic, self.deadline, self.problems)
+        except (AccessDenied, CertificateError) as error:
+            if not self._may_be_stored(tries):
+                raise
+            self.problems.append(str(error))
+            return None
 
     def _complete(self, route: TopicRoute) -> None:
         """Select the queue and encode the message.

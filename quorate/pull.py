@@ -9,7 +9,7 @@ from attrs import frozen
 
 from quorate._session.compression import inflate_if_whole
 from quorate._session.filters import Filter, Sql, sql_subscription
-from quorate.errors import InvalidArgument, NoRoute, PullFailed, RequestRefused, Unavailable
+from quorate.errors import InvalidArgument, NoRoute, PullFailed, RequestRefused, Unavailable, refusal
 from quorate.remoting.bodies import SubscriptionData, tag_subscription
 from quorate.remoting.codes import (
     PULL_COMMIT_OFFSET,
@@ -108,7 +108,7 @@ async def pull_from(
     )
     status = _STATUS.get(response.code)
     if status is None:
-        raise RequestRefused(response.code, response.remark or "", address)
+        raise refusal(response.code, response.remark, address)
     messages: list[MessageExt] = []
     if status == "FOUND":
         try:
@@ -208,6 +208,7 @@ class PullConsumer:
                     )
                 except (ConnectFailed, ConnectionLost, RequestTimeout) as error:
                     problem = str(error)
+                    client.routes.check_certificates(client.routes.members_of(queue.broker_name))
                 except RequestRefused as error:
                     if error.code == ResponseCode.SUBSCRIPTION_PARSE_FAILED:
                         raise InvalidArgument(error.remark) from error

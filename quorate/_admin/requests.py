@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, TypeVar
 import trio
 
 from quorate._session.routes import TopicRoute
-from quorate.errors import NoRoute, QuorateError, RequestRefused, Unavailable
+from quorate.errors import CertificateError, NoRoute, QuorateError, RequestRefused, Unavailable, refusal
 from quorate.remoting.bodies import ClusterInfo, KVTable, decode_body
 from quorate.remoting.codes import MASTER_ID, RequestCode, ResponseCode
 from quorate.remoting.command import Command
@@ -58,11 +58,12 @@ class AdminRequests:
                 address, self._client.remoting.request(code, ext, body), timeout
             )
         except ConnectFailed as error:
+            self._client.routes.check_certificates([address])
             raise Unavailable(str(error), maybe_done=False) from error
         except (ConnectionLost, RequestTimeout) as error:
             raise Unavailable(str(error), maybe_done=True) from error
         if response.code not in accept:
-            raise RequestRefused(response.code, response.remark or "", address)
+            raise refusal(response.code, response.remark, address)
         return response
 
     async def broker_info(self, address: str, *, timeout: float = 3.0) -> dict[str, str]:
@@ -152,8 +153,8 @@ class AdminRequests:
                 if name not in leaders:
                     raise NoRoute(f"broker group {name} is not registered")
                 return await self.call(leaders[name], code, ext, body, accept=accept)
-            except (Unavailable, NoRoute):
-                if clock.monotonic() >= deadline:
+            except (Unavailable, NoRoute) as error:
+                if isinstance(error, CertificateError) or clock.monotonic() >= deadline:
                     raise
             except RequestRefused as error:
                 if error.code != ResponseCode.SERVICE_NOT_AVAILABLE or clock.monotonic() >= deadline:

@@ -5,7 +5,10 @@ from quorate._admin.groups import GroupDescription, GroupMember, GroupQueue, Gro
 from quorate._produce.receipt import SendReceipt
 from quorate._produce.transactions import Transaction
 from quorate._session.filters import Sql
+from quorate.access.credentials import Credentials
 from quorate.errors import (
+    AccessDenied,
+    CertificateError,
     FlushFailed,
     InvalidArgument,
     NoGroup,
@@ -26,6 +29,9 @@ from quorate.remoting.bodies import SubscriptionGroupConfig
 from quorate.remoting.message import Message, MessageExt, MessageQueue
 
 __all__ = [
+    "AccessDenied",
+    "CertificateError",
+    "Credentials",
     "DeadLetter",
     "FlushFailed",
     "GroupDescription",

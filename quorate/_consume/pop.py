@@ -11,7 +11,7 @@ import trio
 from attrs import define, evolve
 
 from quorate._consume.source import Demand
-from quorate.errors import PullFailed, RequestRefused
+from quorate.errors import PullFailed, RequestRefused, refusal
 from quorate.pull import GRACE_S, prepare
 from quorate.remoting.bodies import BatchAck, BatchAckMessageRequestBody, SubscriptionData, encode_body
 from quorate.remoting.codes import RequestCode, ResponseCode
@@ -90,7 +90,7 @@ async def pop(
     if response.code in _NOTHING:
         return []
     if response.code != ResponseCode.SUCCESS:
-        raise RequestRefused(response.code, response.remark or "", address)
+        raise refusal(response.code, response.remark, address)
     try:
         found = _read(response, group, topic, broker_name)
     except (BodyError, HeaderError, KeyError, ValueError) as error:

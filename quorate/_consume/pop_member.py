@@ -19,7 +19,7 @@ from quorate._consume.queue_puller import REFUSED_PULL_S, SUSPEND_S, UNKNOWN_MEM
 from quorate._consume.source import Demand
 from quorate._session.hedging import LeaderChanged
 from quorate._session.instance import TRY_ANOTHER_MEMBER
-from quorate.errors import NoRoute, PullFailed, RequestRefused, Unavailable
+from quorate.errors import AccessDenied, NoRoute, PullFailed, RequestRefused, Unavailable
 from quorate.pull import matches, query_offset, update_offset
 from quorate.remoting.bodies import GetConsumerStatusBody, SubscriptionData, encode_body
 from quorate.remoting.errors import ConnectFailed, ConnectionLost, RequestTimeout
@@ -164,7 +164,7 @@ class PopPoller:
         client.log.debug("pop refused", topic=self.topic, broker=self.broker_name, reason=str(error))
         if self._rejected_since is None:
             self._rejected_since = now
-        elif now >= self._rejected_since + WARN_AFTER_S:
+        if now >= self._rejected_since + (0.0 if isinstance(error, AccessDenied) else WARN_AFTER_S):
             self._rejected_since = math.inf
             client.log.warning("pops are refused, still trying", topic=self.topic, group=self._group, reason=str(error))
         if isinstance(error, RequestRefused):

@@ -9,7 +9,7 @@ import trio
 
 from quorate._consume.process_queue import CACHE_MESSAGES, ProcessQueue
 from quorate._session.hedging import LeaderChanged
-from quorate.errors import NoRoute, NoTopic, PullFailed, RequestRefused
+from quorate.errors import AccessDenied, NoRoute, NoTopic, PullFailed, RequestRefused
 from quorate.pull import pull_from
 from quorate.remoting.bodies import SubscriptionData
 from quorate.remoting.codes import MASTER_ID, ResponseCode
@@ -203,7 +203,8 @@ class QueuePuller:
             return self._client.retry_pause()
         if error.code in UNKNOWN_MEMBER:
             self._register()
-        self._rejections += 1
+        # Unlike other rejections, a denial is never a normal part of joining, so it is reported at once.
+        self._rejections = max(self._rejections + 1, WARN_AFTER if isinstance(error, AccessDenied) else 0)
         if self._rejections == WARN_AFTER:
             queue = str(self.state.queue)
             self._client.log.warning("pulls are refused, still trying", queue=queue, reason=str(error))

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 import trio
 
 from quorate._produce.receipt import BufferedMessage, Stored
-from quorate.errors import FlushFailed, SendFailed
+from quorate.errors import AccessDenied, CertificateError, FlushFailed, SendFailed
 from quorate.producer import Producer, is_without_queue
 from quorate.remoting.message import WAITING_PROPERTIES, MessageQueue
 
@@ -230,7 +230,13 @@ class SendBuffer:
     async def _wait_for_route(self, topic: str, waiting: deque[tuple[float, BufferedMessage]]) -> None:
         while waiting:
             problems: list[str] = []
-            route = await self.producer.find_route(topic, min(until for until, _pending in waiting), problems)
+            try:
+                route = await self.producer.find_route(topic, min(until for until, _pending in waiting), problems)
+            except (AccessDenied, CertificateError) as error:
+                rejected = [pending for _until, pending in waiting]
+                waiting.clear()
+                self._settle(rejected, error)
+                continue
             if route is None:
                 now = self._clock.monotonic()
                 late = [pending for until, pending in waiting if until <= now]
@@ -278,7 +284,7 @@ class SendBuffer:
                     parts.popleft()
                 elif is_without_queue(error) and await self._has_fewer_queues(lane, deadline):
                     self._choose_again(lane, parts, error)
-                elif len(part) > 1 and not is_late:
+                elif len(part) > 1 and not is_late and not isinstance(error, AccessDenied | CertificateError):
                     middle = len(part) // 2
                     parts[0] = part[middle:]
                     parts.appendleft(part[:middle])

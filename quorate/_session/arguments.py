@@ -178,3 +178,11 @@ def _each(rule: str, given: object) -> Sequence[object]:
 
 def _kind(given: object) -> str:
     return "None" if given is None else type(given).__name__
+
+
+def path_of(name: str, given: object) -> str | None:
+    """Convert the optional argument `name`, a string or a path object, to a string. Raises InvalidArgument."""
+    path = given.__fspath__() if hasattr(given, "__fspath__") else given
+    if path is not None and (not isinstance(path, str) or "\n" in path):  # never quote it: it may be a private key
+        raise InvalidArgument(f"{name} must be the path of a file")
+    return path

@@ -1,19 +1,33 @@
-"""SQL92 subscription filters, and their validation by a broker."""
+"""SQL92 subscription filters, and the validation of subscriptions by a broker."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from attrs import field, frozen
 
-from quorate.errors import InvalidArgument, NoRoute, RequestRefused, Unavailable
+from quorate.errors import (
+    AccessDenied,
+    CertificateError,
+    InvalidArgument,
+    NoRoute,
+    RequestRefused,
+    Unavailable,
+    is_access_denied,
+)
 from quorate.remoting.bodies import CheckClientRequestBody, SubscriptionData, encode_body
 from quorate.remoting.codes import RequestCode, ResponseCode
+from quorate.remoting.errors import ConnectFailed, ConnectionLost, RequestTimeout
 from quorate.remoting.headers import optional
 
 if TYPE_CHECKING:
     from quorate._session.instance import ClientInstance
+
+
+ACCESS_CHECK_S = 2.0
+"""The longest time for which an unresponsive cluster delays `Client.subscribe` in `check_access`."""
 
 
 def _text(given: object) -> str:
@@ -45,6 +59,39 @@ def sql_subscription(topic: str, wanted: Sql, version: int) -> SubscriptionData:
     return SubscriptionData(topic=topic, sub_string=wanted.expression, sub_version=version, expression_type="SQL92")
 
 
+async def check_access(client: ClientInstance, group: str, topics: Iterable[str]) -> None:
+    """Ask a broker of each topic whether this client may consume it as `group`.
+
+    Raises AccessDenied or CertificateError. Other failures are ignored, because a consumer waits for missing topics
+    and unreachable brokers.
+    """
+    with client.clock.move_on_after(ACCESS_CHECK_S):
+        for topic in topics:
+            try:
+                await _check_access(client, group, topic)
+            except (AccessDenied, CertificateError):
+                raise
+            except (NoRoute, RequestRefused) as error:
+                client.log.debug("access was not checked", topic=topic, reason=str(error))
+
+
+async def _check_access(client: ClientInstance, group: str, topic: str) -> None:
+    addresses = (await client.routes.get(topic)).all_addresses()
+    body = _check_body(client, group, SubscriptionData(topic=topic, sub_string="*"))
+    for address in client.attempts.reachable_first(addresses):
+        request = client.remoting.request(RequestCode.CHECK_CLIENT_CONFIG, None, body)
+        with suppress(ConnectFailed, ConnectionLost, RequestTimeout):
+            response = await client.remoting.invoke(address, request, ACCESS_CHECK_S)
+            if is_access_denied(response.code, response.remark):
+                raise AccessDenied(response.code, response.remark or "", address)
+            return
+    client.routes.check_certificates(addresses)
+
+
+def _check_body(client: ClientInstance, group: str, subscription: SubscriptionData) -> bytes:
+    return encode_body(CheckClientRequestBody(client_id=client.client_id, group=group, subscription_data=subscription))
+
+
 async def check_filters(client: ClientInstance, group: str, filters: Mapping[str, Filter]) -> None:
     """Have a broker of each topic validate the topic's SQL92 filter.
 
@@ -53,13 +100,8 @@ async def check_filters(client: ClientInstance, group: str, filters: Mapping[str
     """
     for topic, wanted in filters.items():
         if isinstance(wanted, Sql):
-            body = encode_body(
-                CheckClientRequestBody(
-                    client_id=client.client_id, group=group, subscription_data=sql_subscription(topic, wanted, 0)
-                )
-            )
             try:
-                await _check(client, topic, body)
+                await _check(client, topic, _check_body(client, group, sql_subscription(topic, wanted, 0)))
             except (NoRoute, Unavailable) as error:
                 client.log.debug("the filter was not checked", topic=topic, reason=str(error))
 

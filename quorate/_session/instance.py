@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from functools import partial
 from ipaddress import ip_address
 from typing import Any
 
 import trio
+from attrs import evolve
 
 from quorate._session.hedging import NEXT_AFTER_S, Attempts
 from quorate._session.routes import RouteCache
-from quorate.errors import NoRoute, RequestRefused, Unavailable
+from quorate.access.credentials import Credentials
+from quorate.errors import InvalidArgument, NoRoute, RequestRefused, Unavailable, is_access_denied, refusal
 from quorate.hooks import HookChain, Hooks
 from quorate.remoting.codes import ResponseCode
 from quorate.remoting.command import Command, encode_response
@@ -36,6 +39,25 @@ WARN_AFTER_S = 5.0
 CHECK_EVERY_S = 1.0
 
 
+def _open_pool(env: Env, credentials: Credentials, **options: Any) -> RemotingClient:
+    """Create a connection pool that uses the keys and TLS settings in `credentials`. Raises InvalidArgument."""
+    if credentials.access_key is not None and credentials.secret_key is not None:
+        from quorate.remoting.signature import sign
+
+        options["sign"] = partial(sign, access_key=credentials.access_key, secret=credentials.secret_key)
+    if credentials.tls is None:
+        return RemotingClient(
+            env, silence_hint="if the port requires TLS, give the cluster's CA certificate", **options
+        )
+    from quorate.runtime.tls import client_net
+
+    try:
+        env = evolve(env, net=client_net(env.net, credentials.tls))
+    except (OSError, ValueError) as error:
+        raise InvalidArgument(str(error)) from None
+    return RemotingClient(env, silence_hint="the port may require a valid client certificate", **options)
+
+
 class ClientInstance:
     """Owns a client's connections, routes, in-flight requests, id, clock and log (RocketMQ's MQClientInstance).
 
@@ -53,6 +75,7 @@ class ClientInstance:
         log: Any,
         hooks: Sequence[Hooks] = (),
         compress: bool = True,
+        credentials: Credentials | None = None,
     ) -> None:
         self.env = env
         self.clock = env.clock
@@ -67,7 +90,9 @@ class ClientInstance:
         self.handlers: dict[int, Handler] = {}
         self.on_lost: list[Callable[[str], None]] = []
         """Callbacks that receive the address of each connection that closes."""
-        self.remoting = RemotingClient(env, log=log, on_request=self._dispatch, on_lost=self._lost)
+        self.remoting = _open_pool(
+            env, credentials or Credentials(), log=log, on_request=self._dispatch, on_lost=self._lost
+        )
         self.routes = RouteCache(self.remoting, namesrv, env.clock, log)
         self.attempts = Attempts(self.remoting, self.routes, env.clock)
         self.attempts.on_silent.append(self.heartbeat_soon)
@@ -173,15 +198,17 @@ class ClientInstance:
                     response = await self.attempts.invoke(topic, broker_name, address, request, limit)
                 except ConnectFailed as error:
                     problems.append(str(error))
+                    if not maybe_done:
+                        self.routes.check_certificates(members)
                 except (ConnectionLost, RequestTimeout) as error:
                     problems.append(str(error))
                     maybe_done = True
                 else:
                     is_open = response.code == ResponseCode.SYSTEM_ERROR and OUTCOME_UNKNOWN in (response.remark or "")
-                    if response.code in accept and not is_open:
+                    if response.code in accept and not is_open and not is_access_denied(response.code, response.remark):
                         return response
                     if response.code not in TRY_ANOTHER_MEMBER and not is_open:
-                        raise RequestRefused(response.code, response.remark or "", address)
+                        raise refusal(response.code, response.remark, address)
                     maybe_done |= is_open
                     problems.append(f"{address}: {response.remark or response.code}")
             with clock.move_on_at(deadline):

@@ -8,7 +8,7 @@ from typing import Any
 import trio
 from attrs import field, frozen
 
-from quorate.errors import NoRoute, NoTopic, QuorateError, RequestRefused
+from quorate.errors import AccessDenied, CertificateError, NoRoute, NoTopic, QuorateError, RequestRefused, refusal
 from quorate.remoting.bodies import TopicRouteData, decode_topic_route
 from quorate.remoting.codes import (
     MASTER_ID,
@@ -38,6 +38,8 @@ PROVISIONAL_S = 0.2
 COALESCE_S = 0.02
 """If a route was fetched less than this many seconds ago, `refresh` returns the cached route and sends no request."""
 TEMPLATE_QUEUES = 4
+CERTIFICATE_FAILURE_VALID_S = 2.0
+"""How long a failed certificate check counts as current. After that time, the node may have a new certificate."""
 
 
 @frozen
@@ -201,8 +203,10 @@ class RouteCache:
             await lookup.done.wait()
             if lookup.route is not None and (for_publish or not lookup.route.provisional):
                 return lookup.route
+            if isinstance(lookup.error, AccessDenied):
+                raise AccessDenied(lookup.error.code, lookup.error.remark, lookup.error.address)
             if lookup.error is not None:
-                kind = NoTopic if isinstance(lookup.error, NoTopic) else NoRoute
+                kind = type(lookup.error) if isinstance(lookup.error, NoRoute) else NoRoute
                 raise kind(str(lookup.error)) from lookup.error
             # The other lookup was cancelled or returned a provisional route, so one of its waiters must query again.
         asked_at = self._wanted.get(topic)
@@ -322,9 +326,18 @@ class RouteCache:
                 continue
             self._unreachable.discard(address)
             if response.code not in accept:
-                raise RequestRefused(response.code, response.remark or "", address)
+                raise refusal(response.code, response.remark, address)
             return response
+        self.check_certificates(self._namesrv)
         raise NoRoute(f"no name server responds: {'; '.join(problems)}")
+
+    def check_certificates(self, addresses: Sequence[str]) -> None:
+        """Raise CertificateError if the client has just failed to agree on TLS with every node in `addresses`."""
+        oldest = self._clock.monotonic() - CERTIFICATE_FAILURE_VALID_S
+        failures = map(self._remoting.failure, addresses)
+        reasons = [each.reason for each in failures if each is not None and each.is_certificate and each.at >= oldest]
+        if reasons and len(reasons) == len(addresses):
+            raise CertificateError(reasons[0])
 
     async def is_name_server_stale(self, *, timeout: float) -> bool:
         """Return whether this client's current name server is cut off from a majority of the name servers.

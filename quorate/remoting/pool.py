@@ -45,6 +45,8 @@ class Failure:
     """Time of the first failure after the last success."""
     at: float
     """Time of the most recent failure."""
+    is_certificate: bool = False
+    """Whether the TLS handshake failed because of a certificate, so that retrying soon will not help."""
 
 
 class _Slot:
@@ -68,6 +70,8 @@ class Client:
     `sign` is called with each outgoing request, and adds a signature to its header fields. `on_connect` is awaited with
     the address and each new connection, before anyone else may use that connection. If it raises RemotingError, the
     dial fails.
+
+    `silence_hint` suggests a cause in the error for a connection that the server closes without ever responding.
     """
 
     def __init__(
@@ -79,6 +83,7 @@ class Client:
         on_lost: Callable[[str, Connection], None] | None = None,
         sign: Callable[[Command], None] | None = None,
         on_connect: Callable[[str, Connection], Awaitable[None]] | None = None,
+        silence_hint: str | None = None,
         limits: Limits | None = None,
         language: str = "PYTHON",
         connect_timeout_s: float = 3.0,
@@ -92,6 +97,7 @@ class Client:
         self._on_lost = on_lost
         self._sign = sign
         self._on_connect = on_connect
+        self._closed_unheard = "closed by peer" + (f" without any response ({silence_hint})" if silence_hint else "")
         self._limits = limits or Limits()
         self._language = language
         self._connect_timeout_s = connect_timeout_s
@@ -331,11 +337,13 @@ class Client:
     async def _read(self, connection: Connection) -> None:
         reader = FrameReader(self._limits.frame_bytes)
         monotonic = self._env.clock.monotonic
+        reason = self._closed_unheard
         while True:
             data = await connection.receive()
             if not data:
-                connection.close("closed by peer")
+                connection.close(reason)
                 return
+            reason = "closed by peer"
             connection.last_activity = connection.heard_at = monotonic()
             try:
                 try:

@@ -7,7 +7,7 @@ import random
 import secrets
 import socket
 import uuid
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import TypeVar
 
@@ -89,6 +89,11 @@ def _fresh_rng(name: str) -> random.Random:
 def fault_plan() -> str | None:
     """Return the path of this process's disk fault plan (see `quorate.runtime.faults`), or None."""
     return os.environ.get(FAULTS_VARIABLE) or None
+
+
+def environment_variables() -> Mapping[str, str]:
+    """Return this process's environment variables."""
+    return os.environ
 
 
 def real_env(
