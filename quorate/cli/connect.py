@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import TYPE_CHECKING, Final
 
 import trio
 
 from quorate.cli.exits import NOBODY_REACHED, Failure
-from quorate.cli.target import namesrv_of
+from quorate.cli.target import config_of, credentials_for, namesrv_of
 from quorate.runtime.real import real_env
 
 if TYPE_CHECKING:
@@ -21,6 +21,15 @@ Target = tuple[str | None, str | None, str | None]
 ANSWERS_WITHIN_S: Final = 1.0
 
 
+def open_client(target: Target) -> AbstractAsyncContextManager[quorate.Client]:
+    """Open a client for the cluster that `target` selects, with the user's keys and CA. Raises Failure."""
+    import quorate
+
+    env = real_env()
+    namesrv = namesrv_of(env.files, *target)
+    return quorate.connect(namesrv, env=env, credentials=credentials_for(env.files, config_of(env.files, *target)))
+
+
 @asynccontextmanager
 async def connected(target: Target) -> AsyncIterator[quorate.Client]:
     """Yield a client connected to the cluster that `target` selects.
@@ -30,10 +39,11 @@ async def connected(target: Target) -> AsyncIterator[quorate.Client]:
     """
     import quorate
 
-    env = real_env()
-    async with quorate.connect(namesrv_of(env.files, *target), env=env) as client:
+    async with open_client(target) as client:
         try:
             yield client
+        except (quorate.AccessDenied, quorate.CertificateError):
+            raise
         except (quorate.NoTopic, quorate.SendFailed):
             await check_reachable(client, target)
             raise

@@ -12,7 +12,7 @@ from quorate.cli.exits import CHECK_FAILED, DONE, Failure, print_json
 from quorate.cli.output import paragraph
 from quorate.cli.plain import handling
 from quorate.cli.run import as_failure, run
-from quorate.cli.target import CONFIG_NAME, json_option, layout_of, load_config, remote_options
+from quorate.cli.target import CONFIG_NAME, credentials_for, json_option, layout_of, load_config, remote_options
 from quorate.runtime.limits import open_files_max
 from quorate.runtime.real import real_env
 from quorate.runtime.system.processes import outgoing_ports
@@ -143,9 +143,12 @@ async def _name_servers(env: Env, namesrv: str | None, config: ClusterConfig) ->
         addresses = dict(zip((each.name for each in config.namesrvs), config.namesrv_addresses(), strict=True))
     else:
         addresses = {f"name server {number}": each for number, each in enumerate(name_server_addresses(namesrv), 1)}
+    credentials = credentials_for(env.files, config if namesrv is None else None)
     return [
         await read_namesrv_status(
-            env, RunningNode(name=name, group=None, kind="namesrv", process=None, listen=address, state="up")
+            env,
+            RunningNode(name=name, group=None, kind="namesrv", process=None, listen=address, state="up"),
+            credentials,
         )
         for name, address in addresses.items()
     ]

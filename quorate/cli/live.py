@@ -17,6 +17,7 @@ import quorate
 from quorate.cli.output import number
 from quorate.cli.plain import QUIET, clock_time, promises, step_line
 from quorate.cluster.config import ClusterConfig
+from quorate.cluster.credentials import cluster_credentials
 from quorate.cluster.layout import RunningNode
 from quorate.cluster.status import NodeStatus, StatusReader
 from quorate.cluster.supervisor import Event, Supervisor
@@ -111,7 +112,8 @@ class LiveView:
     async def watch(self, supervisor: Supervisor) -> None:
         """Redraw the table four times a second until the cluster stops."""
         brokers = [node for node in supervisor.state().nodes if node.kind == "broker"]
-        async with quorate.connect(self._config.namesrv_addresses(), env=self._env) as client:
+        credentials = cluster_credentials(self._env.files, self._config)
+        async with quorate.connect(self._config.namesrv_addresses(), env=self._env, credentials=credentials) as client:
             reader = StatusReader(self._env, client)
             self._is_watching = True
             try:

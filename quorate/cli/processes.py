@@ -124,6 +124,7 @@ async def find_node(env: Env, running: Running, name: str) -> RunningNode:
             raise Failure(str(error), USAGE) from None
         assert found is not None
         return found
+    from quorate.cluster.credentials import cluster_credentials
     from quorate.cluster.status import leader_among, read_broker_status
 
     try:
@@ -136,7 +137,9 @@ async def find_node(env: Env, running: Running, name: str) -> RunningNode:
         if not alive:
             raise Failure(f"no node of {wanted} is running", NOBODY_REACHED)
         return env.rng("cli").choice(alive)
-    statuses = await read_broker_status(env, running.state.namesrv, members)
+    statuses = await read_broker_status(
+        env, running.state.namesrv, members, cluster_credentials(env.files, running.config)
+    )
     leader = leader_among(statuses)
     if leader is None:
         raise Failure(f"{wanted} has no leader at the moment", CLUSTER_ANSWERED_ERROR)

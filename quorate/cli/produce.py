@@ -294,7 +294,7 @@ class Sending:
         line = self._failed[0]
         if line is None:
             return error
-        if isinstance(error, quorate.SendFailed):
+        if type(error) is quorate.SendFailed:  # the subclasses name their cause already
             try:
                 await check_reachable(mq, target)
             except (Failure, quorate.QuorateError) as unreachable:

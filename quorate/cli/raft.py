@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 import click
 from attrs import frozen
 
-from quorate.cli.connect import Target
+from quorate.cli.connect import Target, open_client
 from quorate.cli.exits import (
     CHECK_FAILED,
     CLUSTER_ANSWERED_ERROR,
@@ -24,7 +24,7 @@ from quorate.cli.lazy import LazyGroup
 from quorate.cli.output import number, paragraph, table
 from quorate.cli.run import run
 from quorate.cli.skip_entry import skip_entry
-from quorate.cli.target import json_option, layout_of, load_config, namesrv_of, remote_options
+from quorate.cli.target import json_option, layout_of, load_config, remote_options
 from quorate.runtime.real import real_env
 
 if TYPE_CHECKING:
@@ -123,18 +123,22 @@ def answering(groups: list[GroupView]) -> list[GroupView]:
 @asynccontextmanager
 async def reached(target: Target) -> AsyncIterator[ReachedCluster]:
     """Connect to the cluster and query the nodes of all Raft groups. Raises Failure or QuorateError."""
-    import quorate
     from quorate.cluster.raft_groups import known_addresses, view_groups
 
     env = real_env()
     namesrv, data_path, config_path = target
-    async with quorate.connect(namesrv_of(env.files, *target)) as client:
+    async with open_client(target) as client:
         configured = {} if namesrv else _configured(env.files, data_path, config_path)
 
         async def query() -> list[GroupView]:
             return await view_groups(env, client, await known_addresses(client, configured))
 
-        yield ReachedCluster(client, await query(), query)
+        groups = await query()
+        if not any(group.responding for group in groups):
+            for node in (node for group in groups for node in group.nodes):
+                if node.rejection is not None:
+                    raise node.rejection
+        yield ReachedCluster(client, groups, query)
 
 
 def _configured(files: Any, data_path: str | None, config_path: str | None) -> Mapping[str, list[str]]:

@@ -50,7 +50,17 @@ def as_failure(error: BaseException) -> Failure | None:
     from quorate.cluster.hints import other_cluster
     from quorate.cluster.layout import ClusterError
     from quorate.cluster.supervisor import NotReadyInTime
-    from quorate.errors import InvalidArgument, NoRoute, NoTopic, QuorateError, RequestRefused, SendFailed, Unavailable
+    from quorate.errors import (
+        AccessDenied,
+        CertificateError,
+        InvalidArgument,
+        NoRoute,
+        NoTopic,
+        QuorateError,
+        RequestRefused,
+        SendFailed,
+        Unavailable,
+    )
 
     text = str(error)
     match error:
@@ -58,6 +68,10 @@ def as_failure(error: BaseException) -> Failure | None:
             return Failure(text, GAVE_UP_WAITING)
         case ClusterError():
             return Failure(text, CLUSTER_ANSWERED_ERROR)
+        case AccessDenied():
+            return Failure(text, CLUSTER_ANSWERED_ERROR, code=int(error.code))
+        case CertificateError():
+            return Failure(text, NOBODY_REACHED)
         case RequestRefused():
             return Failure(f"the cluster rejected the request: {text}", CLUSTER_ANSWERED_ERROR, code=int(error.code))
         case InvalidArgument():

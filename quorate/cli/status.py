@@ -12,7 +12,14 @@ import trio
 from quorate.cli.exits import CHECK_FAILED, NOBODY_REACHED, Failure, print_json
 from quorate.cli.output import number, table
 from quorate.cli.run import run
-from quorate.cli.target import json_option, load_config, local_options, running_cluster
+from quorate.cli.target import (
+    credential_options,
+    credentials_for,
+    json_option,
+    load_config,
+    local_options,
+    running_cluster,
+)
 from quorate.cluster.config import DEFAULT_NAME, Address, ClusterConfig
 from quorate.cluster.layout import RunningNode
 from quorate.cluster.status import NodeStatus, read_broker_status, read_namesrv_status
@@ -28,6 +35,7 @@ Examples:
 """
 )
 @local_options
+@credential_options
 @json_option
 def status(data_path: str | None, config_path: str | None, as_json: bool) -> None:
     """Show the role, term and log positions of each node.
@@ -46,12 +54,12 @@ async def _status(data_path: str | None, config_path: str | None, as_json: bool)
         config = None if data_path is not None else load_config(env.files, config_path)
         if config is None or config.source == DEFAULT_NAME:
             raise
-        statuses = await _read(env, ";".join(config.namesrv_addresses()), _nodes_of(config))
+        statuses = await _read(env, ";".join(config.namesrv_addresses()), _nodes_of(config), config)
         if all(one.state == "down" for one in statuses):
             raise
     else:
         config = running.config
-        statuses = await _read(env, running.state.namesrv, running.state.nodes)
+        statuses = await _read(env, running.state.namesrv, running.state.nodes, config)
     if as_json:
         print_json([_row(one) for one in statuses])
     else:
@@ -94,16 +102,19 @@ def _nodes_of(config: ClusterConfig) -> tuple[RunningNode, ...]:
     )
 
 
-async def _read(env: Env, namesrv: str, nodes: Sequence[RunningNode]) -> list[NodeStatus]:
+async def _read(env: Env, namesrv: str, nodes: Sequence[RunningNode], config: ClusterConfig) -> list[NodeStatus]:
     """Query all nodes concurrently, and return their status in the given order."""
+    credentials = credentials_for(env.files, config)
     found: dict[str, NodeStatus] = {}
 
     async def brokers() -> None:
-        for one in await read_broker_status(env, namesrv, [node for node in nodes if node.kind == "broker"]):
+        for one in await read_broker_status(
+            env, namesrv, [node for node in nodes if node.kind == "broker"], credentials
+        ):
             found[one.name] = one
 
     async def name_server(node: RunningNode) -> None:
-        found[node.name] = await read_namesrv_status(env, node)
+        found[node.name] = await read_namesrv_status(env, node, credentials)
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(brokers)

@@ -3,15 +3,17 @@
 - Data directory: --data, QUORATE_DATA, `data` in the configuration.
 - Configuration: --config, QUORATE_CONFIG, ./cluster.toml, the built-in default.
 - Name servers: --namesrv, QUORATE_NAMESRV, NAMESRV_ADDR, the cluster running in the data directory, the configuration.
+- Keys and CA: the options, the environment, and the cluster's own admin file and CA unless --namesrv is set.
 """
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
-from attrs import frozen
+from attrs import evolve, frozen
 
 from quorate.cli.exits import NOBODY_REACHED, USAGE, Failure
 from quorate.cluster.config import ClusterConfig, ConfigError, default_text, parse, with_absolute_paths
@@ -21,7 +23,12 @@ from quorate.runtime.env import Files
 from quorate.runtime.system.processes import absolute_path
 from quorate.runtime.system.stdio import decode_text
 
+if TYPE_CHECKING:
+    from quorate.access.credentials import Credentials
+
 CONFIG_NAME = "cluster.toml"
+_CREDENTIAL_OPTIONS = "quorate.credential_options"
+"""The key under which the click context stores the values of `credential_options`."""
 
 Decorated = TypeVar("Decorated", bound=Callable[..., Any])
 
@@ -75,8 +82,27 @@ namesrv_option = click.option(
     help="Name servers [default: from the data directory or configuration]",
 )
 
+
+def _remember(context: click.Context, parameter: click.Parameter, value: Any) -> None:
+    """A click callback that stores an option's value for `credentials_for`, so that commands need no parameter."""
+    context.meta.setdefault(_CREDENTIAL_OPTIONS, {})[parameter.name] = given(context, parameter, value)
+
+
+def _credential_option(name: str, **settings: Any) -> Callable[[Any], Any]:
+    return click.option(name, expose_value=False, callback=_remember, default=None, **settings)
+
+
+# The secret key has no option, because other users of the host can see a process's arguments.
+credential_options = _decorate(
+    _credential_option(
+        "--credentials", metavar="FILE", help="File with the keys [default: QUORATE_CREDENTIALS, else the admin file]"
+    ),
+    _credential_option("--access-key", metavar="USER", help="Sign as this user, with QUORATE_SECRET_KEY."),
+    _credential_option("--ca", metavar="FILE", help="Use TLS, and trust this CA [default: QUORATE_CA]"),
+    _credential_option("--tls/--no-tls", help="Turn TLS on or off [default: on if there is a CA]"),
+)
 local_options = _decorate(data_option, config_option)
-remote_options = _decorate(namesrv_option, data_option, config_option)
+remote_options = _decorate(namesrv_option, data_option, config_option, credential_options)
 
 
 def load_config(files: Files, path: str | None) -> ClusterConfig:
@@ -168,3 +194,31 @@ def namesrv_of(files: Files, namesrv: str | None, data_path: str | None, config_
     if data_path is not None:
         raise _nothing_runs(layout)
     return ";".join(load_config(files, config_path).namesrv_addresses())
+
+
+def credentials_for(files: Files, config: ClusterConfig | None) -> Credentials:
+    """Return the credentials that the options and the environment select. Raises Failure.
+
+    If they have no keys or no CA, those of the cluster that `config` describes are the default. Pass None for a cluster
+    that --namesrv names: it may be any cluster, and must not receive the signature of this one's administrator.
+    """
+    from quorate.access.credentials import resolve_credentials
+    from quorate.cluster.credentials import cluster_credentials
+
+    context = click.get_current_context(silent=True)
+    options = {} if context is None else context.meta.get(_CREDENTIAL_OPTIONS, {})
+    if options.get("tls") is False and options.get("ca"):
+        raise Failure("--no-tls contradicts --ca; leave out one of them", USAGE)
+    try:
+        chosen = resolve_credentials(files, os.environ, **options)
+    except ValueError as error:
+        raise Failure(str(error), USAGE) from None
+    if config is None:
+        return chosen
+    default = cluster_credentials(files, config)
+    tls = chosen.tls
+    if default.tls is not None and options.get("tls") is not False:
+        tls = default.tls if tls is None else evolve(tls, ca=tls.ca or default.tls.ca)
+        if tls.cert is None:
+            tls = evolve(tls, cert=default.tls.cert, key=default.tls.key)
+    return evolve(default if chosen.access_key is None else chosen, tls=tls)

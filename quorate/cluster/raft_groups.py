@@ -25,6 +25,8 @@ class NodeView:
     group: str
     report: Mapping[str, Any] | None
     reason: str | None = None
+    rejection: quorate.QuorateError | None = None
+    """The error if the node is running, but rejected the client's key or presented an untrusted certificate."""
 
     @property
     def node_id(self) -> str | None:
@@ -102,6 +104,8 @@ async def view_groups(env: Env, client: quorate.Client, addresses: Mapping[str, 
                 report = await client.admin.raft.describe(address)
         except trio.TooSlowError:
             found[group, address] = NodeView(address, group, None, f"no response within {ASK_WITHIN_S:g} s")
+        except (quorate.AccessDenied, quorate.CertificateError) as error:
+            found[group, address] = NodeView(address, group, None, str(error), error)
         except quorate.QuorateError as error:
             found[group, address] = NodeView(address, group, None, str(error))
         else:

@@ -267,6 +267,8 @@ class StatusReader:
         """Create a reader that sends its requests through `client`, an open `quorate.Client`."""
         self._env = env
         self._client = client
+        self.rejection: quorate.QuorateError | None = None
+        """The latest AccessDenied or CertificateError from any node."""
 
     async def read(self, nodes: Sequence[RunningNode], *, within_s: float = ASK_WITHIN_S) -> list[NodeStatus]:
         """Return the status of each node, in the given order. A node that does not respond is reported as down."""
@@ -287,21 +289,34 @@ class StatusReader:
             found[node.name] = _down(node, f"no response within {within_s:g} s")
         except quorate.QuorateError as error:
             found[node.name] = _down(node, str(error))
+            if isinstance(error, quorate.AccessDenied | quorate.CertificateError):
+                self.rejection = error
         else:
             found[node.name] = _from_runtime_info(node, info)
             reports[node.name] = info
 
 
-async def read_broker_status(env: Env, namesrv: str, nodes: Sequence[RunningNode]) -> list[NodeStatus]:
-    """Connect to the cluster and read the status of the given brokers once."""
-    async with quorate.connect(namesrv, env=env) as client:
-        return await StatusReader(env, client).read(nodes)
+async def read_broker_status(
+    env: Env, namesrv: str, nodes: Sequence[RunningNode], credentials: quorate.Credentials | None = None
+) -> list[NodeStatus]:
+    """Connect to the cluster and read the status of the given brokers once.
+
+    Raises AccessDenied or CertificateError if that is why no broker can be read, because such brokers are not down.
+    """
+    async with quorate.connect(namesrv, env=env, credentials=credentials) as client:
+        reader = StatusReader(env, client)
+        statuses = await reader.read(nodes)
+    if reader.rejection is not None and all(status.state == "down" for status in statuses):
+        raise reader.rejection
+    return statuses
 
 
-async def read_namesrv_status(env: Env, node: RunningNode) -> NodeStatus:
+async def read_namesrv_status(
+    env: Env, node: RunningNode, credentials: quorate.Credentials | None = None
+) -> NodeStatus:
     """Return a name server's status: whether it responds, and whether it can reach a majority of its peers."""
     try:
-        async with quorate.connect(node.listen, env=env) as client:
+        async with quorate.connect(node.listen, env=env, credentials=credentials) as client:
             is_stale = await _is_stale(env, client)
     except quorate.QuorateError as error:
         return _down(node, str(error))

@@ -356,11 +356,13 @@ class Supervisor:
     async def _views_of(self, groups: Sequence[str]) -> list[GroupView]:
         """Query the nodes of the given Raft groups for their state."""
         import quorate
+        from quorate.cluster.credentials import cluster_credentials
         from quorate.cluster.raft_groups import view_groups
 
         nodes = self.config.nodes()
         addresses = {name: [str(node.listen) for node in nodes if node.group == name] for name in groups}
-        async with quorate.connect(self.config.namesrv_addresses(), env=self._env) as client:
+        credentials = cluster_credentials(self._env.files, self.config)
+        async with quorate.connect(self.config.namesrv_addresses(), env=self._env, credentials=credentials) as client:
             return await view_groups(self._env, client, addresses)
 
     # --- one node ---
