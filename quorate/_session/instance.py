@@ -53,9 +53,9 @@ def _open_pool(env: Env, credentials: Credentials, **options: Any) -> RemotingCl
 
     try:
         env = evolve(env, net=client_net(env.net, credentials.tls))
-    except (OSError, ValueError) as error:
+    except OSError as error:
         raise InvalidArgument(str(error)) from None
-    return RemotingClient(env, silence_hint="the port may require a valid client certificate", **options)
+    return RemotingClient(env, **options)
 
 
 class ClientInstance:

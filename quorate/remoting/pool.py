@@ -19,6 +19,7 @@ from quorate.remoting.errors import ConnectFailed, ConnectionLost, RemoteProtoco
 from quorate.remoting.frames import FrameReader, RefusedFrame, decode_frame
 from quorate.runtime.env import Env, Stream
 from quorate.runtime.hosts import is_host
+from quorate.runtime.net import HandshakeRefused
 
 InboundHandler = Callable[[Connection, Command], bytes | None]
 """The type of a callback that handles a request sent by a broker to this client.
@@ -200,7 +201,7 @@ class Client:
             # The errors of `dial` already name the address.
             detail = None if isinstance(error, trio.TooSlowError) else error.strerror
             reason = detail or f"cannot connect to {address}: timed out"
-            self._back_off(slot, reason)
+            self._back_off(slot, reason, is_certificate=isinstance(error, HandshakeRefused))
             raise ConnectFailed(reason) from error
         finally:
             slot.dialling.set()
@@ -217,10 +218,11 @@ class Client:
         slot.connection = connection
         return connection
 
-    def _back_off(self, slot: _Slot, reason: str) -> None:
+    def _back_off(self, slot: _Slot, reason: str, *, is_certificate: bool = False) -> None:
         """Record a failed dial, and double the pause before the next one."""
         failed_at = self._env.clock.monotonic()
-        slot.failure = Failure(reason, slot.failure.since if slot.failure is not None else failed_at, failed_at)
+        since = slot.failure.since if slot.failure is not None else failed_at
+        slot.failure = Failure(reason, since, failed_at, is_certificate)
         slot.pause_s = min(self._backoff_max_s, max(self._backoff_min_s, slot.pause_s * 2))
 
     async def _prepare(
@@ -325,7 +327,7 @@ class Client:
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(connection.run_writer)
-                await self._read(connection)
+                await self._read(slot, connection)
                 nursery.cancel_scope.cancel()
         finally:
             connection.close("client stopped")
@@ -334,16 +336,19 @@ class Client:
             if self._on_lost is not None:
                 self._on_lost(address, connection)
 
-    async def _read(self, connection: Connection) -> None:
+    async def _read(self, slot: _Slot, connection: Connection) -> None:
         reader = FrameReader(self._limits.frame_bytes)
         monotonic = self._env.clock.monotonic
-        reason = self._closed_unheard
+        has_heard = False
         while True:
             data = await connection.receive()
             if not data:
-                connection.close(reason)
+                # With TLS 1.3, a server rejects a client's certificate only after the client's handshake has ended.
+                if not has_heard and "certificate" in (reason := connection.closed_reason or ""):
+                    self._back_off(slot, f"cannot connect to {connection.peer_text}: {reason}", is_certificate=True)
+                connection.close("closed by peer" if has_heard else self._closed_unheard)
                 return
-            reason = "closed by peer"
+            has_heard = True
             connection.last_activity = connection.heard_at = monotonic()
             try:
                 try:

@@ -78,6 +78,10 @@ class TlsError(OSError, trio.BrokenResourceError):
         self.strerror = text
 
 
+class HandshakeRefused(TlsError):
+    """One side has rejected the other's certificate or TLS settings, so that dialling again will not help."""
+
+
 class SocketStream:
     """Implements `quorate.runtime.env.Stream` on a connected socket. One task may send while another receives.
 

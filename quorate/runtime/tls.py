@@ -16,7 +16,7 @@ import trio
 
 from quorate.runtime.env import Env, Listener, Net, Stream
 from quorate.runtime.logs import Logger
-from quorate.runtime.net import SocketStream, TcpStream, TlsError, address_text, channel_binding
+from quorate.runtime.net import HandshakeRefused, SocketStream, TcpStream, TlsError, address_text, channel_binding
 from quorate.runtime.tls_config import ClientTls, NodeTls, TlsMode
 from quorate.runtime.tls_files import (
     EXPIRED,
@@ -92,9 +92,9 @@ class _Dialler:
         except BaseException as error:
             plain.abort()
             if isinstance(error, ssl.SSLCertVerificationError):
-                raise TlsError(f"{failed}: {self._why_untrusted(error, host)}") from None
+                raise HandshakeRefused(f"{failed}: {self._why_untrusted(error, host)}") from None
             if isinstance(error, ssl.SSLError):
-                raise TlsError(f"{failed}: {explain(error)}") from None
+                raise HandshakeRefused(f"{failed}: {explain(error)}") from None
             if isinstance(error, NotTls):
                 raise NotTls(f"{failed}: it does not offer TLS; enable TLS there, or connect without TLS") from None
             if isinstance(error, trio.BrokenResourceError | OSError):

@@ -260,6 +260,9 @@ class Node:
         self.notify(group)
         return encode_response(request, ResponseCode.SUCCESS)
 
+    def on_46(self, connection: Connection, frame: Frame, request: Command) -> bytes:
+        return encode_response(request, ResponseCode.SUCCESS)
+
     def on_38(self, connection: Connection, frame: Frame, request: Command) -> bytes:
         members = sorted(self.members[request.ext["consumerGroup"]])
         if not members:
