@@ -89,6 +89,7 @@ class NamesrvAccess:
         principal = authenticate(control, request, connection.peer[0])
         if isinstance(principal, str):
             return principal
+        connection.is_authenticated = True
         match permission:
             case Permission.ROUTES:
                 return None

@@ -14,6 +14,7 @@ from namesrv.processors import Processors
 from namesrv.registry import Change, CommandRejected, LocalRegistry, OutcomeUnknown, Registry, RegistryUnavailable
 from namesrv.route_manager import RouteManager
 from quorate.access.admin_file import AdminFile
+from quorate.access.config import AccessMode
 from quorate.remoting.bodies import decode_properties_text, encode_properties_text
 from quorate.remoting.codes import ResponseCode
 from quorate.remoting.command import Command, encode_response
@@ -84,7 +85,7 @@ class NameServer:
                         nursery.start_soon(admin_file.run)
                     nursery.start_soon(self._drop_silent_brokers, processors)
                     nursery.start_soon(self._change_control_plane, registry)
-                    handler = _Frames(processors, self.routes, self._submit, self._log.info)
+                    handler = _Frames(processors, self.routes, self._submit, self._log.info, self._config.access.mode)
                     await nursery.start(
                         lambda task_status: serve(self._env, listener, handler, log=self._log, task_status=task_status)
                     )
@@ -174,14 +175,17 @@ class _Frames:
         routes: RouteManager,
         submit: Callable[[Connection, Command, Change], bytes | None],
         log_info: Callable[..., None],
+        access_mode: AccessMode,
     ) -> None:
+        self._access_mode = access_mode
         self._processors = processors
         self._routes = routes
         self._submit = submit
         self._log_info = log_info
 
     def on_open(self, connection: Connection) -> None:
-        """Do nothing: a name server keeps no state for a new connection."""
+        """If access control is enforced, mark a new connection as unauthenticated, which limits its memory."""
+        connection.is_authenticated = self._access_mode is not AccessMode.ENFORCE
 
     def on_frames(self, connection: Connection, frames: list[Frame]) -> None:
         for frame in frames:

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from broker.context import BrokerContext
     from dledger.machine import GroupStatistics
     from dledger.metrics import Distribution
+    from quorate.runtime.tls import NodeSecurity
 
 LAGS_MAX: Final = 1_000
 """Maximum number of consumer lag series (one per group and topic). Only the largest lags are reported."""
@@ -84,6 +85,8 @@ class _Collector:
             "node_id": statistics.node_id,
         }
         yield from _broker_families(self._broker, labels)
+        if self._broker.tls is not None:
+            yield from _tls_families(self._broker.tls, labels)
         if self._broker.group.is_ready_leader:
             yield _consumer_lag(self._lags, labels)
         yield from _position_families(statistics, labels)
@@ -125,6 +128,29 @@ def _broker_families(broker: BrokerContext, labels: Mapping[str, str]) -> Iterat
     consumers = sum(len(group.client_ids()) for group in broker.clients.consumer_groups())
     yield _gauge("rocketmq_consumer_connections", "Connected consumers.", labels, consumers)
     yield from _rejected_sends(broker, labels)
+
+
+def _tls_families(tls: NodeSecurity, labels: Mapping[str, str]) -> Iterator[Any]:
+    text = "When the node's certificate expires, in seconds since the Unix epoch."
+    yield _gauge("rocketmq_tls_certificate_expiry_timestamp_seconds", text, labels, tls.contexts.expires_at)
+    text = "1 if the TLS files on disk are unusable, so that the previous ones are still in use."
+    yield _gauge("rocketmq_tls_reload_failed", text, labels, tls.reload_error is not None)
+    names, values = [*labels, "port"], list(labels.values())
+    modes = GaugeMetricFamily("rocketmq_tls_mode", "1 for the TLS mode of each kind of port.", labels=[*names, "mode"])
+    current = GaugeMetricFamily("rocketmq_connections", "Open incoming connections.", labels=[*names, "transport"])
+    accepted = CounterMetricFamily(
+        "rocketmq_connections_accepted", "Incoming connections since startup.", labels=[*names, "transport"]
+    )
+    rejected = CounterMetricFamily(
+        "rocketmq_tls_rejected_connections", "Failed handshakes, and connections that the mode forbids.", labels=names
+    )
+    for net in tls.nets:
+        modes.add_metric([*values, net.name, net.mode.value], 1)
+        rejected.add_metric([*values, net.name], net.rejected)
+        for transport, count in net.open_connections().items():
+            current.add_metric([*values, net.name, transport], count)
+            accepted.add_metric([*values, net.name, transport], net.accepted[transport])
+    yield from (modes, current, accepted, rejected)
 
 
 def _lags(broker: BrokerContext) -> Iterator[Lag]:

@@ -57,6 +57,8 @@ class Gate:
             if isinstance(found, str):
                 return Failure(ErrorCode.FORBIDDEN, found)
             principal = found
+            if not conn.is_forwarded:
+                cast(Connection, conn).is_authenticated = True
         conn.principal = principal
         return self._check(permission, Attempt(self._broker, principal, request, frame)) or True
 

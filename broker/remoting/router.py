@@ -41,6 +41,7 @@ from quorate.remoting.headers import require
 
 if TYPE_CHECKING:
     from broker.context import BrokerContext
+    from quorate.remoting.connection import Connection
 
 BAD_INPUT: Final = (HeaderError, BodyError)
 """The errors of a malformed request. The client gets SYSTEM_ERROR with the error's text."""
@@ -130,7 +131,8 @@ class Router:
     # ------------------------------------------------------------------------------------------------ FrameHandler
 
     def on_open(self, conn: Client) -> None:
-        """Do nothing, because a connection has no state before its first request."""
+        """If access control is enforced, mark a new connection as unauthenticated, which limits its memory."""
+        cast("Connection", conn).is_authenticated = not self._broker.authorizer.is_enforcing
 
     def on_close(self, conn: Client) -> None:
         """Unregister the connection's clients, and drop its requests that wait for a leader."""

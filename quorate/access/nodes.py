@@ -166,6 +166,7 @@ class NodeProofs:
             expected = _derive(secret, "caller proof", transcript)
             if any(hmac.compare_digest(proof, expected) for proof in proofs):
                 connection.attributes[_SESSION] = Session(secret, transcript)
+                connection.is_authenticated = True
                 return encode_response(request, ResponseCode.SUCCESS, body=_derive(secret, "server proof", transcript))
         return self._reject(request, connection, "the cluster secrets differ, or a proxy terminates TLS in between")
 
