@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+from quorate._admin.access import AccessAdmin
 from quorate._admin.dead_letters import DeadLetterAdmin
 from quorate._admin.raft import RaftAdmin
 from quorate.remoting.bodies import SubscriptionGroupConfig
@@ -22,6 +23,11 @@ class Admin(DeadLetterAdmin):
     def raft(self) -> RaftAdmin:
         """The admin API for Raft groups: membership, leadership and backups."""
         return RaftAdmin(self)
+
+    @property
+    def access(self) -> AccessAdmin:
+        """The admin API for users and their permissions."""
+        return AccessAdmin(self, self._client)
 
     async def broker_config(self, address: str) -> bytes:
         """Return the settings of the broker at `address`, in Java properties format."""

@@ -51,6 +51,7 @@ from quorate._bridge.inbox import (
 )
 from quorate._bridge.portal import Closed, PrefetchBuffer
 from quorate._bridge.proxies import (
+    AccessAdminProxy,
     AdminProxy,
     Async,
     ClientMethods,
@@ -291,6 +292,10 @@ class RaftAdmin(RaftAdminProxy, Async):
         return await self._portal.call(self._inner.backup_chunk, address, **where)
 
 
+class AccessAdmin(AccessAdminProxy, Async):
+    """Manages users and their permissions. Get it from `Admin.access`."""
+
+
 class Admin(AdminProxy, Async):
     """Manages topics and consumer groups, and inspects messages and nodes. See `quorate.Admin`."""
 
@@ -298,6 +303,11 @@ class Admin(AdminProxy, Async):
     def raft(self) -> RaftAdmin:
         """The admin API for Raft groups: membership, leadership and backups."""
         return RaftAdmin(self._portal, self._inner.raft)
+
+    @property
+    def access(self) -> AccessAdmin:
+        """The admin API for users and their permissions."""
+        return AccessAdmin(self._portal, self._inner.access)
 
 
 class TransactionProducer(TransactionProducerProxy):

@@ -42,6 +42,7 @@ from quorate._bridge.inbox import (
 )
 from quorate._bridge.portal import PrefetchBuffer
 from quorate._bridge.proxies import (
+    AccessAdminProxy,
     AdminProxy,
     Blocking,
     ClientMethods,
@@ -298,6 +299,10 @@ class RaftAdmin(RaftAdminProxy, Blocking):
         return self._portal.call(self._inner.backup_chunk, address, **where)
 
 
+class AccessAdmin(AccessAdminProxy, Blocking):
+    """Manages users and their permissions. Get it from `Admin.access`."""
+
+
 class Admin(AdminProxy, Blocking):
     """Manages topics and consumer groups, and inspects messages and nodes. See `quorate.Admin`."""
 
@@ -305,6 +310,11 @@ class Admin(AdminProxy, Blocking):
     def raft(self) -> RaftAdmin:
         """The admin API for Raft groups: membership, leadership and backups."""
         return RaftAdmin(self._portal, self._inner.raft)
+
+    @property
+    def access(self) -> AccessAdmin:
+        """The admin API for users and their permissions."""
+        return AccessAdmin(self._portal, self._inner.access)
 
 
 class TransactionProducer(TransactionProducerProxy):

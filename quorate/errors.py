@@ -28,6 +28,10 @@ class NoGroup(QuorateError):
     """The brokers do not know the consumer group."""
 
 
+class NoUser(QuorateError):
+    """The cluster does not know the user."""
+
+
 class Unavailable(QuorateError):
     """No member of the Raft group responded in time. If `maybe_done` is True, the request may have taken effect."""
 

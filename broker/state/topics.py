@@ -19,6 +19,7 @@ from quorate.remoting.codes import (
     TOPIC_UNIT,
     TOPIC_UNIT_SUBSCRIPTION,
 )
+from quorate.remoting.codes import TRACE_TOPIC as TRACE_TOPIC
 from quorate.remoting.topic_versions import version_text
 
 if TYPE_CHECKING:
@@ -28,7 +29,6 @@ HALF_TOPIC: Final = "RMQ_SYS_TRANS_HALF_TOPIC"
 OP_HALF_TOPIC: Final = "RMQ_SYS_TRANS_OP_HALF_TOPIC"
 CHECK_MAX_TIME_TOPIC: Final = "TRANS_CHECK_MAX_TIME_TOPIC"
 TIMER_TOPIC: Final = "rmq_sys_wheel_timer"
-TRACE_TOPIC: Final = "RMQ_SYS_TRACE_TOPIC"
 
 _SYSTEM_TOPICS: Final = frozenset(
     {

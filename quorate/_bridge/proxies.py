@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, TypeVar,
 
 import trio
 
+from quorate._admin.access import AccessAdmin
 from quorate._admin.raft import RaftAdmin
 from quorate._bridge.detect import expect_loop
 from quorate._bridge.inbox import JediOnly, S
@@ -172,6 +173,22 @@ class RaftAdminProxy(Proxy[RaftAdmin]):
     accept_loss = forwarded(RaftAdmin.accept_loss)
     delete_expired = forwarded(RaftAdmin.delete_expired)
     backup_manifest = forwarded(RaftAdmin.backup_manifest)
+
+
+class AccessAdminProxy(Proxy[AccessAdmin]):
+    users = forwarded(AccessAdmin.users)
+    user = forwarded(AccessAdmin.user)
+    create_user = forwarded(AccessAdmin.create_user)
+    update_user = forwarded(AccessAdmin.update_user)
+    rotate_secret = forwarded(AccessAdmin.rotate_secret)
+    delete_user = forwarded(AccessAdmin.delete_user)
+    grant = forwarded(AccessAdmin.grant)
+    deny = forwarded(AccessAdmin.deny)
+    revoke = forwarded(AccessAdmin.revoke)
+    check = forwarded(AccessAdmin.check)
+    audit = forwarded(AccessAdmin.audit)
+    export = forwarded(AccessAdmin.export)
+    import_users = forwarded(AccessAdmin.import_users)
 
 
 class AdminProxy(Proxy[Admin]):

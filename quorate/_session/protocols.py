@@ -12,12 +12,14 @@ if TYPE_CHECKING:
     from quorate._session.routes import RouteCache
     from quorate.remoting.command import Command
     from quorate.remoting.pool import Client as RemotingClient
-    from quorate.runtime.env import Clock
+    from quorate.runtime.env import Clock, Env
 
 
 class Connected(Protocol):
     """The client interface that `PullConsumer` and `Admin` need. `Client` and `ClientInstance` implement it."""
 
+    @property
+    def env(self) -> Env: ...
     @property
     def clock(self) -> Clock: ...
     @property

@@ -128,6 +128,10 @@ class RouteCache:
         self.on_change: list[Callable[[str], None]] = []
         """Callbacks that receive the topic whenever its route changes."""
 
+    @property
+    def name_servers(self) -> list[str]:
+        return list(self._namesrv)
+
     def known(self, topic: str) -> TopicRoute | None:
         """Return the cached route, however old, or None."""
         return self._routes.get(topic)

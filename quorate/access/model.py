@@ -166,9 +166,12 @@ class User:
     def deciding_rule(self, action: Action, kind: Kind, name: str, host: str) -> Rule | None:
         """Return the most specific rule that covers a single action, or None. Among equally specific rules, Deny
         wins."""
-        matching = (
-            rule
-            for rule in self.rules
-            if action & rule.actions and rule.resource.matches(kind, name) and rule.applies_to(host)
-        )
-        return max(matching, key=lambda rule: (rule.resource.specificity, not rule.is_allowed), default=None)
+        return deciding_rule(self.rules, action, kind, name, host)
+
+
+def deciding_rule(rules: Iterable[Rule], action: Action, kind: Kind, name: str, host: str) -> Rule | None:
+    """Return the one of `rules` that decides a single action, as `User.deciding_rule` describes."""
+    matching = (
+        rule for rule in rules if action & rule.actions and rule.resource.matches(kind, name) and rule.applies_to(host)
+    )
+    return max(matching, key=lambda rule: (rule.resource.specificity, not rule.is_allowed), default=None)

@@ -25,6 +25,8 @@ VERBS = {
     "topic": ("quorate.cli.topic:topic", "List, create, delete and inspect topics."),
     "group": ("quorate.cli.group:group", "List consumer groups with their lag, and reset offsets."),
     "dlq": ("quorate.cli.dlq:dlq", "List and resend dead letters."),
+    "user": ("quorate.cli.user:user", "Create, list, change and delete users."),
+    "acl": ("quorate.cli.acl:acl", "Grant, check, audit, export and import permissions."),
     "raft": ("quorate.cli.raft:raft", "Manage Raft groups: membership, leadership, recovery."),
     "backup": ("quorate.cli.backup:backup", "Back up a running Raft group to a directory."),
     "restore": ("quorate.cli.backup:restore", "Create a new Raft group from a backup."),
@@ -39,7 +41,8 @@ SECTIONS = (
     ("A cluster on this machine", ("up", "down", "ps", "status", "doctor", "kill", "restart")),
     ("Messages", ("produce", "consume", "bench", "topic", "group", "dlq")),
     ("Raft groups", ("raft", "backup", "restore")),
-    ("A node in production", ("serve", "cert", "log")),
+    ("Security", ("user", "acl", "cert")),
+    ("A node in production", ("serve", "log")),
     ("Fault injection", ("chaos",)),
     ("About", ("version", "completion")),
 )

@@ -337,6 +337,7 @@ TOPIC_UNIT_SUBSCRIPTION: Final = 2
 MASTER_ID: Final = 0
 """The brokerId with which the leader of a Raft group registers at the name servers."""
 
+TRACE_TOPIC: Final = "RMQ_SYS_TRACE_TOPIC"
 SYSTEM_TOPIC_TEMPLATE: Final = "TBW102"
 RETRY_TOPIC_PREFIX: Final = "%RETRY%"
 DLQ_TOPIC_PREFIX: Final = "%DLQ%"

@@ -67,6 +67,8 @@ class _ClientNet:
             with suppress(TlsFileError):  # the files may be half written, and the previous ones still work
                 self._context = load_client_context(self._tls)
         with trio.fail_after(timeout):
+            # A wildcard address leads to this host, whose certificate lists the loopback address instead.
+            host = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(host, host)
             return await self._dialler.dial(self._context, host, port, timeout)
 
     async def listen(self, host: str, port: int) -> Listener:
