@@ -30,6 +30,7 @@ from typing import Any
 
 import cbor2
 import trio
+from cryptography.fernet import Fernet, InvalidToken
 
 from namesrv.config import NamesrvConfig
 from namesrv.control_journal import ControlJournal, adopt_library_journal
@@ -102,7 +103,8 @@ sys.modules["pysyncobj.pickle"] = _restricted_pickle()
 
 import pysyncobj.serializer  # noqa: E402
 import pysyncobj.syncobj  # noqa: E402
-from pysyncobj import FAIL_REASON, HAS_CRYPTO, SyncObj, SyncObjConf, SyncObjException, replicated  # noqa: E402
+from pysyncobj import FAIL_REASON, SyncObj, SyncObjConf, SyncObjException, replicated  # noqa: E402
+from pysyncobj.encryptor import getEncryptor  # noqa: E402
 from pysyncobj.transport import TCPTransport  # noqa: E402
 from pysyncobj.version import VERSION as PYSYNCOBJ_VERSION  # noqa: E402
 
@@ -119,6 +121,40 @@ _STORES_ACCESS_TABLE = {"type": "stores_access_table"}
 """The first message on each connection between name servers. Releases before 0.3.0 neither send nor read it."""
 
 _NEVER_LOGGED = frozenset({FAIL_REASON.QUEUE_FULL, FAIL_REASON.MISSING_LEADER, FAIL_REASON.NOT_LEADER})
+
+
+class _TwoKeys:
+    """Encrypts one connection while the cluster secret is rotated. PySyncObj itself supports only one key.
+
+    The accepting end responds with the key that the other end used. The dialling end switches keys whenever its
+    previous connection received no response.
+    """
+
+    def __init__(self, current: Fernet, alternate: Fernet) -> None:
+        self._keys = [current, alternate]
+        """The key in use comes first."""
+        self._is_confirmed = True
+
+    def begin_connection(self) -> None:
+        if not self._is_confirmed:
+            self._keys.reverse()
+        self._is_confirmed = False
+
+    def encrypt_at_time(self, data: bytes, at: int) -> bytes:
+        return self._keys[0].encrypt_at_time(data, at)
+
+    def extract_timestamp(self, token: bytes) -> int:
+        """Verify a message, and select its key. PySyncObj calls this before `decrypt`. Raises InvalidToken."""
+        try:
+            timestamp = self._keys[0].extract_timestamp(token)
+        except InvalidToken:
+            timestamp = self._keys[1].extract_timestamp(token)
+            self._keys.reverse()
+        self._is_confirmed = True
+        return timestamp
+
+    def decrypt(self, token: bytes) -> bytes:
+        return self._keys[0].decrypt(token)
 
 
 class _Transport(TCPTransport):  # type: ignore[misc]  # the library has no types
@@ -141,6 +177,11 @@ class _Transport(TCPTransport):  # type: ignore[misc]  # the library has no type
         else:
             super()._onMessageReceived(node, message)
 
+    def _onOutgoingConnected(self, conn: Any) -> None:
+        if isinstance(conn.encryptor, _TwoKeys):
+            conn.encryptor.begin_connection()
+        super()._onOutgoingConnected(conn)
+
     def _createServer(self) -> None:
         """Create the listening socket, and arrange for it to be reopened if it closes.
 
@@ -159,12 +200,19 @@ class _Transport(TCPTransport):  # type: ignore[misc]  # the library has no type
 class _ReplicatedState(SyncObj):  # type: ignore[misc]  # the library has no types
     """Receives committed commands from PySyncObj and passes them to the state machine. Runs on PySyncObj's thread."""
 
-    def __init__(self, address: str, others: list[str], conf: Any, machine: _Machine) -> None:
+    def __init__(self, address: str, others: list[str], conf: Any, machine: _Machine, alternate: bytes | None) -> None:
         self._machine = machine
+        self._alternate_key = None if alternate is None else getEncryptor(alternate)
         self.journal: ControlJournal = conf.journalFile
         self.stores_access_table: dict[str, bool] = {}
         """What each peer, by address, said about itself on its most recent connection."""
         super().__init__(address, others, conf, transportClass=_Transport)
+
+    @property
+    def encryptor(self) -> Any:
+        """The cipher for a new connection, or None without a password."""
+        key = super().encryptor
+        return key if key is None or self._alternate_key is None else _TwoKeys(key, self._alternate_key)
 
     @replicated  # type: ignore[untyped-decorator]
     def apply_command(self, request_id: bytes, command: bytes) -> tuple[int, bool] | str:
@@ -233,34 +281,26 @@ def read_dump_file(files: Files, path: str) -> tuple[bytes, list[Any], list[Any]
     return snapshot, last, before_last
 
 
-def password_for(addresses: Iterable[tuple[str, int]], secret: str | None, *, can_encrypt: bool) -> str | None:
+def password_for(addresses: Iterable[tuple[str, int]], secret: str | None) -> str | None:
     """Return the password with which PySyncObj encrypts its traffic, or None for no encryption.
 
-    `can_encrypt` says whether the `cryptography` package is installed. Raises ValueError if traffic to a non-loopback
-    address would be unencrypted.
+    Raises ValueError if traffic to a non-loopback address would be unencrypted.
     """
     for host, port in addresses:
         try:
             local = host == "localhost" or ip_address(host).is_loopback
         except ValueError:
             local = False
-        if local:
-            continue
-        if secret is None:
+        if not local and secret is None:
             raise ValueError(f"the control plane at {host}:{port} is not loopback and needs a secret")
-        if not can_encrypt:
-            raise ValueError(
-                f"the control plane at {host}:{port} is not loopback and needs cryptography: "
-                "install 'quorate-mq[secure]' with `pip install` or `uv pip install`"
-            )
-    return secret if can_encrypt else None
+    return secret
 
 
 class ReplicatedRegistry:
     """A `namesrv.registry.Registry` that is replicated among name servers. Construct it in the main thread."""
 
     def __init__(self, env: Env, config: NamesrvConfig, mirror: Mirror) -> None:
-        self._password = password_for(config.peers.values(), config.secret, can_encrypt=HAS_CRYPTO)
+        self._password = password_for(config.peers.values(), config.secret)
         if config.name not in config.peers:
             raise ValueError(f"name server {config.name} is not among its peers {sorted(config.peers)}")
         self._env = env
@@ -342,7 +382,8 @@ class ReplicatedRegistry:
             maxBindRetries=_BIND_TRIES,
             bindRetryTime=0.2,
         )
-        library = self._library = _ReplicatedState(own, sorted(addresses.values()), conf, machine)
+        alternate = self._config.secrets.alternate
+        library = self._library = _ReplicatedState(own, sorted(addresses.values()), conf, machine, alternate)
         try:
             try:
                 await self._env.run_in_thread(library.waitBinded)

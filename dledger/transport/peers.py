@@ -6,8 +6,9 @@ connection that it dialled, and the responses come back on it, both in order. `l
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 
 import trio
 
@@ -40,7 +41,7 @@ from dledger.transport.wire import (
 )
 from quorate.runtime.env import Env, Listener, Stream
 from quorate.runtime.logs import Logger
-from quorate.runtime.net import TlsError, give_up_after, negotiate
+from quorate.runtime.net import TlsError, channel_binding, give_up_after, negotiate
 
 RECONNECT_SECONDS_MIN = 0.020
 RECONNECT_SECONDS_MAX = 1.0
@@ -63,6 +64,11 @@ class Refused(Exception):
     """A handshake failed: the other side is not the expected node, or rejects this one. The message gives the
     reason."""
 
+    def __init__(self, reason: str, redacted: str | None = None) -> None:
+        super().__init__(reason)
+        self.redacted = redacted or reason
+        """The reason without any part of this node's identity, for callers that have not proved the secret."""
+
 
 class Peers:
     """Manages all peer connections of one member. `run` is its background task; sending is synchronous."""
@@ -84,6 +90,9 @@ class Peers:
         self._env = env
         self._config = config
         self._identity = identity
+        self._secrets = (
+            (config.secret,) if config.alternate_secret is None else (config.secret, config.alternate_secret)
+        )
         self._log = log
         self._events = events
         self._fetching = fetching
@@ -370,9 +379,9 @@ class Peers:
             ("segment size", theirs.segment_bytes, identity.segment_bytes),
         ):
             if there != here:
-                raise Refused(f"its {what} is {there!r}, ours {here!r}")
+                raise Refused(f"its {what} is {there!r}, ours {here!r}", f"its {what} differs from ours")
         if theirs.to != identity.node_id:
-            raise Refused(f"this is {identity.node_id!r}, not {theirs.to!r}")
+            raise Refused(f"this is {identity.node_id!r}, not {theirs.to!r}", f"this is not {theirs.to!r}")
         if theirs.node_id == identity.node_id:
             raise Refused(f"{theirs.node_id!r} is not another member of group {identity.group}")
         if expected_id is not None and theirs.node_id != expected_id:
@@ -380,6 +389,18 @@ class Peers:
         if len(theirs.nonce) != NONCE_BYTES:
             raise Refused("its nonce has the wrong size")
         return version
+
+    def _proven_secret(
+        self, proof_of: Callable[[bytes | None, bytes], bytes], role: bytes, shown: Sequence[object]
+    ) -> bytes | None:
+        """Return the secret of this node that one of the peer's proofs `shown` matches. Raises Refused if none does.
+
+        `proof_of` computes this connection's proof for a secret and a role.
+        """
+        for secret in self._secrets:
+            if any(is_proof(proof_of(secret, role), proof) for proof in shown):
+                return secret
+        raise Refused("does not know our secret")
 
     async def _greet(self, stream: Stream, reader: MessageReader, to: str) -> tuple[Hello, Received]:
         """Start the handshake by sending a Hello message addressed to the node with id `to`. Returns (the Hello that
@@ -402,10 +423,12 @@ class Peers:
                     raise Refused("does not respond with a welcome")
                 welcome = decode_hello(Received(KIND_WELCOME, response.fields[0], response.raw))
                 version = self._check(hello, welcome, peer)
-                secret = self._config.secret
-                if not is_proof(prove(secret, b"accept", hello, welcome, version), response.fields[1]):
-                    raise Refused("does not know our secret")
-                await stream.send_parts(encode(KIND_PROOF, (prove(secret, b"dial", hello, welcome, version),)))
+                proof_of = partial(
+                    prove, hello=hello, welcome=welcome, version=version, channel=channel_binding(stream)
+                )
+                shown = [response.fields[1], *([bytes(response.raw)] if response.raw else [])]
+                secret = self._proven_secret(proof_of, b"accept", shown)
+                await stream.send_parts(encode(KIND_PROOF, (proof_of(secret, b"dial"),)))
                 response, *early = await _receive(stream, reader)
                 if response.kind != KIND_PONG:
                     raise Refused(f"refused us: {_reason(response)}")
@@ -474,19 +497,21 @@ class Peers:
             try:
                 welcome = self._hello(hello.node_id)
                 version = self._check(welcome, hello, None)
-                secret = self._config.secret
-                fields = hello_fields(welcome, self._versions[1])
-                await stream.send_parts(
-                    encode(KIND_WELCOME, (fields, prove(secret, b"accept", hello, welcome, version)))
+                proof_of = partial(
+                    prove, hello=hello, welcome=welcome, version=version, channel=channel_binding(stream)
                 )
+                ours, *alternate = (proof_of(secret, b"accept") for secret in self._secrets)
+                fields = hello_fields(welcome, self._versions[1])
+                await stream.send_parts(encode(KIND_WELCOME, (fields, ours), b"".join(alternate)))
                 proof = await _receive_one(stream, reader)
                 if proof.kind != KIND_PROOF or len(proof.fields) != 1:
                     raise Refused("does not prove who it is")
-                if not is_proof(prove(secret, b"dial", hello, welcome, version), proof.fields[0]):
-                    raise Refused("does not know our secret")
+                self._proven_secret(proof_of, b"dial", proof.fields)
             except Refused as error:
+                # With the full reasons, a stranger could correct its hello until it is sent a proof to guess from.
+                reason = str(error) if self._config.secret is None else error.redacted
                 with suppress(trio.BrokenResourceError):
-                    await stream.send_parts(encode(KIND_REFUSED, (str(error),)))
+                    await stream.send_parts(encode(KIND_REFUSED, (reason,)))
                 raise
             await stream.send_parts(encode(KIND_PONG, ()))
         reader.end_handshake()

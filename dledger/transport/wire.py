@@ -7,6 +7,9 @@ A connection starts with a handshake: Hello from the dialling node, Welcome from
 dialling one. With a shared secret, Welcome and Proof carry an HMAC over both nonces and both identities. Until the
 handshake ends, messages must be small and use a restricted subset of CBOR (`dledger.core.cbor`).
 
+A node may know an alternate secret. Its Welcome then carries a second HMAC as raw bytes, which older nodes ignore. The
+dialling node responds with a proof of a secret that both know.
+
 Each node announces a range of protocol versions, and a connection uses the newest common one:
 
 - 1: Raft messages, App, Ping and Pong.
@@ -528,17 +531,25 @@ def agree_version(one: Hello, other: Hello) -> int | None:
     return newest if newest >= max(one.version, other.version) else None
 
 
-def prove(secret: bytes | None, role: bytes, hello: Hello, welcome: Hello, version: int = PROTOCOL_VERSION) -> bytes:
+def prove(
+    secret: bytes | None,
+    role: bytes,
+    hello: Hello,
+    welcome: Hello,
+    version: int = PROTOCOL_VERSION,
+    channel: bytes = b"",
+) -> bytes:
     """Return the HMAC with which the node in `role` (b"dial" or b"accept") proves that it knows the secret. Empty
     without a secret.
 
     The HMAC covers the handshake messages of both nodes (`hello` and `welcome`) in the agreed protocol `version`, so
-    that a man in the middle cannot downgrade the protocol.
+    that a man in the middle cannot downgrade the protocol. It also covers `channel`, the TLS channel binding, so that
+    the proof is useless on a connection to another server. Releases without TLS compute the same HMAC for b"".
     """
     if secret is None:
         return b""
     text = cbor2.dumps([role, hello_fields(hello, version), hello_fields(welcome, version)])
-    return hmac.new(secret, text, hashlib.sha256).digest()
+    return hmac.new(secret, text + channel, hashlib.sha256).digest()
 
 
 def is_proof(expected: bytes, shown: object) -> bool:

@@ -9,6 +9,7 @@ import trio
 from namesrv.config import NamesrvConfig
 from namesrv.mirror import Mirror
 from namesrv.registry_pysyncobj import ReplicatedRegistry
+from quorate.runtime.cluster_secrets import ClusterSecrets
 from tests.support.env import test_env
 
 
@@ -23,11 +24,15 @@ class Touch:
 
 
 class Member:
-    def __init__(self, name: str, peers: dict[str, tuple[str, int]], folder: Path) -> None:
+    def __init__(self, name: str, peers: dict[str, tuple[str, int]], folder: Path, *secrets: str) -> None:
+        """`secrets` are the cluster secret and the alternate one, if any."""
         env = test_env(folder)
         self.folder = folder / name
         self.folder.mkdir(exist_ok=True)
-        config = NamesrvConfig(("127.0.0.1", 0), str(self.folder), name, peers)
+        known = ClusterSecrets(*map(str.encode, secrets))
+        config = NamesrvConfig(
+            ("127.0.0.1", 0), str(self.folder), name, peers, next(iter(secrets), None), secrets=known
+        )
         self.registry = ReplicatedRegistry(env, config, Mirror(env.files, str(self.folder / "control.cbor")))
         self.scope = trio.CancelScope()
         self.done = trio.Event()

@@ -91,6 +91,24 @@ async def test_three_name_servers_agree_and_remember(tmp_path: Path, monkeypatch
         assert nodes[2].registry.state.wiped == {}
 
 
+@pytest.mark.parametrize("is_dialler_rotating", [True, False])
+async def test_one_common_secret_gives_a_quorum(tmp_path: Path, is_dialler_rotating: bool) -> None:
+    """Of two name servers, the one with the higher address dials. The third has no secret in common with them."""
+    peers = three()
+    accepting, dialling, stranger = sorted(peers, key=lambda name: str(peers[name][1]))
+    rotating, rotated = (dialling, accepting) if is_dialler_rotating else (accepting, dialling)
+    secrets = {rotating: ("old", "new"), rotated: ("new",), stranger: ("other", "another")}
+    async with trio.open_nursery() as nursery:
+        nodes = {name: Member(name, peers, tmp_path, *known) for name, known in secrets.items()}
+        for member in nodes.values():
+            await nursery.start(member.run)
+        assert await nodes[rotated].registry.propose(("kv_put", "ns", "k", "v")) == Outcome(1, True)
+        await wait_until(lambda: nodes[rotating].registry.state.version == 1, what="the change")
+        assert nodes[stranger].registry.stale
+        for member in nodes.values():
+            await member.stop()
+
+
 async def test_a_hostile_pickle_on_the_port_is_not_executed(tmp_path: Path) -> None:
     peers = three()
     trap = tmp_path / "executed"

@@ -71,15 +71,12 @@ def test_a_state_that_grows_too_large_is_refused_everywhere_alike(monkeypatch: p
 
 def test_other_machines_need_a_secret_and_encryption() -> None:
     loopback = [("127.0.0.1", 1), ("::1", 2), ("localhost", 3)]
-    assert password_for(loopback, None, can_encrypt=False) is None
-    assert password_for(loopback, "secret", can_encrypt=False) is None
-    assert password_for(loopback, "secret", can_encrypt=True) == "secret"
-    assert password_for([("10.0.0.1", 1)], "secret", can_encrypt=True) == "secret"
+    assert password_for(loopback, None) is None
+    assert password_for(loopback, "secret") == "secret"
+    assert password_for([("10.0.0.1", 1)], "secret") == "secret"
     for host in ("10.0.0.1", "ns1.example"):
         with pytest.raises(ValueError, match="needs a secret"):
-            password_for([*loopback, (host, 4)], None, can_encrypt=True)
-        with pytest.raises(ValueError, match="quorate-mq"):
-            password_for([*loopback, (host, 4)], "secret", can_encrypt=False)
+            password_for([*loopback, (host, 4)], None)
 
 
 @pytest.mark.parametrize("is_answered", [True, False])
