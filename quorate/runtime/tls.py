@@ -98,7 +98,8 @@ class _Dialler:
             if isinstance(error, ssl.SSLError):
                 raise HandshakeRefused(f"{failed}: {explain(error)}") from None
             if isinstance(error, NotTls):
-                raise NotTls(f"{failed}: it does not offer TLS; enable TLS there, or connect without TLS") from None
+                advice = "if it is running, it does not offer TLS: enable TLS there, or connect without it"
+                raise NotTls(f"{failed}: it did not respond to the handshake; {advice}") from None
             if isinstance(error, trio.BrokenResourceError | OSError):
                 raise TlsError(f"{failed}: {error}") from None
             raise
@@ -147,12 +148,9 @@ class NodeSecurity:
         """Why the files on disk are not in use, or None if they are."""
         self.buffers = ReceiveBuffers()
         mode, between = config.mode, config.between_nodes
-        # Nodes call each other on the client ports too, so the two settings must not lock them out.
-        accepting = TlsMode.PERMISSIVE if mode is TlsMode.DISABLED and between is not TlsMode.DISABLED else mode
-        dialling = mode if mode is TlsMode.ENFORCING else between
-        self.clients = NodeNet(self, "client", accepting, dialling, lambda: self.contexts.for_clients)
-        self.metrics = NodeNet(self, "metrics", mode, dialling, lambda: self.contexts.for_clients)
-        self.peers = NodeNet(self, "peer", between, between, lambda: self.contexts.for_peers)
+        self.clients = NodeNet(self, "client", mode, lambda: self.contexts.for_clients)
+        self.metrics = NodeNet(self, "metrics", mode, lambda: self.contexts.for_clients)
+        self.peers = NodeNet(self, "peer", between, lambda: self.contexts.for_peers)
 
     @property
     def nets(self) -> tuple[NodeNet, ...]:
@@ -203,13 +201,11 @@ class NodeSecurity:
 class NodeNet:
     """Implements `quorate.runtime.env.Net` with TLS for one kind of a node's ports, and counts their connections.
 
-    `mode` decides which incoming connections are accepted, and `dial_mode` whether outgoing ones use TLS. `context`
-    returns the current OpenSSL context for incoming connections.
+    `mode` decides which incoming connections are accepted, and `context` returns the current OpenSSL context for them.
+    Outgoing connections always lead to other nodes, so they follow the setting `between_nodes`.
     """
 
-    def __init__(
-        self, node: NodeSecurity, name: str, mode: TlsMode, dial_mode: TlsMode, context: Callable[[], ssl.SSLContext]
-    ) -> None:
+    def __init__(self, node: NodeSecurity, name: str, mode: TlsMode, context: Callable[[], ssl.SSLContext]) -> None:
         self.name = name
         self.mode = mode
         self.accepted = {"tls": 0, "plaintext": 0}
@@ -217,7 +213,7 @@ class NodeNet:
         self.rejected = 0
         """The number of incoming connections that failed their handshake or used a transport that the mode forbids."""
         self._node = node
-        self._dial_mode = dial_mode
+        self._dial_mode = node.config.between_nodes
         self._context = context
         self._dialler = _Dialler(node.env.net, node.buffers, node.config.ca)
         self._handshakes = trio.CapacityLimiter(HANDSHAKES_MAX)

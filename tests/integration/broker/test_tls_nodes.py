@@ -12,6 +12,7 @@ import trio
 import trio.testing
 from attrs import evolve
 
+from broker.node import BrokerNode
 from namesrv.config import NamesrvConfig
 from namesrv.server import NameServer
 from quorate.remoting.codes import PULL_SUBSCRIPTION, RequestCode
@@ -19,8 +20,9 @@ from quorate.remoting.connection import Limits
 from quorate.remoting.errors import ConnectionLost
 from quorate.remoting.message_codec import decode_stored_many
 from quorate.remoting.pool import Client, open_client
-from quorate.runtime.tls import NodeSecurity, client_net
+from quorate.runtime.tls import NodeSecurity, TlsError, client_net
 from quorate.runtime.tls_config import ClientTls, TlsMode
+from tests.support.broker.memory import node_config
 from tests.support.broker.node_rig import LOG, cluster_of, send_ext
 from tests.support.certificates import Certificates
 from tests.support.echo_server import ECHO, running_server
@@ -69,6 +71,20 @@ async def test_an_enforcing_cluster_registers_replicates_and_serves(tmp_path: Pa
                     await plain.call(address, RequestCode.GET_BROKER_CLUSTER_INFO, timeout=HANG_S)
                 with pytest.raises(ConnectionLost, match="requires a client certificate"):
                     await anonymous.call(address, RequestCode.GET_BROKER_CLUSTER_INFO, timeout=HANG_S)
+        nursery.cancel_scope.cancel()
+
+
+async def test_the_raft_port_requires_a_certificate_although_the_client_port_does_not(tmp_path: Path) -> None:
+    certificates, env = Certificates(tmp_path / "certs"), test_env()
+    listener, probe = [await env.net.listen("127.0.0.1", 0) for _ in range(2)]
+    config = evolve(node_config(str(tmp_path / "n0"), listener.address, {"n0": probe.address}), tls=certificates.node())
+    await probe.aclose()  # the node must open this port itself
+    async with trio.open_nursery() as nursery:
+        await nursery.start(BrokerNode(env, config, listener=listener).run)
+        stream = await client_net(env.net, certificates.client()).dial(*probe.address, timeout=HANG_S)
+        with pytest.raises(TlsError, match="requires a client certificate"):
+            await stream.receive_some()
+        stream.abort()
         nursery.cancel_scope.cancel()
 
 

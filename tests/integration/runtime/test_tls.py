@@ -273,13 +273,16 @@ async def dial_and_send(echo: Echo, start: bytes) -> Stream:
 
 
 async def test_a_stalled_handshake_is_closed(certificates: Certificates, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tls, "HANDSHAKE_S_MAX", 0.01)
+    monkeypatch.setattr(tls, "HANDSHAKE_S_MAX", 0)
     node = node_of(certificates.node())
     async with echo_on(node.clients) as echo:
+        with pytest.raises(TlsError):
+            await echo.is_served(dialler(certificates.client()))
+        monkeypatch.setattr(tls, "HANDSHAKE_S_MAX", 0.01)
         stream = await dial_and_send(echo, b"\x16\x03\x01")
-        await wait_until(lambda: echo.ended, limit=10)
+        await wait_until(lambda: echo.ended == 2)
         stream.abort()
-    assert node.clients.rejected == 1
+    assert node.clients.rejected == 2
 
 
 async def test_peers_do_not_wait_for_the_handshakes_of_clients(

@@ -15,7 +15,7 @@ from cryptography.hazmat.primitives import serialization
 from quorate.cluster.certificates import key_pem, new_key
 from quorate.runtime.net import TcpNet
 from quorate.runtime.tls import NodeSecurity, TlsFileError, client_net
-from quorate.runtime.tls_config import ClientTls, TlsMode
+from quorate.runtime.tls_config import ClientTls
 from quorate.runtime.tls_files import load_node_contexts
 from tests.support.certificates import Certificates
 from tests.support.env import test_env
@@ -118,10 +118,3 @@ async def test_bad_files_are_logged_once_and_the_previous_ones_stay(tmp_path: Pa
     assert [event for event, _ in log.lines[1:]] == ["TLS files reloaded"]
     assert node.describe()["certificate_expires_at"] == first.expires_at - 10 * 86_400
     assert node.reload_error is None
-
-
-async def test_tls_between_nodes_opens_the_client_port_to_tls(tmp_path: Path) -> None:
-    config = Certificates(tmp_path).node(mode=TlsMode.DISABLED, between_nodes=TlsMode.ENFORCING)
-    log: Any = RecordingLog()
-    described = NodeSecurity(test_env(), config, log).describe()
-    assert (described["mode"], described["between_nodes"]) == ("permissive", "enforcing")
