@@ -38,6 +38,8 @@ class BrokerConfig:
     access: AccessConfig = field(factory=AccessConfig)
     tls: NodeTls | None = None
     secrets: ClusterSecrets = field(factory=ClusterSecrets)
+    security_warnings: tuple[str, ...] = ()
+    """The kinds of weakness in the cluster's configuration, such as "open". They are reported as a metric."""
 
     auto_create_topic: bool = True
     auto_create_group: bool = True

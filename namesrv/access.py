@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from enum import Enum, auto
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import cbor2
 
@@ -23,6 +23,9 @@ from quorate.remoting.connection import Connection
 from quorate.remoting.errors import BodyError
 from quorate.runtime.env import Env
 from quorate.runtime.logs import Logger
+
+if TYPE_CHECKING:
+    from quorate.runtime.tls import NodeSecurity
 
 _TABLE_ID_BYTES: Final = 8
 
@@ -46,8 +49,9 @@ class Permission(Enum):
 class NamesrvAccess:
     """Checks a name server's requests, and handles those with which brokers fetch and change the access table."""
 
-    def __init__(self, env: Env, config: NamesrvConfig, log: Logger) -> None:
+    def __init__(self, env: Env, config: NamesrvConfig, log: Logger, tls: NodeSecurity | None = None) -> None:
         self._env = env
+        self._tls = tls
         self._config = config
         self.control = AccessControl(config.access.mode, AuditLog(env.clock, log))
         self.proofs = NodeProofs(env, "namesrv", config.secrets, config.tls, self.control.audit)
@@ -106,7 +110,7 @@ class NamesrvAccess:
 
     def describe(self, request: Command, connection: Connection) -> bytes:
         """Handle ACCESS_DESCRIBE."""
-        return encode_response(request, ResponseCode.SUCCESS, body=describe_access(self.control))
+        return encode_response(request, ResponseCode.SUCCESS, body=describe_access(self.control, self._tls))
 
     # ------------------------------------------------------------------------------------------------------- the table
 

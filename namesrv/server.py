@@ -45,7 +45,7 @@ class NameServer:
             CHANGES_WAITING_MAX
         )
         self.routes = RouteManager()
-        self.access = NamesrvAccess(env, config, self._log)
+        self.access = NamesrvAccess(env, config, self._log, self.tls)
         self.registry: Registry | None = None
         self.address: tuple[str, int] | None = None
         """The listening address, set once `run` has started."""

@@ -85,6 +85,7 @@ class _Collector:
             "node_id": statistics.node_id,
         }
         yield from _broker_families(self._broker, labels)
+        yield _security_warnings(self._broker.config.security_warnings, labels)
         if self._broker.tls is not None:
             yield from _tls_families(self._broker.tls, labels)
         if self._broker.group.is_ready_leader:
@@ -128,6 +129,14 @@ def _broker_families(broker: BrokerContext, labels: Mapping[str, str]) -> Iterat
     consumers = sum(len(group.client_ids()) for group in broker.clients.consumer_groups())
     yield _gauge("rocketmq_consumer_connections", "Connected consumers.", labels, consumers)
     yield from _rejected_sends(broker, labels)
+
+
+def _security_warnings(kinds: Iterable[str], labels: Mapping[str, str]) -> Any:
+    text = "1 for each weakness in the configuration: open, short_secret or no_secret."
+    family = GaugeMetricFamily("rocketmq_security_warning", text, labels=[*labels, "kind"])
+    for kind in kinds:
+        family.add_metric([*labels.values(), kind], 1)
+    return family
 
 
 def _tls_families(tls: NodeSecurity, labels: Mapping[str, str]) -> Iterator[Any]:

@@ -417,7 +417,9 @@ class AdminProcessor:
 
     def describe_access(self, request: Command, conn: Client) -> bytes:
         """Handle ACCESS_DESCRIBE: return the access mode, and the counters and recent events of the audit log."""
-        return encode_response(request, ResponseCode.SUCCESS, body=describe_access(self._broker.access))
+        return encode_response(
+            request, ResponseCode.SUCCESS, body=describe_access(self._broker.access, self._broker.tls)
+        )
 
     def view_stats(self, request: Command, conn: Client) -> bytes:
         """Handle VIEW_BROKER_STATS_DATA: return the minute, hour and day values of one statistic."""

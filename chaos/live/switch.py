@@ -74,7 +74,7 @@ class Switch(Links):
         The calling thread moves into the clients' namespace.
         """
         group = config.groups[0]
-        await nursery.start(self._run, [CLIENTS, NAMESRVS, *(node.name for node in group.nodes)])
+        await nursery.start(self.run, [CLIENTS, NAMESRVS, *(node.name for node in group.nodes)])
 
         def on(machine: str, port: int) -> Address:
             return Address(self._machines[machine].address, port)
@@ -93,7 +93,14 @@ class Switch(Links):
             groups=(attrs.evolve(group, nodes=nodes), *config.groups[1:]),
         )
 
-    async def _run(self, machines: Sequence[str], task_status: trio.TaskStatus[None]) -> None:
+    def machine(self, name: str) -> Namespace:
+        return self._machines[name]
+
+    async def run(self, machines: Sequence[str], task_status: trio.TaskStatus[None]) -> None:
+        """Create a network namespace for each name, and forward packets between them until cancelled.
+
+        The calling thread moves into the namespace named CLIENTS.
+        """
         with ExitStack() as stack:
             for number, name in enumerate(machines):
                 machine = Namespace(f"{NETWORK}.{number}.1", NETMASK)

@@ -250,7 +250,7 @@ class AccessAdmin:
 
         async def describe(address: str) -> dict[str, Any]:
             try:
-                return await self._describe(address)
+                return await self.describe(address)
             except QuorateError as error:
                 errors.append(error)
                 return {"error": str(error)}
@@ -338,11 +338,12 @@ class AccessAdmin:
                 with suppress(QuorateError):
                     while _is_behind(report, wanted):
                         await clock.sleep(self._client.retry_pause())
-                        report = await self._describe(address)
+                        report = await self.describe(address)
 
             await map_concurrently(wait_for, list(reports))
 
-    async def _describe(self, address: str) -> dict[str, Any]:
+    async def describe(self, address: str) -> dict[str, Any]:
+        """Return the access and TLS modes, table version and audit counters of the node at `address`."""
         response = await self._admin.call(address, RequestCode.ACCESS_DESCRIBE, timeout=DESCRIBE_WITHIN_S)
         return msgspec.json.decode(response.body, type=dict[str, Any])
 

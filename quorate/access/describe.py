@@ -2,19 +2,25 @@
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
 import msgspec
 from attrs import asdict
 
 from quorate.access.audit import LINES_PER_WINDOW
 from quorate.access.control import AccessControl
 
+if TYPE_CHECKING:
+    from quorate.runtime.tls import NodeSecurity
 
-def describe_access(access: AccessControl) -> bytes:
-    """Return a node's mode, table version, audit counters and recent audit events as JSON. No secret is included."""
+
+def describe_access(access: AccessControl, tls: NodeSecurity | None = None) -> bytes:
+    """Return a node's modes, table version, audit counters and recent audit events as JSON. No secret is included."""
     table, audit = access.table, access.audit
     return msgspec.json.encode(
         {
             "mode": access.mode.value,
+            "tls": None if tls is None else tls.describe(),
             "table_id": None if table is None else table.id,
             "table_version": None if table is None else table.version,
             "table_problem": access.table_problem,

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import os
+from collections.abc import Iterator
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 import attrs
@@ -18,6 +21,7 @@ from quorate.runtime.real import real_env
 from quorate.runtime.system.processes import outgoing_ports
 
 if TYPE_CHECKING:
+    from quorate.cli.raft import ReachedCluster
     from quorate.cluster.config import ClusterConfig, GroupSection
     from quorate.cluster.doctor import Finding
     from quorate.cluster.status import NodeStatus
@@ -106,7 +110,9 @@ async def _run_checks(
                 is_supervised = state is not None and state.is_running
                 for group in cluster.groups:
                     live += check_group(group, sections.get(group.name), is_supervised=is_supervised)
-                live += check_name_servers(await _name_servers(env, namesrv, config))
+                name_servers = await _name_servers(env, namesrv, config)
+                live += check_name_servers(name_servers)
+                live += await _check_security(env, cluster, name_servers, config if namesrv is None else None)
     except (Failure, quorate.QuorateError, ExceptionGroup, OSError) as error:
         reason = as_failure(error)
         if reason is None:
@@ -116,7 +122,35 @@ async def _run_checks(
         live.append(Finding("cluster", "warning", reason.format_message(), command("up")))
     if namesrv is None:
         findings += check_config(config, outgoing_ports(), running=running)
+        findings += _security_warnings(env.files, config)
     return findings + live, None
+
+
+def _security_warnings(files: Files, config: ClusterConfig) -> Iterator[Finding]:
+    """Report the weaknesses of the configuration. A secret that this user cannot read is not checked."""
+    from quorate.cluster.config import ConfigError
+    from quorate.cluster.doctor import Finding
+    from quorate.cluster.security import read_secrets, security_warnings
+    from quorate.runtime.cluster_secrets import ClusterSecrets
+
+    secrets = ClusterSecrets()
+    for node in config.nodes():
+        with suppress(ConfigError):
+            secrets = read_secrets(files, os.environ, config, node.name)
+    for warning in security_warnings(config, secrets):
+        yield Finding("security", "warning", warning.text, warning.next_step)
+
+
+async def _check_security(
+    env: Env, cluster: ReachedCluster, name_servers: list[NodeStatus], config: ClusterConfig | None
+) -> list[Finding]:
+    """Check the security settings in force on the nodes that respond."""
+    from quorate.cluster.security_status import check_security, read_security
+
+    addresses = {each.name: each.listen for each in name_servers if each.state == "up"}
+    addresses |= {f"{group.name}/{node.node_id}": node.address for group in cluster.groups for node in group.responding}
+    found = await read_security(env, cluster.client, addresses)
+    return list(check_security(found, [name for name in addresses if name not in found], config, env.clock.wall_ms()))
 
 
 def _sections(files: Files, started_with: ClusterConfig, config_path: str | None) -> dict[str, GroupSection]:

@@ -474,6 +474,7 @@ def broker_config(assignment: Assignment) -> BrokerConfig:
             access=access_config(config, node.name),
             tls=node_tls(config, node.name),
             secrets=assignment.secrets,
+            security_warnings=tuple(warning.kind for warning in security_warnings(config, assignment.secrets)),
         )
     except ValueError as error:
         raise ConfigError(f"{config.source}: group {group.name}: {error}") from None

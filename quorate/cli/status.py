@@ -9,6 +9,7 @@ import attrs
 import click
 import trio
 
+import quorate
 from quorate.cli.exits import CHECK_FAILED, NOBODY_REACHED, Failure, print_json
 from quorate.cli.output import number, table
 from quorate.cli.run import run
@@ -22,6 +23,7 @@ from quorate.cli.target import (
 )
 from quorate.cluster.config import DEFAULT_NAME, Address, ClusterConfig
 from quorate.cluster.layout import RunningNode
+from quorate.cluster.security_status import SecurityStatus, nodes_by, read_security
 from quorate.cluster.status import NodeStatus, read_broker_status, read_namesrv_status
 from quorate.runtime.env import Env
 from quorate.runtime.real import real_env
@@ -54,16 +56,19 @@ async def _status(data_path: str | None, config_path: str | None, as_json: bool)
         config = None if data_path is not None else load_config(env.files, config_path)
         if config is None or config.source == DEFAULT_NAME:
             raise
-        statuses = await _read(env, ";".join(config.namesrv_addresses()), _nodes_of(config), config)
+        statuses, security = await _read(env, ";".join(config.namesrv_addresses()), _nodes_of(config), config)
         if all(one.state == "down" for one in statuses):
             raise
     else:
         config = running.config
-        statuses = await _read(env, running.state.namesrv, running.state.nodes, config)
+        statuses, security = await _read(env, running.state.namesrv, running.state.nodes, config)
     if as_json:
-        print_json([_row(one) for one in statuses])
+        print_json([_row(one, security.get(one.name)) for one in statuses])
     else:
         _print_tables(statuses)
+        if any(one.is_on for one in security.values()):
+            for text, names in nodes_by(security).items():
+                click.echo(f"{names}: {text}")
     down = [one.name for one in statuses if one.state == "down"]
     if len(down) == len(statuses):
         raise Failure(f"no node responds: {', '.join(down)}", NOBODY_REACHED)
@@ -102,8 +107,10 @@ def _nodes_of(config: ClusterConfig) -> tuple[RunningNode, ...]:
     )
 
 
-async def _read(env: Env, namesrv: str, nodes: Sequence[RunningNode], config: ClusterConfig) -> list[NodeStatus]:
-    """Query all nodes concurrently, and return their status in the given order."""
+async def _read(
+    env: Env, namesrv: str, nodes: Sequence[RunningNode], config: ClusterConfig
+) -> tuple[list[NodeStatus], dict[str, SecurityStatus]]:
+    """Query all nodes concurrently. Return their status in the given order, and their security settings by name."""
     credentials = credentials_for(env.files, config)
     found: dict[str, NodeStatus] = {}
 
@@ -121,14 +128,16 @@ async def _read(env: Env, namesrv: str, nodes: Sequence[RunningNode], config: Cl
         for node in nodes:
             if node.kind == "namesrv":
                 nursery.start_soon(name_server, node)
-    return [found[node.name] for node in nodes]
+        async with quorate.connect(namesrv, env=env, credentials=credentials) as client:
+            security = await read_security(env, client, {node.name: node.listen for node in nodes})
+    return [found[node.name] for node in nodes], security
 
 
-def _row(one: NodeStatus) -> dict[str, Any]:
-    """Return a node's status as a flat JSON object. The Raft fields are omitted for a name server."""
-    row = attrs.asdict(one)
+def _row(one: NodeStatus, security: SecurityStatus | None) -> dict[str, Any]:
+    """Return a node's status as a JSON object. The Raft fields are omitted for a name server."""
+    row = attrs.asdict(one) | {"security": None if security is None else attrs.asdict(security)}
     if one.kind == "namesrv":
-        return {key: row[key] for key in ("name", "kind", "listen", "state", "reason", "problem")}
+        return {key: row[key] for key in ("name", "kind", "listen", "state", "reason", "problem", "security")}
     return row
 
 
