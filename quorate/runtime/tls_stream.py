@@ -29,6 +29,9 @@ _STEP_BYTES: Final = 65_536
 _READ_BYTES: Final = 262_144
 _UNSENT_ALERT_BYTES_MAX: Final = 256
 
+_send_bare = SocketStream.send_nowait
+_receive_bare = SocketStream.receive_nowait
+
 
 class NotTls(TlsError):
     """The other side closed the connection before it sent a TLS record, or sent something else."""
@@ -121,12 +124,12 @@ class TlsStream(SocketStream):
             is_done = False
         except ssl.SSLError:
             with suppress(trio.BrokenResourceError):
-                super().send_nowait([self._outgoing.read()])  # the alert tells the other side what is wrong
+                _send_bare(self, [self._outgoing.read()])  # the alert tells the other side what is wrong
             raise
         else:
             is_done = True
         data = self._outgoing.read()
-        while data and (data := data[super().send_nowait([data]) :]):
+        while data and (data := data[_send_bare(self, [data]) :]):
             await self.wait_writable()
         return is_done
 
@@ -165,13 +168,14 @@ class TlsStream(SocketStream):
         `parts` must not refer to a memory-mapped file: an unreadable page would kill the process. Raises
         trio.BrokenResourceError.
         """
+        total = len(parts[0]) if len(parts) == 1 else sum(map(len, parts))
         taken = 0
         if self._unreported:
-            taken = self._send_encrypted(sum(map(len, parts)))
+            taken = self._send_encrypted(total)
             if self._unreported:
                 return taken
-        elif len(parts) == 1 and 0 < len(parts[0]) <= _STEP_BYTES:
-            return self._encrypt_and_send(parts[0])
+        elif 0 < total <= _STEP_BYTES:
+            return self._encrypt_and_send(parts[0] if len(parts) == 1 else b"".join(parts))
         for step in _steps(parts, taken):
             taken += self._encrypt_and_send(step)
             if self._unreported:
@@ -180,20 +184,25 @@ class TlsStream(SocketStream):
 
     def _encrypt_and_send(self, data: Buffer) -> int:
         try:
-            size = self._unreported = self._tls.write(data)
+            size = self._tls.write(data)
         except ssl.SSLError as error:
             raise self._failure(error) from error
-        self._unsent = self._outgoing.read()
-        return self._send_encrypted(size)
+        records = self._outgoing.read()
+        sent = _send_bare(self, (records,))
+        if sent == len(records):
+            return size
+        self._unsent, self._unreported = memoryview(records)[sent:], size
+        return self._report(size)
 
     def _send_encrypted(self, offered: int) -> int:
         """Send the pending encrypted bytes. Return how many plaintext bytes now count as sent, at most `offered`."""
-        unsent = self._unsent
-        if unsent:
-            sent = SocketStream.send_nowait(self, (unsent,))
-            unsent = self._unsent = b"" if sent == len(unsent) else memoryview(unsent)[sent:]
+        if self._unsent:
+            self._unsent = self._unsent[_send_bare(self, (self._unsent,)) :] or b""
+        return self._report(offered)
+
+    def _report(self, offered: int) -> int:
         # While anything is unsent, at least one byte stays unreported, so that the caller calls again.
-        done = min(offered, max(0, self._unreported - len(unsent)))
+        done = min(offered, max(0, self._unreported - len(self._unsent)))
         self._unreported -= done
         return done
 
@@ -209,16 +218,17 @@ class TlsStream(SocketStream):
         decrypted = self._decrypted
         if self._has_ended:
             return decrypted[:0]
-        data = SocketStream.receive_nowait(self, min(max(max_bytes, _RECORD_BYTES_MAX), _READ_BYTES))
+        data = _receive_bare(self, _READ_BYTES if max_bytes >= _READ_BYTES else max(max_bytes, _RECORD_BYTES_MAX))
         if not data:
             return data
         incoming, read = self._incoming, self._tls.read
         size = 0
-        for start in range(0, len(data), _STEP_BYTES):
-            incoming.write(data[start : start + _STEP_BYTES])
+        while data:
+            incoming.write(data[:_STEP_BYTES])
+            data = data[_STEP_BYTES:]
             try:
                 while incoming.pending:
-                    count: int = read(_RECORD_BYTES_MAX, decrypted[size:])  # type: ignore[arg-type, assignment]
+                    count: int = read(_RECORD_BYTES_MAX, decrypted[size:])  # type: ignore[assignment]
                     if not count:
                         self._has_ended = True
                         return decrypted[:size]
