@@ -150,8 +150,8 @@ class BufferedMessage:
         Only SendRefused and SendFailed are copied. Any other error is returned unchanged.
         """
         if isinstance(error, SendRefused):
-            return SendRefused(error.code, error.remark, error.address)
-        if isinstance(error, SendFailed):
+            return type(error)(error.code, error.remark, error.address)
+        if type(error) is SendFailed:
             unique_key = self._message.properties.get(PROPERTY_UNIQ_KEY, "")
             return SendFailed(error.topic, error.attempts, maybe_stored=error.maybe_stored, unique_key=unique_key)
         return error
