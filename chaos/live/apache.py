@@ -200,7 +200,7 @@ class ApacheCluster(Cluster):
             while self.disks is not None and power.is_mounted(self._image(name)):
                 await self.env.clock.sleep(POLL_S)
             self._launch(name)
-        async with quorate.connect(self.namesrv, env=self.env) as client:
+        async with self.connect() as client:
             for name in names:
                 await self._wait_up(client, name)
 
@@ -273,7 +273,7 @@ class ApacheCluster(Cluster):
         group = self._config.groups[0]
         names = {str(node.listen): node.name for node in group.nodes}
         term = 0
-        async with quorate.connect(self.namesrv, env=self.env) as client:
+        async with self.connect() as client:
             while True:
                 try:
                     known = (await client.admin.cluster()).broker_addr_table.get(group.name)

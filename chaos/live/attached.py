@@ -21,6 +21,7 @@ from chaos.live.scenario import Scenario
 from chaos.live.undo import Undo, alone, start_node
 from chaos.live.workloads import WORKLOADS
 from quorate.cluster.config import ClusterConfig
+from quorate.cluster.credentials import cluster_credentials
 from quorate.cluster.hints import command
 from quorate.cluster.layout import ClusterError, Layout, RunningNode, UpState, read_identity, read_up_state
 from quorate.errors import QuorateError
@@ -68,10 +69,11 @@ def validate_scenario(target: Target, scenario: Scenario, kinds: Iterable[str]) 
 def touched(target: Target, scenario: Scenario) -> str:
     """Describe in one line which processes and topics a run may affect."""
     nodes = ", ".join(f"{node.name} (pid {node.pid})" for node in target.state.nodes)
-    return f"may signal {nodes}; creates topic {' and '.join(_topics(scenario))}, and deletes it at the end"
+    return f"may signal {nodes}; creates topic {' and '.join(topics_of(scenario))}, and deletes it at the end"
 
 
-def _topics(scenario: Scenario) -> list[str]:
+def topics_of(scenario: Scenario) -> list[str]:
+    """Return the topics that the scenario's workloads use."""
     return sorted({topic for kind in scenario.workload.kinds for topic in WORKLOADS[kind][0].topics})
 
 
@@ -145,7 +147,7 @@ class RunningCluster(Cluster):
 
     async def watch(self, history: History) -> None:
         """Record in `history` when a node starts, exits or changes its Raft role. Runs until cancelled."""
-        async with quorate.connect(self.namesrv, env=self.env) as client, trio.open_nursery() as nursery:
+        async with self.connect() as client, trio.open_nursery() as nursery:
             for name in self.brokers():
                 nursery.start_soon(self._watch_role, client, name, history)
             for name in self.nodes():
@@ -192,8 +194,8 @@ async def attached_cluster(env: Env, target: Target, scenario: Scenario, history
     with alone(env.files, target.layout):
         undo = Undo.read(env.files, target.layout)
         await undo.heal(env, target.state)
-        await _check_topics_unused(env, target, _topics(scenario))
-        undo.will_create(*_topics(scenario))
+        await _check_topics_unused(env, target, topics_of(scenario))
+        undo.will_create(*topics_of(scenario))
         cluster = RunningCluster(env, target, undo)
         try:
             async with trio.open_nursery() as nursery:
@@ -222,7 +224,8 @@ async def _has_topic(client: quorate.Client, topic: str) -> bool:
 
 
 async def _check_topics_unused(env: Env, target: Target, wanted: Sequence[str]) -> None:
-    async with quorate.connect(target.state.namesrv, env=env) as client:
+    credentials = cluster_credentials(env.files, target.config)
+    async with quorate.connect(target.state.namesrv, env=env, credentials=credentials) as client:
         listed = sorted(set(wanted).intersection(await client.admin.topics()))
         taken = [topic for topic in listed if await _has_topic(client, topic)]
     if taken:

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import signal
 from collections.abc import AsyncIterator, Mapping, Sequence
-from contextlib import asynccontextmanager, nullcontext
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from typing import Any, ClassVar, Final
 
 import attrs
 import trio
 
+import quorate
 from chaos.history import History, NodeChanged, RoleSeen
 from chaos.live.disks import Disks
 from chaos.live.links import Links
@@ -24,7 +25,9 @@ from quorate.cluster.config import (
     parse,
     with_port_base,
 )
+from quorate.cluster.credentials import cluster_credentials
 from quorate.cluster.layout import Layout, RunningNode
+from quorate.cluster.secure_up import generate_files, with_generated_security
 from quorate.cluster.supervisor import Event, Supervisor
 from quorate.runtime.env import Env
 from quorate.runtime.system.ports import take_ports
@@ -33,6 +36,7 @@ from quorate.runtime.system.processes import ProcessId
 POLL_S: Final = 0.01
 SEGMENT_BYTES: Final = 16 << 20
 """The log segment size, small enough that a short run fills several segments."""
+WORKLOAD_USER: Final = "chaos-workloads"
 
 
 class Cluster:
@@ -43,6 +47,8 @@ class Cluster:
 
     is_ours: ClassVar[bool] = True
     """Whether the brokers are Quorate's rather than Apache's."""
+    workload_credentials: quorate.Credentials | None = None
+    """The keys of the workloads' own user, or None if the workloads connect like the rest of the kit."""
 
     def __init__(self, env: Env, supervisor: Supervisor, disks: Disks | None, links: Links | None) -> None:
         self.env = env
@@ -61,6 +67,20 @@ class Cluster:
     def namesrv(self) -> str:
         """The name server addresses, in the form that `connect` takes."""
         return ";".join(self.config.namesrv_addresses())
+
+    def connect(
+        self, namesrv: str | None = None, credentials: quorate.Credentials | None = None, **options: Any
+    ) -> AbstractAsyncContextManager[quorate.Client]:
+        """Open a client, by default through all name servers and, if the cluster is secured, as its administrator."""
+        credentials = credentials or cluster_credentials(self.env.files, self.config)
+        return quorate.connect(namesrv or self.namesrv, env=self.env, credentials=credentials, **options)
+
+    async def create_workload_user(self, topics: Sequence[str]) -> None:
+        """Create an ordinary user who may only send to `topics` and consume them, and let the workloads use it."""
+        async with self.connect() as client:
+            secret = await client.admin.access.create_user(WORKLOAD_USER, produce=topics, consume=topics, groups=["*"])
+        tls = cluster_credentials(self.env.files, self.config).tls
+        self.workload_credentials = quorate.Credentials(WORKLOAD_USER, secret, tls)
 
     def nodes(self) -> Mapping[str, RunningNode]:
         return {node.name: node for node in self._supervisor.state().nodes}
@@ -144,12 +164,14 @@ async def running_cluster(
     *,
     faults: Mapping[str, Any] | None = None,
     links: Links | None = None,
+    secured_topics: Sequence[str] | None = None,
 ) -> AsyncIterator[Cluster]:
     """Run a cluster in the empty directory `data` for the duration of the `async with` block.
 
     Node starts, exits and role changes are recorded in `history`. `faults` holds the initial disk faults of every
     broker, or is None to disable disk fault injection. `links` is the network fault injector, if the run needs one.
-    Raises ConfigError or ClusterError.
+    With `secured_topics`, the cluster is secured as by `quorate up --secure`, and the workloads get a user who may use
+    only these topics. Raises ConfigError or ClusterError.
     """
     with take_ports() as base, nullcontext() if links is None else links.returning():
         config = shape_config(topology, base)
@@ -169,6 +191,9 @@ async def running_cluster(
         async with trio.open_nursery() as nursery:
             if links is not None:
                 config = await links.put_between(config, nursery)
+            if secured_topics is not None:
+                config = with_generated_security(config, Layout(data))
+                generate_files(env, config, Layout(data))
             supervisor = Supervisor(
                 env,
                 config,
@@ -182,7 +207,10 @@ async def running_cluster(
             nursery.start_soon(_run_to_the_end, supervisor, nursery)
             await supervisor.ready.wait()
             try:
-                yield Cluster(env, supervisor, disks, links)
+                cluster = Cluster(env, supervisor, disks, links)
+                if secured_topics is not None:
+                    await cluster.create_workload_user(secured_topics)
+                yield cluster
             finally:
                 supervisor.request_stop()
 

@@ -69,6 +69,7 @@ Examples:
   quorate chaos run leader-kill --seed 7       repeat the same fault schedule
   quorate chaos run my-scenario.toml --minutes 10 --json
   quorate chaos run --suite quick
+  quorate chaos run --suite quick --secure
   quorate chaos run leader-kill --data data           on the cluster that `quorate up` runs there
   quorate chaos run leader-kill --apache rocketmq-all-5.3.3-bin-release/lib
   quorate chaos run leader-kill --java rocketmq-all-5.3.3-bin-release/lib
@@ -91,6 +92,7 @@ Examples:
     type=click.Choice(list(BACKENDS)),
     help="Backend for network faults. Default: the one that `chaos doctor` shows.",
 )
+@click.option("--secure", is_flag=True, help="Use TLS and access control, as `up --secure` does.")
 @click.option("--dry-run", is_flag=True, help="Print the fault schedule without running it.")
 @click.option("--json", "as_json", is_flag=True, help="Print the summary of each run as one JSON object.")
 def run_command(
@@ -103,6 +105,7 @@ def run_command(
     jars: str | None,
     java: str | None,
     links: str | None,
+    secure: bool,
     dry_run: bool,
     as_json: bool,
 ) -> None:
@@ -112,6 +115,8 @@ def run_command(
         raise click.UsageError("--data and --apache name two clusters; choose one")
     if links is not None and (data_path is not None or jars is not None):
         raise click.UsageError("--links is for clusters that the kit starts itself, without --data and --apache")
+    if secure and (data_path, jars, java) != (None, None, None):
+        raise click.UsageError("--secure is for the kit's own cluster and client, without --data, --apache and --java")
     sources = [*what, *(scenarios.suite(suite) if suite is not None else ())]
     if not sources:
         raise click.UsageError(f"name a scenario; {command('chaos', 'list')} shows them")
@@ -122,9 +127,9 @@ def run_command(
         _validate_java(env, java, [scenario for _, scenario in chosen])
     outcomes = []
     for _, scenario in chosen:
-        _run_target(env, scenario, data_path, jars, links)  # validate all scenarios before the first run
+        _run_target(env, scenario, data_path, jars, links, secure)  # validate all scenarios before the first run
     for source, scenario in chosen:
-        run_target = _run_target(env, scenario, data_path, jars, links)
+        run_target = _run_target(env, scenario, data_path, jars, links, secure)
         if minutes is not None:
             phases = msgspec.structs.replace(scenario.phases, chaos=Span(minutes * 60))
             scenario = msgspec.structs.replace(scenario, phases=phases)
@@ -186,15 +191,17 @@ def _validate_java(env: Env, jars: str, chosen: Sequence[Scenario]) -> None:
 class RunTarget:
     """The cluster that a scenario runs on, as selected by the command-line options."""
 
-    open_cluster: OpenCluster | None = None
-    """A function that starts or attaches to the cluster, or None to start the default local cluster."""
+    open_cluster: OpenCluster
+    """A function that starts or attaches to the cluster."""
     touches: str = ""
     """A warning for the user that lists what the run may affect in an already running cluster."""
     options: tuple[str, ...] = ()
     """The command-line options that selected this cluster. The report repeats them in its rerun command."""
 
 
-def _run_target(env: Env, scenario: Scenario, data_path: str | None, jars: str | None, links: str | None) -> RunTarget:
+def _run_target(
+    env: Env, scenario: Scenario, data_path: str | None, jars: str | None, links: str | None, is_secure: bool
+) -> RunTarget:
     """Select the cluster for a scenario. Prints the reason and raises SystemExit if the scenario cannot run there."""
     kinds = [kind.kind for kind in kinds_in(scenario)]
     try:
@@ -213,10 +220,10 @@ def _run_target(env: Env, scenario: Scenario, data_path: str | None, jars: str |
             return RunTarget(opened, options=("--apache", jars))
         if links is not None:
             validate_backend(links)
-            return RunTarget(partial(own_cluster, env, backend=links), options=("--links", links))
     except ClusterError as error:
         raise _failed(error, EXIT_USAGE) from None
-    return RunTarget()
+    options = (*(() if links is None else ("--links", links)), *(("--secure",) if is_secure else ()))
+    return RunTarget(partial(own_cluster, env, backend=links, is_secure=is_secure), options=options)
 
 
 def _show_steps(scenario: Scenario, seed: int, *, as_json: bool) -> None:

@@ -64,7 +64,7 @@ async def compare(
     behind = await _wait_for_catch_up(cluster)
     if behind is not None:
         return [_broken(REPLICAS, f"{CATCH_UP_TIMEOUT_S:g} s after the load, {behind}", {})]
-    async with quorate.connect(cluster.namesrv, env=cluster.env) as client:
+    async with cluster.connect() as client:
         nodes = cluster.nodes()
         addresses = {name: nodes[name].listen for name in cluster.brokers()}
         try:

@@ -12,6 +12,7 @@ import msgspec
 from attrs import frozen
 
 from chaos.history import Event, History
+from chaos.live.attached import topics_of
 from chaos.live.backends import make_links
 from chaos.live.cluster import Cluster, running_cluster
 from chaos.live.faults.catalogue import FAULTS
@@ -137,17 +138,21 @@ async def play(
 
 
 def own_cluster(
-    env: Env, scenario: Scenario, data: str, history: History, *, backend: str | None = None
+    env: Env, scenario: Scenario, data: str, history: History, *, backend: str | None = None, is_secure: bool = False
 ) -> AbstractAsyncContextManager[Cluster]:
     """Start a local cluster for the scenario.
 
     Network fault injection is enabled if the scenario has network faults, or if `backend` is given. `backend` selects
-    how those faults are injected: with proxies or with network namespaces.
+    how those faults are injected: with proxies or with network namespaces. `is_secure` turns on TLS and access
+    control.
     """
     kinds = kinds_in(scenario)
     has_links = backend is not None or any(kind.needs_links for kind in kinds)
     links = make_links(env, backend) if has_links else None
-    return running_cluster(env, scenario.cluster, data, history, faults=_disks_for(kinds), links=links)
+    topics = topics_of(scenario) if is_secure else None
+    return running_cluster(
+        env, scenario.cluster, data, history, faults=_disks_for(kinds), links=links, secured_topics=topics
+    )
 
 
 def kinds_in(scenario: Scenario) -> list[type[Fault]]:

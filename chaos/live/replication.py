@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Final
 
-import quorate
 from chaos.live.cluster import Cluster
 from quorate.errors import RequestRefused, Unavailable
 
@@ -23,7 +22,7 @@ async def why_not_caught_up(cluster: Cluster) -> str | None:
     if leader is None:
         return "no broker leads"
     try:
-        async with quorate.connect(cluster.namesrv, env=cluster.env) as client:
+        async with cluster.connect() as client:
             nodes = cluster.nodes()
 
             async def ask(name: str) -> dict[str, Any]:

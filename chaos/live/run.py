@@ -159,7 +159,8 @@ class Run:
     @asynccontextmanager
     async def _connect(self, name: str) -> AsyncIterator[quorate.Client]:
         # Compression would reduce the workloads' large bodies to a few bytes in the log.
-        async with quorate.connect(self._cluster.namesrv, env=self._env, producer_group=name, compress=False) as client:
+        credentials = self._cluster.workload_credentials
+        async with self._cluster.connect(credentials=credentials, producer_group=name, compress=False) as client:
             yield client
 
     async def _settle(self, seconds: float) -> str | None:

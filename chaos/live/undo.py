@@ -16,7 +16,8 @@ import trio
 from attrs import define, field
 
 import quorate
-from quorate.cluster.layout import ClusterError, Layout, UpState
+from quorate.cluster.credentials import cluster_credentials
+from quorate.cluster.layout import ClusterError, Layout, UpState, read_identity
 from quorate.errors import QuorateError
 from quorate.runtime.env import Env, Files
 from quorate.runtime.files import Locked
@@ -49,7 +50,7 @@ class Undo:
     """
 
     _files: Files
-    _path: str
+    _layout: Layout
     stopped: dict[str, ProcessId] = field(factory=dict)
     """The nodes that were paused with SIGSTOP."""
     down: set[str] = field(factory=set)
@@ -62,13 +63,17 @@ class Undo:
         """Load the undo log, which is empty if there is no file. Raises ClusterError if the file is malformed."""
         path = undo_file(layout)
         if not files.exists(path):
-            return cls(files, path)
+            return cls(files, layout)
         try:
             plain = json.loads(files.read_bytes(path))
             stopped = {name: ProcessId(**process) for name, process in plain["stopped"].items()}
-            return cls(files, path, stopped, set(plain["down"]), set(plain["topics"]))
+            return cls(files, layout, stopped, set(plain["down"]), set(plain["topics"]))
         except (ValueError, KeyError, TypeError, AttributeError):
             raise ClusterError(f"{path} is not a valid undo log of the chaos kit; remove it") from None
+
+    @property
+    def _path(self) -> str:
+        return undo_file(self._layout)
 
     def will_stop(self, processes: Mapping[str, ProcessId]) -> None:
         self.stopped |= processes
@@ -130,8 +135,10 @@ class Undo:
         return [f"{name} runs again"]
 
     async def _delete_topics(self, env: Env, namesrv: str) -> list[str]:
+        identity = read_identity(env.files, self._layout)
+        credentials = None if identity is None else cluster_credentials(env.files, identity.config)
         try:
-            async with quorate.connect(namesrv, env=env) as client:
+            async with quorate.connect(namesrv, env=env, credentials=credentials) as client:
                 there = self.topics.intersection(await client.admin.topics())
                 for topic in sorted(there):
                     await client.admin.delete_topic(topic)

@@ -26,7 +26,7 @@ async def _watch(cluster: Cluster, history: History, name: str, address: str) ->
     group = cluster.config.groups[0]
     nodes = {str(node.advertise or node.listen): node.name for node in group.nodes}
     clock, reported = cluster.env.clock, None
-    async with quorate.connect(address, env=cluster.env) as client:
+    async with cluster.connect(address) as client:
         while True:
             try:
                 with clock.fail_after(REQUEST_TIMEOUT_S):

@@ -6,7 +6,6 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from typing import Any, Final
 
-import quorate
 from chaos.live.faults.fault import Fault, NoEffect
 from chaos.live.faults.processes import kill
 from quorate._admin.raft import RaftAdmin
@@ -22,7 +21,7 @@ class _OperatorFault(Fault):
 
     @asynccontextmanager
     async def administration(self) -> AsyncIterator[RaftAdmin]:
-        async with quorate.connect(self.cluster.namesrv, env=self.cluster.env) as client:
+        async with self.cluster.connect() as client:
             yield client.admin.raft
 
     def address(self) -> str:
