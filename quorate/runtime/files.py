@@ -412,7 +412,7 @@ class RealFiles:
             return []
 
     def make_dirs(self, path: str) -> None:
-        os.makedirs(path, DIRECTORY_MODE, exist_ok=True)  # noqa: PTH103
+        make_directories(path)
 
     def read_bytes(self, path: str) -> bytes:
         with open(path, "rb") as file:
@@ -519,6 +519,14 @@ def replace_atomically(files: Files, path: str, data: bytes) -> None:
         file.close()
     files.rename(temporary, path)
     files.sync_dir(_directory_of(path))
+
+
+def make_directories(path: str) -> None:
+    """Create a directory and its missing parents on the real file system, all closed to other users."""
+    parent = _directory_of(path.rstrip("/"))
+    if parent != path and not os.path.exists(parent):  # noqa: PTH110
+        make_directories(parent)  # `os.makedirs` would apply the mode only to the last directory
+    os.makedirs(path, DIRECTORY_MODE, exist_ok=True)  # noqa: PTH103
 
 
 def read_private(files: Files, path: str) -> bytes:

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from functools import lru_cache
 from typing import Any
 
-from quorate.runtime.files import DIRECTORY_MODE, LOG_FILE_MODE
+from quorate.runtime.files import LOG_FILE_MODE, make_directories
 
 _LEVELS = {"debug": 10, "info": 20, "warning": 30, "error": 40, "critical": 50}
 
@@ -35,7 +35,7 @@ class RotatingFile:
         self._max_bytes = max_bytes
         self._keep = keep
         self._lock = threading.Lock()
-        os.makedirs(os.path.dirname(path) or ".", DIRECTORY_MODE, exist_ok=True)  # noqa: PTH103, PTH120
+        make_directories(os.path.dirname(path) or ".")  # noqa: PTH120
         self._descriptor = self._open()
         self._size = os.fstat(self._descriptor).st_size
         self._is_line_incomplete = False

@@ -22,7 +22,7 @@ from typing import Any, NoReturn
 import trio
 from attrs import define, field, frozen
 
-from quorate.runtime.files import DIRECTORY_MODE, LOG_FILE_MODE
+from quorate.runtime.files import LOG_FILE_MODE, make_directories
 from quorate.runtime.limits import open_files_max as open_files_max  # a released import path
 
 EVENT_LINE_BYTES_MAX = 4096
@@ -269,7 +269,7 @@ def temporary_directory(prefix: str) -> str:
 def unwritable_reason(path: str) -> str | None:
     """Create the directory if necessary and try to write in it. Return the error message, or None on success."""
     try:
-        Path(path).mkdir(DIRECTORY_MODE, parents=True, exist_ok=True)
+        make_directories(path)
         with tempfile.NamedTemporaryFile(dir=path, prefix=".writable-"):
             pass
     except OSError as error:

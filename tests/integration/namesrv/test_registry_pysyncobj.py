@@ -91,13 +91,15 @@ async def test_three_name_servers_agree_and_remember(tmp_path: Path, monkeypatch
         assert nodes[2].registry.state.wiped == {}
 
 
-@pytest.mark.parametrize("is_dialler_rotating", [True, False])
-async def test_one_common_secret_gives_a_quorum(tmp_path: Path, is_dialler_rotating: bool) -> None:
+@pytest.mark.parametrize(("is_dialler_rotating", "strangers_secrets"), [(True, ("other", "another")), (False, ())])
+async def test_one_common_secret_gives_a_quorum(
+    tmp_path: Path, is_dialler_rotating: bool, strangers_secrets: tuple[str, ...]
+) -> None:
     """Of two name servers, the one with the higher address dials. The third has no secret in common with them."""
     peers = three()
     accepting, dialling, stranger = sorted(peers, key=lambda name: str(peers[name][1]))
     rotating, rotated = (dialling, accepting) if is_dialler_rotating else (accepting, dialling)
-    secrets = {rotating: ("old", "new"), rotated: ("new",), stranger: ("other", "another")}
+    secrets = {rotating: ("old", "new"), rotated: ("new",), stranger: strangers_secrets}
     async with trio.open_nursery() as nursery:
         nodes = {name: Member(name, peers, tmp_path, *known) for name, known in secrets.items()}
         for member in nodes.values():
