@@ -28,6 +28,7 @@ from benchmarks.harness.apache import ApacheCluster
 from benchmarks.harness.clusters import REPOSITORY, Cluster, QuorateCluster
 from benchmarks.harness.java import ToolMissing
 from benchmarks.harness.report import log_progress, print_comparison, run_metadata
+from benchmarks.harness.secured import SecuredCluster
 from chaos.live.apache import HEAP
 
 OURS = "quorate"
@@ -36,15 +37,14 @@ PLAIN = "plain"
 SYSTEMS = (OURS, DLEDGER, PLAIN)
 SYNC = "sync"
 PYTHON = "python"
-VARIANTS = {SYNC: 'flush = "sync"', PYTHON: "in Python only"}
+SIGNED = "signed"
+TLS = "tls"
+VARIANTS = {SYNC: 'flush = "sync"', PYTHON: "in Python only", SIGNED: "signed", TLS: "signed, over TLS"}
 """Non-default Quorate configurations. The load rounds include them if ``--systems`` names them."""
 GENERATOR_LIMIT = 0.5
 """CPU usage of the generator, in cores, above which a figure is marked: the brokers could have used that CPU."""
 _QUEUES = 8
 _QUIET_LOAD = 0.7
-_WRITES = frozenset({"sends", "batches"})
-_READY_BYTES = 5 << 30
-"""Memory to prefault before a write load. It exceeds what three logs grow by in one 8 s measurement."""
 
 
 @frozen
@@ -179,6 +179,8 @@ class Comparison:
         if system in (DLEDGER, PLAIN):
             return ApacheCluster(system, data=self.data)
         options = list(self.ours_options)
+        if system in (SIGNED, TLS):
+            return SecuredCluster(self.data, options, has_tls=system == TLS)
         if system == SYNC:
             config = self.data / "sync.toml"
             config.write_text((REPOSITORY / "cluster.toml").read_text().replace('flush = "async"', VARIANTS[SYNC]))
@@ -296,11 +298,10 @@ class Comparison:
     def _generate(
         self, mode: str, cluster: Cluster, address: str, topic: str, *, seconds: float
     ) -> dict[str, Any] | None:
-        if self.fills_page_cache and mode in _WRITES:
-            kernel.prefault_page_cache(self.data, _READY_BYTES)
         pids = ",".join(str(pid) for pid in cluster.broker_pids)
         command = [sys.executable, "-m", "benchmarks.harness.generator", mode, "--address", address, "--topic", topic]
         command += ["--broker-name", cluster.broker_name, "--queues", str(_QUEUES), "--seconds", str(seconds)]
+        command += [*cluster.generator_options, *([f"--prefault={self.data}"] if self.fills_page_cache else [])]
         done = subprocess.run([*command, "--pids", pids], capture_output=True, text=True, check=False)
         if done.returncode != 0:
             self.results.note(f"{cluster.title}, {mode}: {done.stderr.strip()[-300:]}")
@@ -308,6 +309,8 @@ class Comparison:
         found: dict[str, Any] = json.loads(done.stdout)
         if found["errors"]:
             self.results.note(f"{cluster.title}, {mode}: error responses: {found['errors']}")
+        if late := found.get("late_signatures"):
+            self.results.note(f"{cluster.title}, {mode}: the generator computed {late:,} signatures under load")
         figure = found.get("per_second", found.get("p50_ms"))
         log_progress(f"{cluster.title}: {mode} {figure:,.2f}, generator {found['generator_cpu'] * 100:.0f} % of a core")
         return found

@@ -45,6 +45,10 @@ class Cluster(ABC):
     broker_name: str
     replicas: int
     """Number of brokers that store each message."""
+    admin: wire.Keys | None = None
+    """The keys that sign the requests for setup and probing, or None without access control."""
+    generator_options: Sequence[str] = ()
+    """The arguments that the load generator needs to connect."""
 
     def __enter__(self) -> Self:
         return self
@@ -85,7 +89,7 @@ class Cluster(ABC):
         return [node.pid for node in self.brokers]
 
     def probe(self, topic: str) -> wire.Probe:
-        return wire.Probe(self.namesrv, topic, self.broker_name)
+        return wire.Probe(self.namesrv, topic, self.broker_name, self.admin)
 
     def leader(self) -> Node | None:
         """Return the broker that has id 0 in the route, or ``None`` if there is none."""
@@ -118,7 +122,7 @@ class Cluster(ABC):
 
         def created() -> bool | None:
             try:
-                wire.create_topic(leader.address, topic, queues)
+                wire.create_topic(leader.address, topic, queues, self.admin)
             except wire.Rejected:
                 return None
             return True

@@ -12,7 +12,8 @@ own CPU usage.
 Three techniques keep the generator's CPU usage low:
 
 - Each connection has a ring buffer of complete frames of equal length, and sends a slice of it with one ``send``. Only
-  eight digits of each UNIQ_KEY are patched, which makes every key in a run unique.
+  eight digits of each UNIQ_KEY are patched, which makes every key in a run unique. With ``--credentials``, the
+  signature is patched too. The signatures are computed before the load starts.
 - Responses are skipped by their length field. One substring count over the received bytes shows whether all have code
   0; they are parsed only if some do not.
 - The loop sleeps for 200 us after each pass over its sockets, so that responses accumulate. With 1,024 messages in
@@ -28,19 +29,24 @@ import math
 import os
 import select
 import socket
+import ssl
 import statistics
 import struct
 import sys
 import threading
 import time
+import tomllib
 from collections import Counter
 from collections.abc import Mapping, Sequence
+from functools import partial
+from pathlib import Path
 from types import MappingProxyType
 
-from attrs import asdict, define, field, frozen
+from attrs import asdict, define, evolve, field, frozen
 
 from benchmarks.harness import kernel, wire
 from benchmarks.harness.puller import PulledQueue, Puller
+from benchmarks.harness.ring import Ring
 
 BATCH_MESSAGES = 32
 BATCH_FRAMES = 32
@@ -48,9 +54,8 @@ PULL_MESSAGES = 32
 REST_S = 0.0002
 _SILENCE_LIMIT_S = 15.0
 _RECEIVE_BYTES = 1 << 20
-_FIRST_OPAQUE = 1_000_000
-_LAP_DIGITS = 8
-_LAP_PLACEHOLDER = "L" * _LAP_DIGITS
+_PREFAULT_BYTES = 5 << 30
+"""Memory to prefault before a write load. It exceeds what three logs grow by in one 8 s measurement."""
 _LENGTH = struct.Struct(">I")
 
 
@@ -67,6 +72,19 @@ class LoadResult:
     broker_cpu: float
     """Total CPU usage of the given server processes, in cores."""
     broker_us_per_message: float
+    late_signatures: int = 0
+    """The number of signatures that the generator had to compute while it was sending."""
+
+
+@frozen
+class Security:
+    """The keys that sign the load, and the path of the CA certificate that turns TLS on. Both are optional."""
+
+    keys: wire.Keys | None = None
+    ca: str | None = None
+
+
+_OPEN = Security()
 
 
 @frozen
@@ -80,92 +98,6 @@ class LatencyResult:
     mean_ms: float
     errors: dict[str, int]
     generator_cpu: float
-
-
-def _unique_key(run: int, connection: int, slot: int, message: int) -> str:
-    return f"{run & 0xFFFFFFFFFF:010X}{connection:02X}{slot:06X}{message:06X}{_LAP_PLACEHOLDER}"
-
-
-class Ring:
-    """A ring buffer of equally long send frames for one connection.
-
-    :param topics: topic names of equal length, used round-robin
-    :param frames: number of slots; must exceed the number of frames in flight
-    :param batch: messages per frame; 1 produces single sends
-    """
-
-    def __init__(
-        self,
-        *,
-        topics: Sequence[str],
-        broker_name: str,
-        queues: int,
-        size: int,
-        connection: int,
-        frames: int,
-        batch: int,
-    ) -> None:
-        if queues > 10:
-            raise ValueError("at most 10 queues, so that every frame has the same length")
-        run = time.time_ns() >> 10
-        made = []
-        for slot in range(frames):
-            topic = topics[slot % len(topics)]
-            queue_id = (slot // len(topics) + connection) % queues
-            keys = [_unique_key(run, connection, slot, message) for message in range(batch)]
-            made.append(_send_frame(topic, broker_name, queue_id, _FIRST_OPAQUE + slot, keys, size))
-        self.slots = frames
-        self.batch = batch
-        self.length = len(made[0])
-        self.bytes = bytearray().join(made)
-        self.view = memoryview(self.bytes)
-        placeholder = _LAP_PLACEHOLDER.encode()
-        self._marks = _find_all(made[0], placeholder)
-        if len(self._marks) != batch or any(len(frame) != self.length for frame in made):
-            raise AssertionError("frames differ in length or number of keys")
-        self._next = 0
-        self._lap = 0
-
-    def take(self, wanted: int) -> tuple[int, int]:
-        """Assign new keys to the next ``wanted`` frames (fewer at the end of the ring) and return their byte range."""
-        first = self._next
-        last = min(first + wanted, self.slots)
-        lap = b"%08X" % self._lap
-        length = self.length
-        ring = self.bytes
-        for mark in self._marks:
-            for at in range(first * length + mark, last * length, length):
-                ring[at : at + _LAP_DIGITS] = lap
-        if last == self.slots:
-            self._next = 0
-            self._lap += 1
-        else:
-            self._next = last
-        return first * length, last * length
-
-
-def _find_all(data: bytes, wanted: bytes) -> list[int]:
-    found = []
-    at = data.find(wanted)
-    while at >= 0:
-        found.append(at)
-        at = data.find(wanted, at + len(wanted))
-    return found
-
-
-def _send_frame(topic: str, broker_name: str, queue_id: int, opaque: int, keys: list[str], size: int) -> bytes:
-    payload = (b"0123456789abcdef" * (size // 16 + 1))[:size]
-    if len(keys) == 1:
-        fields = wire.send_fields(topic, queue_id, wire.send_properties(keys[0]), broker_name)
-        return wire.encode_request(wire.SEND_MESSAGE_V2, opaque, fields, payload)
-    messages = []
-    for key in keys:
-        properties = wire.send_properties(key).encode()
-        content = struct.pack(">IIIi", 0, 0, 0, len(payload)) + payload
-        content += struct.pack(">h", len(properties)) + properties
-        messages.append(struct.pack(">I", 4 + len(content)) + content)
-    fields = wire.send_fields(topic, queue_id, "WAIT\x01true\x02", broker_name, batch=True)
-    return wire.encode_request(wire.SEND_BATCH_MESSAGE, opaque, fields, b"".join(messages))
 
 
 class _Responses:
@@ -214,8 +146,11 @@ class _Responses:
             at = following
 
 
-def _connect(address: str) -> socket.socket:
+def _connect(address: str, ca: str | None = None) -> socket.socket:
     connection = wire.connect(address, 5.0)
+    if ca is not None:
+        host, _port = wire.parse_address(address)
+        connection = ssl.create_default_context(cafile=ca).wrap_socket(connection, server_hostname=host)
     # Let the kernel enforce the timeout. With its own timeout, Python would poll before each call.
     connection.settimeout(None)
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, struct.pack("ll", int(_SILENCE_LIMIT_S), 0))
@@ -243,18 +178,29 @@ class _Sender:
                 self.in_flight += (end - begin) // self.ring.length
             try:
                 begin += self.connection.send(self.ring.view[begin:end])
-            except BlockingIOError:
+            except (BlockingIOError, ssl.SSLWantWriteError):
                 self.unsent = (begin, end)
                 return False
             self.unsent = (begin, end)
 
     def collect(self) -> int:
+        count = 0
         try:
             count = self.responses.receive(self.connection)
-        except BlockingIOError:
-            return 0
+            while isinstance(self.connection, ssl.SSLSocket):  # each read returns only one TLS record
+                count += self.responses.receive(self.connection)
+        except (BlockingIOError, ssl.SSLWantReadError):
+            pass
         self.in_flight -= count
         return count
+
+
+def _sign_ahead(rings: Sequence[Ring], seconds: float) -> None:
+    """Compute signatures for `seconds`. They last for a load of that length unless sending is faster than signing."""
+    end = time.process_time() + seconds
+    while time.process_time() < end:
+        for ring in rings:
+            ring.sign_ahead()
 
 
 class Meter:
@@ -299,6 +245,8 @@ def run_sends(
     pids: list[int] | None = None,
     topics: Sequence[str] = (),
     rate: float = math.inf,
+    security: Security = _OPEN,
+    prefault: Path | None = None,
 ) -> LoadResult:
     """Measure send throughput with ``window`` frames in flight on each connection.
 
@@ -309,23 +257,23 @@ def run_sends(
     :param seconds: length of the measurement interval
     :param rest: seconds to sleep after each pass over the sockets
     :param rate: limit on the average number of frames per second
+    :param prefault: if given, prefault the page cache through this directory right before the load
     :raises wire.WireError: a connection was closed
     """
+    new_ring = partial(Ring, broker_name=broker_name, queues=queues, size=size, batch=batch, keys=security.keys)
+    rings = []
+    for number in range(connections):
+        own = topics[number::connections] or (topic,)
+        rings.append(new_ring(topics=own, connection=number, frames=max(window * 2, len(own) * queues)))
+    if security.keys is not None:
+        _sign_ahead(rings, warm + seconds)
+    if prefault is not None:
+        kernel.prefault_page_cache(prefault, _PREFAULT_BYTES)
     with contextlib.ExitStack() as opened:
         senders = {}
-        for number in range(connections):
-            connection = opened.enter_context(_connect(address))
+        for ring in rings:
+            connection = opened.enter_context(_connect(address, security.ca))
             connection.setblocking(False)
-            own = topics[number::connections] or (topic,)
-            ring = Ring(
-                topics=own,
-                broker_name=broker_name,
-                queues=queues,
-                size=size,
-                connection=number,
-                frames=max(window * 2, len(own) * queues),
-                batch=batch,
-            )
             senders[connection.fileno()] = _Sender(connection, ring, window)
         poll = opened.enter_context(select.epoll())
         for descriptor, sender in senders.items():
@@ -359,10 +307,9 @@ def run_sends(
             ahead = completed / rate - (now - phase_end + (seconds if measuring else warm))
             if rest or ahead > 0:
                 time.sleep(max(rest, ahead))
-        errors: Counter[str] = Counter()
-        for sender in senders.values():
-            errors += sender.responses.errors
-        return meter.read((completed - errors.total()) * batch, errors)
+        errors = sum((sender.responses.errors for sender in senders.values()), Counter[str]())
+        result = meter.read((completed - errors.total()) * batch, errors)
+        return evolve(result, late_signatures=sum(ring.late_signatures for ring in rings))
 
 
 def run_latency(
@@ -374,16 +321,28 @@ def run_latency(
     size: int = 1024,
     warm: float = 1.0,
     seconds: float = 4.0,
+    security: Security = _OPEN,
 ) -> LatencyResult:
     """Measure send latency with one message in flight on one connection.
 
     :raises wire.WireError: the connection was closed
     """
-    ring = Ring(topics=(topic,), broker_name=broker_name, queues=queues, size=size, connection=99, frames=64, batch=1)
+    ring = Ring(
+        topics=(topic,),
+        broker_name=broker_name,
+        queues=queues,
+        size=size,
+        connection=99,
+        frames=64,
+        batch=1,
+        keys=security.keys,
+    )
+    if security.keys is not None:
+        _sign_ahead([ring], (warm + seconds) / 10)  # a round trip takes many times as long as a signature
     responses = _Responses()
     times: list[float] = []
     measuring = False
-    with _connect(address) as connection:
+    with _connect(address, security.ca) as connection:
         begin = time.perf_counter()
         own = time.process_time()
         while True:
@@ -421,6 +380,7 @@ def run_pull(
     warm: float = 1.0,
     seconds: float = 8.0,
     pids: list[int] | None = None,
+    security: Security = _OPEN,
 ) -> LoadResult:
     """Measure pull throughput by rereading the topic, with one request for 32 messages in flight per queue.
 
@@ -428,7 +388,7 @@ def run_pull(
     :raises wire.Rejected: the broker rejected the query for a queue's offsets
     """
     found = []
-    with wire.Connection(address) as admin:
+    with wire.Connection(address, keys=security.keys) as admin:
         for queue_id in range(queues):
             first, end = wire.queue_bounds(admin, topic, queue_id)
             if end > first:
@@ -439,8 +399,8 @@ def run_pull(
         poll = opened.enter_context(select.epoll())
         pullers = {}
         for number in range(min(connections, len(found))):
-            connection = opened.enter_context(_connect(address))
-            puller = Puller(connection, topic, found[number::connections], PULL_MESSAGES)
+            connection = opened.enter_context(_connect(address, security.ca))
+            puller = Puller(connection, topic, found[number::connections], PULL_MESSAGES, security.keys)
             pullers[connection.fileno()] = puller
             poll.register(connection, select.EPOLLIN)
             puller.start()
@@ -522,8 +482,7 @@ def run_ceiling(seconds: float, batch: int, window: int, rest: float) -> LoadRes
         os.waitpid(child, 0)
 
 
-def main() -> None:
-    """Run one measurement and print its result as JSON."""
+def _parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description="Generate load from preformatted frames of the remoting protocol")
     parser.add_argument("mode", choices=["sends", "batches", "latency", "pull", "ceiling"])
     parser.add_argument("--address", default="127.0.0.1:10911")
@@ -539,7 +498,17 @@ def main() -> None:
     parser.add_argument("--rate", type=float, default=math.inf, help="maximum frames per second")
     parser.add_argument("--pids", default="")
     parser.add_argument("--batched", action="store_true", help="send 32 messages per frame, for the ceiling mode")
-    options = parser.parse_args()
+    parser.add_argument("--credentials", type=Path, help="sign with the access_key and secret_key of this TOML file")
+    parser.add_argument("--ca", help="connect with TLS, and trust this CA certificate")
+    parser.add_argument("--prefault", type=Path, help="prefault the page cache through this directory before sending")
+    return parser.parse_args()
+
+
+def main() -> None:
+    """Run one measurement and print its result as JSON."""
+    options = _parse_arguments()
+    stored = tomllib.loads(options.credentials.read_text()) if options.credentials else None
+    security = Security(None if stored is None else wire.Keys(stored["access_key"], stored["secret_key"]), options.ca)
     pids = [int(pid) for pid in options.pids.split(",") if pid]
     batch = BATCH_MESSAGES if options.mode == "batches" or options.batched else 1
     window = options.window if options.window is not None else (256 if batch == 1 else BATCH_FRAMES)
@@ -555,6 +524,7 @@ def main() -> None:
                     size=options.size,
                     warm=options.warm,
                     seconds=options.seconds,
+                    security=security,
                 )
             case "pull":
                 result = run_pull(
@@ -565,6 +535,7 @@ def main() -> None:
                     warm=options.warm,
                     seconds=options.seconds,
                     pids=pids,
+                    security=security,
                 )
             case "ceiling":
                 result = run_ceiling(options.seconds, batch, window, options.rest_us / 1e6)
@@ -583,6 +554,8 @@ def main() -> None:
                     rest=options.rest_us / 1e6,
                     rate=options.rate,
                     pids=pids,
+                    security=security,
+                    prefault=options.prefault,
                 )
     except (wire.WireError, wire.Rejected, OSError) as error:
         print(str(error), file=sys.stderr)

@@ -45,13 +45,22 @@ class Puller:
     """Rereads a set of queues in a loop, keeping one pull in flight per queue after `start`.
 
     :param count: maximum number of messages per request
+    :param keys: if given, sign every request
     """
 
-    def __init__(self, connection: socket.socket, topic: str, queues: list[PulledQueue], count: int) -> None:
+    def __init__(
+        self,
+        connection: socket.socket,
+        topic: str,
+        queues: list[PulledQueue],
+        count: int,
+        keys: wire.Keys | None = None,
+    ) -> None:
         self.connection = connection
         self.queues = queues
         self.errors: Counter[str] = Counter()
-        self._requests = [_split_pull_header(topic, number, queue, count) for number, queue in enumerate(queues)]
+        self._keys = keys
+        self._requests = [_templates(topic, number, queue, count, keys) for number, queue in enumerate(queues)]
         self._buffer = bytearray(_BUFFER_BYTES)
         self._view = memoryview(self._buffer)
         self._fill = 0
@@ -87,8 +96,9 @@ class Puller:
         return messages
 
     def _request(self, number: int) -> bytes:
-        before, after = self._requests[number]
-        header = b"%b%d%b" % (before, self.queues[number].at, after)
+        header, signed_text = self._requests[number]
+        offset = self.queues[number].at
+        header %= offset if self._keys is None else (offset, self._keys.signature(signed_text % offset))
         return _PREFIX.pack(4 + len(header), len(header)) + header
 
     def _take(self, begin: int, end: int) -> tuple[int, int]:
@@ -119,8 +129,15 @@ class Puller:
         return count
 
 
-def _split_pull_header(topic: str, number: int, queue: PulledQueue, count: int) -> tuple[bytes, bytes]:
-    """Return the bytes of a pull header that precede and follow the queue offset."""
+def _templates(topic: str, number: int, queue: PulledQueue, count: int, keys: wire.Keys | None) -> tuple[bytes, bytes]:
+    """Return format strings for a pull's header and its signed text.
+
+    Both take the queue offset. With `keys`, the header also takes the signature.
+    """
     fields = wire.pull_fields(topic, "quorate_bench_pull", queue.queue_id, _MARK, count)
-    before, _, after = wire.encode_request(wire.PULL_MESSAGE, number, fields)[8:].partition(b"%d" % _MARK)
-    return before, after
+    header, text = wire.encode_request(wire.PULL_MESSAGE, number, fields, keys=keys)[8:].replace(b"%", b"%%"), b""
+    if keys is not None:
+        text = keys.signed_text(fields)
+        header = header.replace(keys.signature(text), b"%b")
+    mark = b"%d" % _MARK
+    return header.replace(mark, b"%d"), text.replace(b"%", b"%%").replace(mark, b"%d")

@@ -6,6 +6,8 @@ Quorate's codec cannot cancel itself out. It is not optimized; the load generato
 
 from __future__ import annotations
 
+import base64
+import hmac
 import json
 import socket
 import struct
@@ -14,7 +16,7 @@ from collections.abc import Callable, Mapping
 from types import TracebackType
 from typing import Any, Self, TypeVar
 
-from attrs import define, frozen
+from attrs import define, field, frozen
 
 SEND_MESSAGE_V2 = 310
 SEND_BATCH_MESSAGE = 320
@@ -24,6 +26,8 @@ GET_MAX_OFFSET = 30
 GET_MIN_OFFSET = 31
 HEART_BEAT = 34
 GET_ROUTEINFO_BY_TOPIC = 105
+AUTH_CREATE_USER = 3001
+AUTH_CREATE_ACL = 3006
 
 SUCCESS = 0
 PULL_NOT_FOUND = 19
@@ -31,6 +35,7 @@ PULL_OFFSET_MOVED = 21
 
 RELEASE_5_3_3 = 479
 TEMPLATE_TOPIC = "TBW102"
+SIGNATURE_BYTES = 28
 
 # Offset of the body length field in a stored message whose born host and store host are IPv4 addresses.
 _STORED_BODY_LENGTH_AT = 84
@@ -61,8 +66,28 @@ class Rejected(Exception):
         self.response = response
 
 
-def encode_request(code: int, opaque: int, ext: Mapping[str, str], body: bytes = b"") -> bytes:
-    """Encode a request frame with a JSON header, in the same key order as the Java client."""
+@frozen
+class Keys:
+    """A user's access key and secret key."""
+
+    access_key: str
+    secret_key: str = field(repr=False)
+
+    def signed_text(self, ext: Mapping[str, str], body: bytes = b"") -> bytes:
+        """Return the bytes that the signature of a request covers."""
+        fields = {"AccessKey": self.access_key, **ext}
+        return "".join(fields[name] for name in sorted(fields)).encode() + body
+
+    def signature(self, text: bytes) -> bytes:
+        return base64.b64encode(hmac.digest(self.secret_key.encode(), text, "sha1"))
+
+
+def encode_request(
+    code: int, opaque: int, ext: Mapping[str, str], body: bytes = b"", keys: Keys | None = None
+) -> bytes:
+    """Encode a request frame with a JSON header, in the same key order as the Java client. `keys` sign it."""
+    if keys is not None:
+        ext = {"AccessKey": keys.access_key, **ext, "Signature": keys.signature(keys.signed_text(ext, body)).decode()}
     header = json.dumps(
         {
             "code": code,
@@ -112,10 +137,12 @@ class Connection:
 
     :param address: ``host:port``
     :param timeout: timeout in seconds for connecting and for each response
+    :param keys: if given, sign every request
     """
 
-    def __init__(self, address: str, timeout: float = 5.0) -> None:
+    def __init__(self, address: str, timeout: float = 5.0, keys: Keys | None = None) -> None:
         self.address = address
+        self._keys = keys
         self._opaque = 0
         self._socket = connect(address, timeout)
         self._received = b""
@@ -138,7 +165,7 @@ class Connection:
         """
         self._opaque += 1
         try:
-            self._socket.sendall(encode_request(code, self._opaque, ext or {}, body))
+            self._socket.sendall(encode_request(code, self._opaque, ext or {}, body, self._keys))
             while True:
                 opaque, response = decode_response(self._read_frame())
                 if opaque == self._opaque:
@@ -209,7 +236,7 @@ def query_route(namesrv: str, topic: str, timeout: float = 2.0) -> Route | None:
     )
 
 
-def create_topic(broker: str, topic: str, queues: int) -> None:
+def create_topic(broker: str, topic: str, queues: int, keys: Keys | None = None) -> None:
     """Create a topic on one broker, like ``mqadmin updateTopic -b``.
 
     :raises Rejected: the broker rejected the request
@@ -224,7 +251,7 @@ def create_topic(broker: str, topic: str, queues: int) -> None:
         "topicSysFlag": "0",
         "order": "false",
     }
-    with Connection(broker) as connection:
+    with Connection(broker, keys=keys) as connection:
         response = connection.request(UPDATE_AND_CREATE_TOPIC, ext)
     if response.code != SUCCESS:
         raise Rejected(f"creating topic {topic}", response)
@@ -326,6 +353,7 @@ class Probe:
     namesrv: str
     topic: str
     broker_name: str
+    keys: Keys | None = None
     _connection: Connection | None = None
     _sent: int = 0
 
@@ -342,7 +370,7 @@ class Probe:
                 leader = route.leader(self.broker_name) if route is not None else None
                 if leader is None:
                     return False
-                self._connection = Connection(leader, timeout)
+                self._connection = Connection(leader, timeout, self.keys)
             self._sent += 1
             key = f"{time.time_ns():016X}{self._sent:016X}"
             fields = send_fields(self.topic, 0, send_properties(key), self.broker_name)

@@ -4,8 +4,13 @@ from __future__ import annotations
 
 import json
 
-from benchmarks.harness import generator
+import pytest
+
+from benchmarks.harness import wire
+from benchmarks.harness.ring import Ring
+from quorate.remoting.frames import FrameReader, decode_frame
 from quorate.remoting.message_codec import iter_batch
+from quorate.remoting.signature import is_signed_by
 
 
 def ring(**changed):
@@ -18,7 +23,7 @@ def ring(**changed):
         "frames": 6,
         "batch": 1,
     }
-    return generator.Ring(**(settings | changed))
+    return Ring(**(settings | changed))
 
 
 def frames_of(data):
@@ -66,3 +71,16 @@ def test_a_batch_holds_messages_with_keys_of_their_own():
         assert [len(body) for _, body, _ in messages] == [100] * 32
         keys += [bytes(properties) for _, _, properties in messages]
     assert len(set(keys)) == 64
+
+
+@pytest.mark.parametrize(("batch", "wanted"), [(1, 3), (1, 35), (4, 35)])
+def test_each_frame_has_its_own_valid_signature(batch, wanted):
+    made = ring(frames=40, batch=batch, keys=wire.Keys("alice", "secret"))
+    made.sign_ahead()
+    requests = []
+    while len(requests) < 120:
+        begin, end = made.take(wanted)
+        requests += map(decode_frame, FrameReader().parse(made.view[begin:end]))
+    assert all(is_signed_by(request, "secret") for request in requests)
+    assert len({request.ext["Signature"] for request in requests}) == 120
+    assert made.late_signatures == 80

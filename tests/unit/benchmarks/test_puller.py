@@ -14,6 +14,7 @@ from benchmarks.harness import wire
 from benchmarks.harness.puller import PulledQueue, Puller
 from quorate.remoting.codes import ResponseCode
 from quorate.remoting.frames import FrameReader
+from quorate.remoting.signature import signature_of
 
 
 @pytest.fixture
@@ -61,3 +62,10 @@ def test_a_truncated_response_is_an_error(pair: tuple[socket.socket, socket.sock
     broker.sendall(struct.pack(">II", 4 + len(header) + len(body), len(header)) + header + body)
     with pytest.raises(wire.WireError):
         puller.collect()
+
+
+def test_a_signed_pull_has_the_signature_of_its_offset(pair: tuple[socket.socket, socket.socket]) -> None:
+    ours, broker = pair
+    Puller(ours, "%RETRY%t", [PulledQueue(0, 0, 99, 12)], 32, wire.Keys("alice", "secret")).start()
+    ((_, ext),) = requests(broker)
+    assert (ext["topic"], ext["queueOffset"], ext["Signature"]) == ("%RETRY%t", "12", signature_of("secret", ext, b""))
