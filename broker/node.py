@@ -101,7 +101,7 @@ class BrokerNode:
             env, config, self.state, self.group, self.log, ReplyCommand.decode, self._when_registered, self._route_of
         )
         self.broker.tls = tls
-        self.send = SendProcessor(self.state, self.broker.sends)
+        self.send = SendProcessor(self.state, self.broker.sends, self.broker.authorizer)
         self.pull = PullProcessor(self.broker)
         self.router = Router(self.broker, routes_of(self.broker, self.send, self.pull), self.send)
         self.registration = Registration(self.broker)

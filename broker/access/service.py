@@ -159,6 +159,18 @@ class AccessService:
         """Check that the principal may consume each of the topics as a member of `group`."""
         return self.check(principal, self.group_rights(Action.SUB, group, topics))
 
+    def can_cache_send(self, principal: Principal, topic: str) -> bool:
+        """Return whether the rules allow sends to an existing topic for as long as `AccessControl.version` stays."""
+        if topic.startswith(RETRY_TOPIC_PREFIX) or not self.is_user(principal):
+            return False
+        return topic == TRACE_TOPIC or self.allows(principal, self.topic_rights(Action.PUB, topic))
+
+    def can_cache_consume(self, principal: Principal, group: str, topic: str) -> bool:
+        """Return whether the rules allow consuming a topic as `group` for as long as `AccessControl.version` stays."""
+        # The rights on a retry topic also depend on the groups and offsets that exist.
+        is_stable = not topic.startswith(RETRY_TOPIC_PREFIX)
+        return is_stable and self.allows(principal, self.group_rights(Action.SUB, group, [topic]))
+
     def recheck_consume(self, principal: Principal | None, group: str, topics: Iterable[str]) -> Failure | None:
         """Repeat `check_consume` for a request that has waited. Audit mode does not count the request a second time."""
         return self.check_consume(principal, group, topics) if self.is_enforcing else None

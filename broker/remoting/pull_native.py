@@ -4,7 +4,11 @@ A consumer's successive pulls from one queue differ only in three header fields:
 commit offset. Once a pull without a filter has been validated, its other header fields are cached on the connection. If
 a later pull matches them, the C extension serves it without decoding or validating it.
 
-The cache is invalidated when topics, groups, settings or clients change, or when offsets are reset.
+With access control, the signature differs too, and the C extension checks it (see `broker.remoting.native_access`).
+On a plaintext connection, the C extension also reads from and writes to the socket. Pulls that arrive over TLS use the
+same cache, one decrypted frame at a time.
+
+The cache is invalidated when topics, groups, settings, clients, users or rules change, or when offsets are reset.
 """
 
 from __future__ import annotations
@@ -12,37 +16,44 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 
 from broker.remoting.log_ranges import MessagesInLog
-from broker.remoting.responses import DirectClient
-from broker.storage.records import bytes_of_messages
+from broker.remoting.native_access import NativeAccess, SignatureCheck
+from broker.remoting.responses import Client, DirectClient
+from broker.storage.records import UNIT_BYTES, bytes_of_messages
 from quorate._native import hot
 from quorate.remoting.codes import PULL_COMMIT_OFFSET, SERIALIZE_JSON
 from quorate.remoting.errors import HeaderError, RemoteProtocolError
 from quorate.remoting.fast_headers import PullHeader, decode_pull
 from quorate.remoting.fast_responses import PULL_FOUND_END
-from quorate.remoting.frames import Frame
+from quorate.remoting.frames import Frame, decode_frame
 from quorate.remoting.outbox import read_all
 from quorate.remoting.shared_reader import ShortCut
+from quorate.remoting.signature import SIGNATURE
 from quorate.runtime.env import Buffer
 
 if TYPE_CHECKING:
     from broker.context import BrokerContext
     from broker.monitoring.stats import Item
+    from broker.remoting.send import NativeSends
     from broker.storage.queue_state import QueueState
 
 CACHED_MAX: Final = 256
 """Maximum number of cached pulls per connection. A client has one for each of its queues."""
 CACHE: Final = "cached pulls"
 """Key of the `CachedPulls` in a connection's attributes."""
+PULLED_AT_ONCE_BYTES: Final = 65_536
+"""If a client has more than this many bytes of unsent responses, its next pull waits until the socket drains."""
 
 
 class CachedPull(NamedTuple):
     """A validated pull, cached so that the C extension can serve repeats of it.
 
-    Do not reorder the fields: the C extension reads `queue` and `messages_max` by index.
+    Do not reorder the fields: the C extension reads `queue`, `messages_max` and `signature` by index.
     """
 
     queue: QueueState
     messages_max: int
+    signature: SignatureCheck | None
+    """None only if access control is off."""
     queue_key: tuple[str, str, int]
     """Group, topic, queue id."""
     gets: Item
@@ -51,7 +62,7 @@ class CachedPull(NamedTuple):
 
 
 class CachedPulls(dict[bytes, CachedPull]):
-    """A dict of one connection's validated pulls, keyed by the request header minus its request id and offsets."""
+    """A dict of one connection's validated pulls, keyed by the header minus request id, offsets and signature."""
 
     __slots__ = ("epoch",)
 
@@ -68,13 +79,21 @@ class NativePulls:
         self._queues = state.queues
         self._tables = state.topics, state.groups, broker.settings, broker.clients, broker.offsets.resets, state.queues
         self._topics = self._groups = self._settings = self._epoch = object()
-        self._clients = self._resets = self._trimmed_to = -1
+        self._clients = self._resets = self._trimmed_to = self._rules = -1
+        self._control = broker.access
+        self._access = NativeAccess(broker.authorizer) if broker.access.is_on else None
         self._served = self._epoch
         self._now = broker.env.clock.monotonic
         self.fast_path: ShortCut | None = None if hot is None else self._serve
         """The function that the server calls first for incoming pulls, or None without the C extension.
 
         Pulls that the function does not serve go to `PullProcessor.handle`.
+        """
+        is_secured = broker.access.is_on or broker.config.tls is not None
+        self.take_native: NativeSends | None = self._take if hot is not None and is_secured else None
+        """The function that the leader's router calls first for each pull that `fast_path` did not serve.
+
+        It is None on a node without TLS and access control, where a second lookup would rarely save anything.
         """
 
     def _current_epoch(self) -> object:
@@ -91,6 +110,7 @@ class NativePulls:
             or clients.changes != self._clients
             or resets.count != self._resets
             or queues.trimmed_to != self._trimmed_to
+            or self._control.version != self._rules
         ):
             self._topics = topics.data_version
             self._groups = groups.data_version
@@ -98,6 +118,7 @@ class NativePulls:
             self._clients = clients.changes
             self._resets = resets.count
             self._trimmed_to = queues.trimmed_to
+            self._rules = self._control.version
             self._epoch = object()
         return self._epoch
 
@@ -110,10 +131,44 @@ class NativePulls:
             return None
         ahead, bytes_max = self._queues.ahead, broker.settings.pull_max_bytes
         served, others, rest = hot.serve_pulls(epoll, clients, ahead, bytes_max, PULL_FOUND_END, self._view_around)
+        self._record(served)
+        if rest is None:
+            return others, None
+        descriptor, data, unsent = rest
+        if unsent is not None:
+            self._queue_unsent(clients[descriptor][0], *unsent)
+        return others, (descriptor, data)
+
+    def _take(self, frames: list[Frame], at: int, client: Client) -> int:
+        """Queue the response to `frames[at]` if it is a cached pull. Return the index of the first unhandled frame."""
+        broker, conn = self._broker, cast("DirectClient", client)
+        cached = conn.attributes.get(CACHE)
+        if cached is None or cached.epoch is not self._current_epoch():
+            return at
+        if conn.outbox_bytes > PULLED_AT_ONCE_BYTES or not conn.has_time_slice:
+            return at
+        found = hot.match_pull(frames[at], cached)
+        if found is None:
+            return at
+        pull, opaque, offset, commit_offset = found
+        ahead, limits = self._queues.ahead.get(pull.queue), (pull.messages_max, broker.settings.pull_max_bytes)
+        built = hot.build_pull_response(pull.queue, ahead, offset, limits, opaque, PULL_FOUND_END, self.view_hot)
+        if built is None:
+            return at
+        head, mapped, units = built
+        total = len(mapped)
+        conn.write_stored(MessagesInLog(broker.group, [(head, units)], total, mapped))
+        self._record([((conn, cached), pull, offset, commit_offset, len(units) // UNIT_BYTES, total - len(head))])
+        conn.enable_fast_path(cached)
+        return at + 1
+
+    def _record(self, served: list[tuple[tuple[Any, Any], Any, int, int, int, int]]) -> None:
+        """Update offsets and statistics for served pulls, which have the format that `hot.serve_pulls` returns."""
+        broker = self._broker
         now = self._now()
         offsets = broker.offsets
         messages = 0
-        for (conn, _cached), (_queue, _max, queue_key, gets, commits), offset, commit_offset, count, nbytes in served:
+        for (conn, _cached), (_, _, _, queue_key, gets, commits), offset, commit_offset, count, nbytes in served:
             conn.last_activity = now
             offsets.pulled[queue_key] = offset
             if commits:
@@ -124,12 +179,6 @@ class NativePulls:
             gets.times += 1
             messages += count
         broker.stats.count_found(len(served), messages)
-        if rest is None:
-            return others, None
-        descriptor, data, unsent = rest
-        if unsent is not None:
-            self._queue_unsent(clients[descriptor][0], *unsent)
-        return others, (descriptor, data)
 
     def view_hot(self, position: int, nbytes: int) -> tuple[memoryview, int] | None:
         """Return a view of part of the log, if it is recent enough to be in memory. The C extension calls this."""
@@ -173,8 +222,6 @@ class NativePulls:
         # A new group is not logged yet, and pulls of a recreated topic must be checked every time.
         if hot is None or group not in state.groups.committed or state.offsets.was_recreated(topic):
             return
-        if self._broker.access.is_on:
-            return  # the C extension does not check signatures
         found = hot.pull_key(frame[0], frame[1])
         if found is None:
             return
@@ -186,9 +233,14 @@ class NativePulls:
             queue, _ahead = self._queues.in_memory(topic, queue_id)
             if queue is None or not is_key_of(found, frame):
                 return
+            signature = None
+            if self._access is not None:
+                signature = self._access.pull_check(conn.principal, group, topic, decode_frame(frame).ext)
+                if signature is None:
+                    return
             gets = self._broker.stats.gets_of(topic, group)
             commits = bool(header.sys_flag & PULL_COMMIT_OFFSET)
-            cached[found[0]] = CachedPull(queue, messages_max, queue_key, gets, commits)
+            cached[found[0]] = CachedPull(queue, messages_max, signature, queue_key, gets, commits)
             conn.attributes[CACHE] = cached
         conn.enable_fast_path(cached)
 
@@ -205,11 +257,21 @@ def is_key_of(found: tuple[bytes, int, int, int], frame: Frame) -> bool:
             return False
         if frame[0] != SERIALIZE_JSON:
             return True
-        if [key.count(place) for place in (b"\1", b"\2", b"\3")] != [1, 1, 1]:
-            return False
-        text = key.replace(b"\1", b"31").replace(b"\2", b"32").replace(b"\3", b"33")
-        other = decode_pull((SERIALIZE_JSON, text, b""))
+        # Put other values into the key's placeholders, and check that exactly the expected fields change.
+        header.opaque, header.queue_offset, header.commit_offset = others = [number ^ 1 for number in numbers]
+        for place, number in enumerate(others, 1):
+            if key.count(place) != 1:
+                return False
+            key = key.replace(bytes([place]), b"%d" % number)
+        other = SERIALIZE_JSON, key.replace(b"\4", b"?", 1), b""
+        if b"\4" in key:  # a signature covers the text of all fields, including those that the handler ignores
+            changed = {
+                "queueOffset": str(header.queue_offset),
+                "commitOffset": str(header.commit_offset),
+                SIGNATURE: "?",
+            }
+            if decode_frame(other).ext != decode_frame(frame).ext | changed:
+                return False
+        return decode_pull(other) == header
     except (HeaderError, RemoteProtocolError):
         return False
-    header.opaque, header.queue_offset, header.commit_offset = 31, 32, 33
-    return other == header

@@ -14,6 +14,7 @@ from broker.errors import UNEXPECTED
 from broker.remoting.forward import RemotingOperation, rejection_fields
 from broker.remoting.gate import Gate
 from broker.remoting.overload import PAUSE_S, Overload, is_oneway
+from broker.remoting.pull_native import PULLED_AT_ONCE_BYTES
 from broker.remoting.responses import RESPONSE_CODES, Client, DirectClient
 from broker.remoting.routes import (
     ANY,
@@ -45,8 +46,6 @@ if TYPE_CHECKING:
 
 BAD_INPUT: Final = (HeaderError, BodyError)
 """The errors of a malformed request. The client gets SYSTEM_ERROR with the error's text."""
-PULLED_AT_ONCE_BYTES: Final = 65_536
-"""If a client has more than this many bytes of unsent responses, its next pull waits until the socket drains."""
 
 
 class _TimeSliceOver(Exception):
@@ -98,7 +97,7 @@ class Router:
     def _choose_sends(self) -> None:
         """Choose the handlers for sends. The C extension does not check quotas, so it is not used if any are set."""
         quotas = self._broker.quotas
-        self._native = {} if quotas.are_set or self._gate is not None else self._all_native
+        self._native = {} if quotas.are_set else self._all_native
         for code, send in self._sends.items():
             self._hot_on_leader[code] = self._guarded(code, self._send.handle_with_quotas if quotas.are_set else send)
 

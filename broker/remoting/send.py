@@ -3,7 +3,8 @@
 A send is "plain" if it only needs to be appended to an existing topic. Each send takes one of three paths:
 
 - The native fast path (`take_native`): the C extension stores consecutive plain sends and client batches from one
-  socket read. The Python work does not grow with the number of sends.
+  socket read. The Python work does not grow with the number of sends. With access control, it also checks each
+  signature (see `broker.remoting.native_access`).
 - The Python fast path (`handle_send`): stores one plain send. The native path must behave like this one.
 - The slow path (`broker.produce.service`): handles everything else, such as new topics, delays, transactions, retries
   and invalid messages.
@@ -23,6 +24,7 @@ from operator import itemgetter
 from typing import TYPE_CHECKING, Final
 
 from broker.produce.request import IncomingSend, SendRequest, SendResult
+from broker.remoting.native_access import NativeAccess
 from broker.remoting.responses import RESPONSE_CODES, Client
 from broker.service import Failure, failure_of
 from broker.storage.dedup import KeyTable
@@ -38,6 +40,7 @@ from broker.storage.records import (
 )
 from dledger.errors import NotLeader, Overloaded, TooLarge
 from quorate._native import hot
+from quorate.access.config import AccessMode
 from quorate.remoting.bodies import TopicConfig
 from quorate.remoting.codes import (
     DEFAULT_REGION,
@@ -54,6 +57,7 @@ from quorate.remoting.frames import Frame, decode_frame
 from quorate.remoting.message import host_to_bytes
 
 if TYPE_CHECKING:
+    from broker.access.service import AccessService
     from broker.produce.service import SendService
     from broker.state.machine import BrokerState
     from broker.state.staging import Staged
@@ -184,8 +188,10 @@ class SendTopic:
 class SendProcessor:
     """Handles send requests. Simple appends take a fast path, and all other sends go to the send service."""
 
-    def __init__(self, state: BrokerState, service: SendService) -> None:
+    def __init__(self, state: BrokerState, service: SendService, access: AccessService | None = None) -> None:
+        """On a node with access control, the native fast path is available only if `access` is given."""
         self._state = state
+        self._access = NativeAccess(access) if hot is not None and access is not None and access.is_on else None
         self._service = service
         self._group = state.group
         self._dedup = state.dedup
@@ -225,6 +231,8 @@ class SendProcessor:
             self._remember_topic(header.topic)
             self._service.process(self._begin(header, body, conn))
             return
+        if self._access is not None:
+            self._access.remember_send(conn, header.topic)
         queue_id = header.queue_id
         properties = header.properties.encode()
         body_bytes = len(body)
@@ -365,7 +373,9 @@ class SendProcessor:
         """
         if hot is None or not self.responses.has_default_fields or not self.has_fast_path:
             return None
-        state, respond = self._state, self.responses.write_native
+        state, respond, access = self._state, self.responses.write_native, self._access
+        if access is None and state.config.access.mode is not AccessMode.OFF:
+            return None
         take_sends = hot.take_sends
         group = state.group
         dedup = state.dedup
@@ -382,7 +392,8 @@ class SendProcessor:
 
         def take(frames: list[Frame], at: int, conn: Client) -> int:
             born_host = host_to_bytes(*conn.peer)
-            if len(born_host) != 8:
+            grants = None if access is None else access.send_grants(conn)
+            if len(born_host) != 8 or (grants is not None and not grants):
                 return at
             needed = 0
             while True:
@@ -394,7 +405,7 @@ class SendProcessor:
                 store_ms = next_store_ms() if staged is None else staged.store_ms
                 generations = (dedup.current, dedup.previous) if dedup.enabled else (KeyTable(), KeyTable())
                 taken, count, needed, by_queue, columns = take_sends(
-                    frames, at, fixed, born_host, capacity, store_ms, *generations
+                    frames, at, fixed, born_host, capacity, store_ms, *generations, grants
                 )
                 if taken:
                     at += taken

@@ -39,6 +39,7 @@ def take_sends(
     store_ms: int,
     recent_keys: KeyTable,
     older_keys: KeyTable,
+    grants: dict[tuple[bytes, bytes], SigningKey] | None,
 ) -> tuple[int, int, int, list[tuple[Any, bytes]], tuple[bytes, bytes, bytes, bytes, bytes, bytes]]:
     """Encode the sends from `frames[at]` on as records, until the entry is full or one needs the slow path.
 
@@ -46,10 +47,22 @@ def take_sends(
     suffixes of properties and of responses. `room` holds the first record's position and the free capacity in bytes and
     in records.
 
+    `grants` is None if access control is off. Otherwise it maps each allowed (access key, topic) to the user's key, and
+    any send without a grant or without a correct signature needs the slow path.
+
     Returns the number of frames handled, their number of messages, the bytes that the next frame needs if it merely did
     not fit, and the new consume queue entries by queue. The last tuple has the records, the responses, and packed
     arrays of opaques, key index hashes, key index positions and dedup window rows.
     """
+
+class SigningKey:
+    """A user's secret key, prepared for computing request signatures."""
+
+    def __init__(self, secret: bytes, /, *, is_portable: bool = False) -> None:
+        """With `is_portable`, the key does not use the processor's SHA instructions even if they are available."""
+
+    def sign(self, *parts: bytes) -> bytes:
+        """Return the base64 text of the HMAC-SHA1 of the concatenated parts."""
 
 class KeyTable:
     """Compact hash table from a message's dedup key to its log position. The C version of `KeyDict`."""
@@ -106,8 +119,14 @@ def build_pull_response(
 def pull_key(serialization: int, header: bytes, /) -> tuple[bytes, int, int, int] | None:
     """Split a pull's header into (cache key, opaque, queue offset, commit offset).
 
-    The key is the header without those three numbers; in JSON, the bytes 1, 2 and 3 replace them. Returns None unless
-    the header has the form that stock clients write.
+    The key is the header without those three numbers and without the signature; in JSON, the bytes 1 to 4 replace them.
+    Returns None unless the header has the form that stock clients write.
+    """
+
+def match_pull(frame: tuple[int, bytes, bytes], cache: dict[bytes, Any], /) -> tuple[Any, int, int, int] | None:
+    """Look up a pull by its `pull_key`. Return (cached pull, opaque, queue offset, commit offset).
+
+    Returns None if the pull is not cached, has a body, or fails the signature check of the cached pull.
     """
 
 def read_appends(data: bytes, append: type[Any], reply: type[Any], entry: type[Any], /) -> list[Any] | None:
@@ -131,9 +150,9 @@ def serve_pulls(
     """Serve the cached pulls of ready clients like `build_pull_response`, for a bounded time. Linux only.
 
     `clients` maps each descriptor that `epoll` watches to (connection, cached pulls). Cached pulls are keyed by
-    `pull_key`, and are tuples that begin with the queue and the maximum messages. `ahead` has the read-ahead
-    units. `stretch_around(start, end)` returns a view of the log, its start position, and the range that may be sent
-    during this call.
+    `pull_key`, and are tuples that begin with the queue, the maximum messages and the signature check (None if access
+    control is off). `ahead` has the read-ahead units. `stretch_around(start, end)` returns a view of the log, its start
+    position, and the range that may be sent during this call.
 
     Returns three things:
     - For each response: the `clients` value, the cached pull, the queue offset, the commit offset, and the number and

@@ -141,6 +141,7 @@ static PyMethodDef methods[] = {
     {"cut_frames", cut_frames, METH_VARARGS, "See _hot.pyi."},
     {"join_frame", join_frame, METH_VARARGS, "See _hot.pyi."},
     {"map_messages", map_messages, METH_VARARGS, "See _hot.pyi."},
+    {"match_pull", match_pull, METH_VARARGS, "See _hot.pyi."},
     {"pick_units", pick_units, METH_VARARGS, "See _hot.pyi."},
     {"pull_key", pull_key, METH_VARARGS, "See _hot.pyi."},
     {"read_appends", (PyCFunction)(void (*)(void))read_appends, METH_FASTCALL, "See _hot.pyi."},
@@ -161,7 +162,8 @@ PyMODINIT_FUNC PyInit__quorate_hot(void)
         return NULL;
     PyObject *created = PyModule_Create(&module);
     if (created
-        && (add_mapped(created) || add_key_table(created) || PyModule_AddIntConstant(created, "SOURCES", SOURCES)))
+        && (add_mapped(created) || add_key_table(created) || add_signing_key(created)
+            || PyModule_AddIntConstant(created, "SOURCES", SOURCES)))
         Py_CLEAR(created);
     return created;
 }

@@ -1,7 +1,8 @@
 /* The native pull path, which serves cached pulls for broker/remoting/pull_native.py.
 
-   A consumer's pulls of one queue differ only in their opaque, queue offset and commit offset. The rest of the header
-   is the cache key: once Python has validated one such pull, it need not decode the others. */
+   A consumer's pulls of one queue differ only in their opaque, queue offset, commit offset and signature. The rest of
+   the header is the cache key: once Python has validated one such pull, it need not decode the others. With access
+   control, Python also caches the signed text around the two offsets, from which each signature is checked here. */
 
 #include "responses.h"
 #include "requests.h"
@@ -13,6 +14,8 @@
 
 #define KEY_MAX 1024
 #define NUMBERS 3 /* opaque, queue offset, commit offset */
+#define SIGNATURE NUMBERS /* the index of the signature, which follows those of the numbers */
+#define VARYING (NUMBERS + 1)
 #define DIGITS_MAX 18
 #define BINARY_HEAD_BYTES 13
 #define READ_BYTES 16384
@@ -22,12 +25,13 @@
 
 static PyObject *name_outbox_bytes;
 
-/* The cache key: a pull's header without its three varying numbers. */
+/* The cache key: a pull's header without its three varying numbers and its signature. */
 typedef struct {
     uint8_t text[KEY_MAX];
     size_t length;
     int64_t numbers[NUMBERS];
-    int seen; /* one bit for each number */
+    Text values[VARYING]; /* as they are written in the header */
+    int seen; /* one bit for each value */
 } Key;
 
 typedef struct {
@@ -37,10 +41,11 @@ typedef struct {
 
 #define NAME(text) {text, sizeof(text) - 1}
 
-/* The text before each number in JSON, after a quote. No string value can contain it, because its quotes would be
+/* The text before each value in JSON, after a quote. No string value can contain it, because its quotes would be
    escaped. */
-static const Name members[NUMBERS] = {NAME("opaque\":"), NAME("queueOffset\":"), NAME("commitOffset\":")};
-static const Name fields[NUMBERS] = {NAME("opaque"), NAME("queueOffset"), NAME("commitOffset")};
+static const Name members[VARYING] = {
+    NAME("opaque\":"), NAME("queueOffset\":"), NAME("commitOffset\":"), NAME("Signature\":")};
+static const Name fields[VARYING] = {NAME("opaque"), NAME("queueOffset"), NAME("commitOffset"), NAME("Signature")};
 
 /* Append bytes to the key, which has capacity for the whole header. */
 static void keep(Key *key, const uint8_t *start, const uint8_t *end)
@@ -52,7 +57,7 @@ static void keep(Key *key, const uint8_t *start, const uint8_t *end)
 /* Return the index of the name that the text starts with, or -1. */
 static int find_name(const Name *names, const uint8_t *at, const uint8_t *end)
 {
-    for (int which = 0; which < NUMBERS; which++)
+    for (int which = 0; which < VARYING; which++)
         if ((size_t)(end - at) >= names[which].length && *at == names[which].text[0]
             && !memcmp(at, names[which].text, names[which].length))
             return which;
@@ -66,14 +71,36 @@ static const uint8_t *note_number(Key *key, int which, const uint8_t *at, const 
     int64_t number = 0;
     for (; at < end && *at >= '0' && *at <= '9' && at - start < DIGITS_MAX; at++)
         number = 10 * number + *at - '0';
-    if (at == start || (*start == '0' && at - start > 1) || key->seen & 1 << which)
+    if (at == start || (*start == '0' && at - start > 1))
         return NULL;
     key->numbers[which] = number;
-    key->seen |= 1 << which;
     return at;
 }
 
-/* Build the key of a JSON header. Each number is replaced by the byte 1, 2 or 3, which no valid header contains. */
+/* Return the position after a signature in base64, or NULL. */
+static const uint8_t *skip_signature(const uint8_t *at, const uint8_t *end)
+{
+    if (end - at < SIGNATURE_BYTES)
+        return NULL;
+    int is_base64 = 1;
+    for (end = at + SIGNATURE_BYTES; at < end; at++)
+        is_base64 &= ((uint8_t)((*at | 0x20) - 'a') < 26) | ((uint8_t)(*at - '/') < 11) | (*at == '+') | (*at == '=');
+    return is_base64 ? end : NULL;
+}
+
+/* Parse one of the varying values. Returns the position after it, or NULL. A value may be repeated but not changed:
+   Java clients write each field of a signed ROCKETMQ header twice. */
+static const uint8_t *note_value(Key *key, int which, const uint8_t *at, const uint8_t *end)
+{
+    const uint8_t *after = which == SIGNATURE ? skip_signature(at, end) : note_number(key, which, at, end);
+    if (!after || (key->seen & 1 << which && !is_text(key->values[which], at, after - at)))
+        return NULL;
+    key->values[which] = (Text){at, after - at};
+    key->seen |= 1 << which;
+    return after;
+}
+
+/* Build the key of a JSON header. Each value is replaced by a byte from 1 to 4, which no valid header contains. */
 static int cut_json(Key *key, const uint8_t *at, const uint8_t *end)
 {
     const uint8_t *kept = at;
@@ -84,7 +111,7 @@ static int cut_json(Key *key, const uint8_t *at, const uint8_t *end)
         at += members[which].length;
         at += at < end && *at == '"';
         keep(key, kept, at);
-        at = kept = note_number(key, which, at, end);
+        at = kept = note_value(key, which, at, end);
         if (!at)
             return 0;
         key->text[key->length++] = which + 1;
@@ -93,7 +120,7 @@ static int cut_json(Key *key, const uint8_t *at, const uint8_t *end)
     return 1;
 }
 
-/* Build the key of a ROCKETMQ header, omitting the lengths that depend on the numbers. */
+/* Build the key of a ROCKETMQ header, omitting the lengths that depend on the varying values. */
 static int cut_binary(Key *key, const uint8_t *at, const uint8_t *end)
 {
     Input input = {at + BINARY_HEAD_BYTES, end};
@@ -122,7 +149,7 @@ static int cut_binary(Key *key, const uint8_t *at, const uint8_t *end)
             continue;
         }
         keep(key, pair, value_at);
-        if (note_number(key, which, value.start, input.at) != input.at)
+        if (note_value(key, which, value.start, input.at) != input.at)
             return 0;
     }
     return 1;
@@ -135,8 +162,9 @@ static int read_key(Key *key, long serialization, const uint8_t *at, const uint8
         return 0;
     key->length = 0;
     key->seen = 0;
+    key->values[SIGNATURE] = (Text){at, 0};
     int is_read = serialization == 1 ? cut_binary(key, at, end) : serialization == 0 && cut_json(key, at, end);
-    return is_read && key->seen == (1 << NUMBERS) - 1 && key->numbers[0] <= INT32_MAX;
+    return is_read && (key->seen | 1 << SIGNATURE) == (1 << VARYING) - 1 && key->numbers[0] <= INT32_MAX;
 }
 
 PyObject *pull_key(PyObject *Py_UNUSED(module), PyObject *args)
@@ -151,6 +179,49 @@ PyObject *pull_key(PyObject *Py_UNUSED(module), PyObject *args)
         Py_RETURN_NONE;
     return Py_BuildValue("y#LLL", key.text, (Py_ssize_t)key.length, (long long)key.numbers[0], (long long)key.numbers[1],
         (long long)key.numbers[2]);
+}
+
+/* Check a pull's signature. `check` is a `SignatureCheck` of broker/remoting/native_access.py. */
+static int is_signed(const Key *key, PyObject *check)
+{
+    if (!PyTuple_Check(check) || PyTuple_GET_SIZE(check) != 4)
+        return 0;
+    PyObject *const *items = &PyTuple_GET_ITEM(check, 0);
+    if (!Py_IS_TYPE(items[0], &signing_key_type) || !PyBytes_Check(items[1]) || !PyBytes_Check(items[2])
+        || !PyBytes_Check(items[3]))
+        return 0;
+    Text parts[] = {text_of_bytes(items[1]), key->values[2], text_of_bytes(items[2]), key->values[1], text_of_bytes(items[3])};
+    return is_signature_of(key->values[SIGNATURE], (const SigningKey *)items[0], parts, sizeof parts / sizeof *parts);
+}
+
+/* Return the cached pull for a header, as a borrowed reference, and fill in `key`. Returns NULL if there is none or the
+   signature is wrong, and on error. */
+static PyObject *find_cached(PyObject *cache, Key *key, long serialization, Text header)
+{
+    if (!read_key(key, serialization, header.start, header.start + header.length))
+        return NULL;
+    PyObject *name = PyBytes_FromStringAndSize((const char *)key->text, key->length);
+    PyObject *known = name ? PyDict_GetItemWithError(cache, name) : NULL;
+    Py_XDECREF(name);
+    if (!known || !PyTuple_Check(known) || PyTuple_GET_SIZE(known) < 3)
+        return NULL;
+    PyObject *check = PyTuple_GET_ITEM(known, 2);
+    return check == Py_None || is_signed(key, check) ? known : NULL;
+}
+
+PyObject *match_pull(PyObject *Py_UNUSED(module), PyObject *args)
+{
+    Key key;
+    int serialization;
+    const uint8_t *header, *body;
+    Py_ssize_t length, body_length;
+    PyObject *cache;
+    if (!PyArg_ParseTuple(args, "(iy#y#)O!", &serialization, &header, &length, &body, &body_length, &PyDict_Type, &cache))
+        return NULL;
+    PyObject *known = body_length ? NULL : find_cached(cache, &key, serialization, (Text){header, length});
+    if (!known)
+        return PyErr_Occurred() ? NULL : Py_NewRef(Py_None);
+    return Py_BuildValue("OLLL", known, (long long)key.numbers[0], (long long)key.numbers[1], (long long)key.numbers[2]);
 }
 
 #ifdef __linux__
@@ -237,12 +308,10 @@ static int response_pull(Service *service, Client *client, Input *input)
         return 0;
     /* A pull has no body, so the frame is only a header. */
     uint32_t prefix = read_u32(frame.start);
-    if ((prefix & 0xFFFFFF) != frame.length - 4 || !read_key(&key, prefix >> 24, frame.start + 4, frame.start + frame.length))
+    if ((prefix & 0xFFFFFF) != frame.length - 4)
         return 0;
-    PyObject *name = PyBytes_FromStringAndSize((const char *)key.text, key.length);
-    PyObject *known = name ? PyDict_GetItemWithError(client->known, name) : NULL;
-    Py_XDECREF(name);
-    if (!known || !PyTuple_Check(known) || PyTuple_GET_SIZE(known) < 2)
+    PyObject *known = find_cached(client->known, &key, prefix >> 24, (Text){frame.start + 4, frame.length - 4});
+    if (!known)
         return 0;
     PyObject *queue = PyTuple_GET_ITEM(known, 0);
     int64_t messages_max = PyLong_AsLongLong(PyTuple_GET_ITEM(known, 1));

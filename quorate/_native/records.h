@@ -47,6 +47,16 @@ typedef struct {
     size_t length;
 } Text;
 
+static inline Text text_of_bytes(PyObject *bytes)
+{
+    return (Text){(const uint8_t *)PyBytes_AS_STRING(bytes), PyBytes_GET_SIZE(bytes)};
+}
+
+static inline int is_text(Text text, const void *wanted, size_t length)
+{
+    return text.length == length && !memcmp(text.start, wanted, length);
+}
+
 /* The properties that the indexes need. If a name repeats, the last value wins, as in `find_property` in
    broker/storage/records.py. */
 typedef struct {
@@ -150,7 +160,9 @@ PyObject *join_frame(PyObject *module, PyObject *args);
 PyObject *map_messages(PyObject *module, PyObject *args);
 int add_mapped(PyObject *module);
 int add_key_table(PyObject *module);
+int add_signing_key(PyObject *module);
 int prepare_responses(void);
+PyObject *match_pull(PyObject *module, PyObject *args);
 PyObject *pick_units(PyObject *module, PyObject *args);
 PyObject *pull_key(PyObject *module, PyObject *args);
 PyObject *read_appends(PyObject *module, PyObject *const *args, Py_ssize_t count);

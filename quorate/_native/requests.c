@@ -2,6 +2,9 @@
    quorate/remoting/fast_headers.py. */
 
 #include "requests.h"
+#ifdef __SSE2__
+#include <emmintrin.h>
+#endif
 
 #define SEND_MESSAGE_V2 310
 #define SEND_BATCH_MESSAGE 320
@@ -32,17 +35,15 @@ static int read_number(Text text, int bits, int64_t *number)
     return bits == 64 || (*number >= INT32_MIN && *number <= INT32_MAX);
 }
 
-static int is_text(Text text, const char *wanted, size_t length)
-{
-    return text.length == length && !memcmp(text.start, wanted, length);
-}
-
 /* Store one header field; a repeated name keeps its last value. Returns 0 if the field needs the Python decoder. */
 static int note_field(Request *request, Text name, Value value)
 {
     int64_t ignored;
     if (value.has_escapes && !is_text(name, "i", 1))
         return 0;
+    if (request->fields && request->field_count < FIELDS_MAX)
+        request->fields[request->field_count] = (Field){name, value.text};
+    request->field_count++;
     if (name.length != 1 || name.start[0] < 'a' || name.start[0] > 'n')
         return !value.is_number || read_number(value.text, 64, &ignored);
     request->seen |= LETTER(name.start[0]);
@@ -82,6 +83,8 @@ static int note_member(Request *request, Text name, Value value)
     int64_t ignored;
     int64_t *number = is_text(name, "code", 4) ? &request->code : is_text(name, "opaque", 6) ? &request->opaque
         : is_text(name, "flag", 4) ? &request->flag : is_text(name, "version", 7) ? &ignored : NULL;
+    if (number == &request->code && request->code) /* the router has dispatched the request by its first code */
+        return 0;
     if (number)
         return value.is_number && read_number(value.text, 32, number);
     return !value.has_escapes && (!value.is_number || read_number(value.text, 64, &ignored));
@@ -94,26 +97,41 @@ static int skip(Input *input, char letter)
     return is_there;
 }
 
+/* Return the position of the first quote, backslash or byte that is not printable ASCII, or `end` if there is none. */
+static inline const uint8_t *skip_plain(const uint8_t *at, const uint8_t *end)
+{
+#ifdef __SSE2__
+    for (; end - at >= 16; at += 16) {
+        __m128i bytes = _mm_loadu_si128((const __m128i *)at);
+        /* Adding 1 makes 0x7F and most higher bytes negative, and turns 0xFF into 0. */
+        __m128i unprintable = _mm_cmplt_epi8(_mm_add_epi8(bytes, _mm_set1_epi8(1)), _mm_set1_epi8(' ' + 1));
+        __m128i special = _mm_or_si128(_mm_cmpeq_epi8(bytes, _mm_set1_epi8('"')), _mm_cmpeq_epi8(bytes, _mm_set1_epi8('\\')));
+        int found = _mm_movemask_epi8(_mm_or_si128(unprintable, special));
+        if (found)
+            return at + __builtin_ctz(found);
+    }
+#endif
+    while (at < end && *at != '"' && *at != '\\' && *at >= ' ' && *at < 0x7F)
+        at++;
+    return at;
+}
+
 /* Scan an ASCII-only JSON string. Its escapes are validated when it is decoded. */
-static int read_string(Input *input, Value *value)
+static inline int read_string(Input *input, Value *value)
 {
     if (!skip(input, '"'))
         return 0;
     const uint8_t *start = input->at, *end = input->end;
     *value = (Value){{start, 0}, 0, 0};
-    for (const uint8_t *at = start; at < end; at++) {
+    for (const uint8_t *at = start; (at = skip_plain(at, end)) < end; at++) {
         if (*at == '"') {
             value->text.length = at - start;
             input->at = at + 1;
             return 1;
         }
-        if (*at < ' ' || *at >= 0x7F)
+        if (*at != '\\' || ++at == end)
             return 0;
-        if (*at == '\\') {
-            value->has_escapes = 1;
-            if (++at == end)
-                return 0;
-        }
+        value->has_escapes = 1;
     }
     return 0;
 }
@@ -139,7 +157,7 @@ static int read_object(Input *input, Request *request, int are_fields)
         if (!read_string(input, &name) || name.has_escapes || !skip(input, ':'))
             return 0;
         if (!are_fields && is_text(name.text, "extFields", 9)) {
-            if (request->seen || !read_object(input, request, 1))
+            if (request->field_count || !read_object(input, request, 1))
                 return 0;
         } else if (!read_value(input, &value)
                    || !(are_fields ? note_field(request, name.text, value) : note_member(request, name.text, value))) {
@@ -190,6 +208,9 @@ static int read_binary(Input *input, Request *request)
         if (!read_counted(&pairs, 2, &name) || !read_counted(&pairs, 4, &value.text) || !is_ascii(name) || !is_ascii(value.text)
             || !note_field(request, name, value))
             return 0;
+        /* Python drops a field with an empty name or value, and expects long field names if `a` is missing. */
+        if (!name.length || (!value.text.length && is_text(name, "a", 1)))
+            return 0;
     }
     return 1;
 }
@@ -221,7 +242,7 @@ size_t decode_text(Text text, uint8_t *out)
     return to - out;
 }
 
-int read_send(PyObject *frame, Request *request, Text *body)
+int read_send(PyObject *frame, Request *request, Field *fields, Text *body)
 {
     if (!PyTuple_Check(frame) || PyTuple_GET_SIZE(frame) != 3 || !PyLong_Check(PyTuple_GET_ITEM(frame, 0))
         || !PyBytes_Check(PyTuple_GET_ITEM(frame, 1)) || !PyBytes_Check(PyTuple_GET_ITEM(frame, 2)))
@@ -231,11 +252,59 @@ int read_send(PyObject *frame, Request *request, Text *body)
     PyObject *header = PyTuple_GET_ITEM(frame, 1), *content = PyTuple_GET_ITEM(frame, 2);
     Input input = {(const uint8_t *)PyBytes_AS_STRING(header), NULL};
     input.end = input.at + PyBytes_GET_SIZE(header);
-    *body = (Text){(const uint8_t *)PyBytes_AS_STRING(content), PyBytes_GET_SIZE(content)};
-    *request = (Request){0};
+    *body = text_of_bytes(content);
+    *request = (Request){.fields = fields};
     int is_read = is_binary == 1 ? read_binary(&input, request)
         : is_binary == 0 && read_object(&input, request, 0) && input.at == input.end;
     request->is_batch |= request->code == SEND_BATCH_MESSAGE;
     return is_read && (request->seen & NEEDED) == NEEDED && !request->flag && !(request->sys_flag & ~SYS_FLAGS)
         && (request->code == SEND_MESSAGE_V2 || request->code == SEND_BATCH_MESSAGE);
+}
+
+/* Compare two names that are not empty. Most differ in their first byte. */
+static inline int compare_names(Text one, Text other)
+{
+    if (one.start[0] != other.start[0])
+        return one.start[0] - other.start[0];
+    int order = memcmp(one.start, other.start, one.length < other.length ? one.length : other.length);
+    return order ? order : (one.length > other.length) - (one.length < other.length);
+}
+
+/* Sort fields by name. Returns 0 if a name is empty. */
+static int sort_fields(Field *fields, size_t count)
+{
+    for (size_t sorted = 0; sorted < count; sorted++) {
+        Field field = fields[sorted];
+        if (!field.name.length)
+            return 0;
+        size_t at = sorted;
+        for (; at && compare_names(field.name, fields[at - 1].name) < 0; at--)
+            fields[at] = fields[at - 1];
+        fields[at] = field;
+    }
+    return 1;
+}
+
+int read_signed_text(const Request *request, Text properties, Text body, SignedText *text)
+{
+    if (request->field_count > FIELDS_MAX || !sort_fields(request->fields, request->field_count))
+        return 0;
+    text->access_key = text->signature = (Text){0};
+    text->count = 0;
+    for (const Field *field = request->fields; field < request->fields + request->field_count; field++) {
+        /* In a signed ROCKETMQ header, Java clients write each field twice, and sign it once. */
+        if (field > request->fields && !compare_names(field->name, field[-1].name)) {
+            if (!is_text(field->value, field[-1].value.start, field[-1].value.length))
+                return 0;
+            continue;
+        }
+        if (is_text(field->name, "AccessKey", 9))
+            text->access_key = field->value;
+        if (is_text(field->name, "Signature", 9))
+            text->signature = field->value;
+        else /* only the properties can contain escapes */
+            text->parts[text->count++] = is_text(field->name, "i", 1) ? properties : field->value;
+    }
+    text->parts[text->count++] = body;
+    return text->access_key.length > 0;
 }

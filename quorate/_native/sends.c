@@ -117,10 +117,18 @@ typedef struct {
     uint32_t flag, body_crc, hash;
 } Message;
 
+/* A user's permission to send to a topic. */
+typedef struct {
+    Text access_key, topic;
+    const SigningKey *key; /* borrowed from the dict of grants */
+} Grant;
+
 /* The state of one call of `take_sends`. */
 typedef struct {
     Fixed fixed;
     Text born_host;
+    PyObject *grants; /* NULL if access control is off */
+    Grant grant; /* the one that was used last */
     uint64_t base, store_ms;
     size_t room;
     Py_ssize_t requests, count, count_max;
@@ -282,6 +290,31 @@ static Queue *queue_of(Run *run, const Request *request)
     return queue;
 }
 
+/* Return the user's key if the user may send to the topic. Returns NULL otherwise, and on error. */
+static const SigningKey *key_for(Run *run, Text access_key, Text topic)
+{
+    Grant *last = &run->grant;
+    if (last->key && is_text(access_key, last->access_key.start, last->access_key.length)
+        && is_text(topic, last->topic.start, last->topic.length))
+        return last->key;
+    PyObject *names = Py_BuildValue("(y#y#)", access_key.start, (Py_ssize_t)access_key.length, topic.start,
+        (Py_ssize_t)topic.length);
+    PyObject *key = names ? PyDict_GetItemWithError(run->grants, names) : NULL;
+    Py_XDECREF(names);
+    *last = (Grant){access_key, topic, key && Py_IS_TYPE(key, &signing_key_type) ? (const SigningKey *)key : NULL};
+    return last->key;
+}
+
+/* Return whether a send is correctly signed by a user who may send to its topic. Returns 0 on error. */
+static int is_authorized(Run *run, const Request *request, Text properties, Text body)
+{
+    SignedText text;
+    if (!read_signed_text(request, properties, body, &text))
+        return 0;
+    const SigningKey *key = key_for(run, text.access_key, request->topic);
+    return key && is_signature_of(text.signature, key, text.parts, text.count);
+}
+
 /* Store a request unless it needs the slow path, is a duplicate or does not fit. Returns 0 in those cases, and on
    error. */
 static int take_send(Run *run, const Request *request, Text body)
@@ -295,6 +328,8 @@ static int take_send(Run *run, const Request *request, Text body)
         if (!properties.length)
             return 0;
     }
+    if (run->grants && !is_authorized(run, request, properties, body))
+        return 0;
     Send send = {.request = request, .queue = queue_of(run, request)};
     if (!send.queue)
         return 0;
@@ -316,7 +351,7 @@ static int take_send(Run *run, const Request *request, Text body)
 
 PyObject *take_sends(PyObject *Py_UNUSED(module), PyObject *args)
 {
-    PyObject *frames;
+    PyObject *frames, *grants;
     Py_ssize_t first, room, store_host, suffix, response_end, born_host;
     unsigned long long base, store_ms;
     Run run;
@@ -326,11 +361,13 @@ PyObject *take_sends(PyObject *Py_UNUSED(module), PyObject *args)
     run.requests = run.count = 0;
     run.needed = 0;
     Fixed *fixed = &run.fixed;
-    if (!PyArg_ParseTuple(args, "O!n(O!nny#y#y#)y#(Knn)KO!O!", &PyList_Type, &frames, &first, &PyDict_Type, &fixed->topics,
+    if (!PyArg_ParseTuple(args, "O!n(O!nny#y#y#)y#(Knn)KO!O!O", &PyList_Type, &frames, &first, &PyDict_Type, &fixed->topics,
                           &fixed->body_max, &fixed->entry_max, &fixed->store_host.start, &store_host, &fixed->suffix.start,
                           &suffix, &fixed->response_end.start, &response_end, &run.born_host.start, &born_host, &base, &room,
-                          &run.count_max, &store_ms, &key_table_type, &run.current, &key_table_type, &run.previous))
+                          &run.count_max, &store_ms, &key_table_type, &run.current, &key_table_type, &run.previous, &grants))
         return NULL;
+    if (grants != Py_None && !PyDict_Check(grants))
+        return PyErr_Format(PyExc_TypeError, "the grants must be a dict or None");
     if (first < 0 || room < 0 || fixed->body_max < 0 || fixed->entry_max < 0 || store_host != 8 || born_host != 8) {
         PyErr_SetString(PyExc_ValueError, "take_sends needs hosts with IPv4 addresses, and no negative numbers");
         return NULL;
@@ -339,14 +376,18 @@ PyObject *take_sends(PyObject *Py_UNUSED(module), PyObject *args)
     fixed->suffix.length = suffix;
     fixed->response_end.length = response_end;
     run.born_host.length = born_host;
+    run.grants = grants == Py_None ? NULL : grants;
+    run.grant = (Grant){0};
     run.base = base;
     run.store_ms = store_ms;
     run.room = room;
 
     for (Py_ssize_t at = first; at < PyList_GET_SIZE(frames); at++) {
         Request request;
+        Field fields[FIELDS_MAX];
         Text body;
-        if (!read_send(PyList_GET_ITEM(frames, at), &request, &body) || !take_send(&run, &request, body))
+        if (!read_send(PyList_GET_ITEM(frames, at), &request, run.grants ? fields : NULL, &body)
+            || !take_send(&run, &request, body))
             break;
         run.requests++;
     }

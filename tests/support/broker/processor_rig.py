@@ -219,7 +219,7 @@ class ProcessorRig:
         self.broker = BrokerContext(
             self.env, self.config, self.state, group, self.log, ReplyCommand.decode, call_now, _no_route
         )
-        self.send_processor = SendProcessor(self.state, self.broker.sends)
+        self.send_processor = SendProcessor(self.state, self.broker.sends, self.broker.authorizer)
         self.pull = PullProcessor(self.broker)
         self.routes = routes_of(self.broker, self.send_processor, self.pull)
         self.router = Router(self.broker, self.routes, self.send_processor)

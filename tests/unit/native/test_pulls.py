@@ -4,11 +4,8 @@ from __future__ import annotations
 
 import json
 import random
-import select
 import socket
-import struct
 from collections.abc import Iterator
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -22,6 +19,7 @@ from quorate.remoting.command import Command, encode_command
 from quorate.remoting.fast_headers import decode_pull
 from quorate.remoting.frames import Frame, FrameReader, decode_frame
 from quorate.remoting.message_codec import decode_stored_many
+from tests.support.broker.native_rig import Client, mapped_rig, side_effects, written_out
 from tests.support.broker.processor_rig import ProcessorRig, RigConnection, heartbeat
 from tests.support.trees import TESTS
 
@@ -140,53 +138,9 @@ def change_something(rng: random.Random, rigs: list[ProcessorRig], conns: list[R
 
 def rig_with_view(folder: Path) -> ProcessorRig:
     """A node whose log counts as mapped, with a topic."""
-    rig = ProcessorRig(folder, nodes=1)
-    group: Any = rig.group
-    group.view = lambda _position, _nbytes, can_verify: (memoryview(bytes(group._log)), 0)
+    rig = mapped_rig(folder)
     rig.create_topic("T", QUEUES)
     return rig
-
-
-class Client(RigConnection):
-    """One with a socket, served as `quorate.remoting.shared_reader` does it."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.socket, self.served = socket.socketpair()
-        self.served.setblocking(False)
-        self.socket.setblocking(False)
-        self.epoll = select.epoll()
-        self.epoll.register(self.served, select.EPOLLIN)
-
-    def serve(self, rig: ProcessorRig) -> bytes:
-        """Answer what has arrived. Returns what was left to Python."""
-        assert rig.pull.fast_path is not None
-        descriptor = self.served.fileno()
-        known = {} if self.told is None else {descriptor: (self, self.told)}
-        done = rig.pull.fast_path(self.epoll.fileno(), known)
-        if not known:
-            self.told = None
-        if done is None or done[0]:
-            assert done in (None, ([descriptor], None))
-            data = self.served.recv(1 << 20)
-        else:
-            assert done[1] is None or done[1][0] == descriptor
-            data = bytes(done[1][1] or b"") if done[1] is not None else b""
-        frames = FrameReader().parse(data)
-        if frames:
-            assert rig.router.on_frames(self, frames) is None
-            rig.router.on_read_done()
-        return data
-
-    def pull(self, rig: ProcessorRig, frames: list[Frame]) -> bytes:
-        """All answers, as bytes."""
-        self.socket.sendall(b"".join(map(written_out, frames)))
-        self.serve(rig)
-        sent = b""
-        with suppress(BlockingIOError):
-            while True:
-                sent += self.socket.recv(1 << 20)
-        return sent + self.take()
 
 
 @pytest.fixture
@@ -194,18 +148,6 @@ def client() -> Iterator[Client]:
     made = Client()
     with made.socket, made.served, made.epoll:
         yield made
-
-
-def written_out(frame: Frame) -> bytes:
-    serialization, header, body = frame
-    return struct.pack(">II", 4 + len(header) + len(body), serialization << 24 | len(header)) + header + body
-
-
-def side_effects(rig: ProcessorRig) -> tuple[Any, ...]:
-    broker, stats = rig.broker, rig.broker.stats
-    items = {key: (item.value, item.times, item.nbytes) for key, item in stats._group_get_nums.items()}
-    totals = stats.get_total.total, stats.get_found.total, stats.get_missed.total, stats.transferred.total
-    return broker.offsets.pulled, broker.state.offsets._delta, items, totals, stats._broker_get.value
 
 
 @pytest.mark.parametrize("seed", range(15))

@@ -1,0 +1,102 @@
+"""Gives the C extension what it needs to check signatures and rights on the fast paths.
+
+The C extension makes no access decision. After Python has verified a request's signature and found that the rules allow
+it, the decision is cached on the connection. The C extension then serves further requests with the same user and names,
+and checks the signature of each. All other requests go to Python, which rejects and audits them. No cache is used after
+`AccessControl.version` has changed.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from quorate._native import hot
+from quorate.remoting.signature import SIGNATURE
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from broker.access.service import AccessService
+    from broker.remoting.responses import Client
+    from quorate._native._hot import SigningKey
+    from quorate.access.control import Principal
+
+GRANTS_MAX: Final = 1_024
+"""Maximum number of cached send permissions per connection."""
+GRANTS: Final = "send grants"
+"""Key of the `SendGrants` in a connection's attributes."""
+
+
+class SendGrants(dict[tuple[bytes, bytes], "SigningKey"]):
+    """Maps each (access key, topic) that may send on one connection to the user's key."""
+
+    __slots__ = ("version",)
+
+    def __init__(self, version: int) -> None:
+        self.version = version
+
+
+class SignatureCheck(NamedTuple):
+    """A user's key, and the text that a cached pull's signature covers, without the two offsets that vary.
+
+    Do not reorder the fields: the C extension reads them by index.
+    """
+
+    key: SigningKey
+    before_commit_offset: bytes
+    between_offsets: bytes
+    after_queue_offset: bytes
+
+
+class NativeAccess:
+    """Caches access decisions and the users' prepared keys for the C extension, which must be available."""
+
+    def __init__(self, access: AccessService) -> None:
+        self._access = access
+        self._control = access.control
+        self._keys: dict[str, SigningKey] = {}
+        self._keys_version = self._control.version
+
+    def _key_of(self, principal: Principal) -> SigningKey:
+        """Return the prepared key of a user who exists."""
+        if self._keys_version != self._control.version:
+            self._keys, self._keys_version = {}, self._control.version
+        key = self._keys.get(principal.user)
+        if key is None:
+            user = self._control.user(principal.user)
+            assert user is not None
+            key = self._keys[principal.user] = hot.SigningKey(user.secret.encode())
+        return key
+
+    def send_grants(self, conn: Client) -> SendGrants:
+        """Return the connection's cached send permissions that are still valid."""
+        grants: SendGrants | None = conn.attributes.get(GRANTS)
+        if grants is None or grants.version != self._control.version:
+            grants = conn.attributes[GRANTS] = SendGrants(self._control.version)
+        return grants
+
+    def remember_send(self, conn: Client, topic: str) -> None:
+        """Cache that the sender of the current request may send to an existing topic, if the rules say so."""
+        principal = conn.principal
+        if principal is None or conn.is_forwarded:  # each forwarded request has a connection object of its own
+            return
+        grants, names = self.send_grants(conn), (principal.user.encode(), topic.encode())
+        if names not in grants and self._access.can_cache_send(principal, topic):
+            if len(grants) >= GRANTS_MAX:
+                grants.clear()
+            grants[names] = self._key_of(principal)
+
+    def pull_check(
+        self, principal: Principal | None, group: str, topic: str, fields: Mapping[str, str]
+    ) -> SignatureCheck | None:
+        """Return the signature check for repeats of a pull with these header fields, which must include both offsets.
+
+        Returns None if Python must check every such pull.
+        """
+        if principal is None or not self._access.can_cache_consume(principal, group, topic):
+            return None
+        names = sorted(fields.keys() - {SIGNATURE})
+        values = [fields[name].encode(errors="replace") for name in names]
+        first, second = names.index("commitOffset"), names.index("queueOffset")
+        texts = values[:first], values[first + 1 : second], values[second + 1 :]
+        return SignatureCheck(self._key_of(principal), *map(b"".join, texts))

@@ -1,0 +1,112 @@
+"""A node and a client for testing the C extension's fast paths, with and without access control."""
+
+from __future__ import annotations
+
+import select
+import socket
+import struct
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from quorate.access.config import AccessConfig, AccessMode
+from quorate.access.model import Action, Resource, Rule, User
+from quorate.access.table import AccessTable
+from quorate.remoting.codes import RequestCode, ResponseCode
+from quorate.remoting.frames import Frame, FrameReader
+from quorate.remoting.signature import signature_of
+from tests.support.broker.processor_rig import ProcessorRig, RigConnection
+
+ADMIN = User("admin", "admin-secret", is_super=True)
+
+
+def user_with(name: str, secret: str, *resources: str, sources: tuple[str, ...] = ()) -> User:
+    """Return a user who may send to and consume the `resources`."""
+    rules = (Rule(Resource.parse(text), Action.PUB | Action.SUB, sources=sources) for text in resources)
+    return User(name, secret, rules=tuple(rules))
+
+
+ALICE = user_with("alice-key", "alice-secret", "Topic:T", "Group:CG")
+
+
+def table_of(*users: User) -> AccessTable:
+    """Return an access table with the `users` and `ADMIN`."""
+    return AccessTable("id", 1, {user.name: user for user in (ADMIN, *users)})
+
+
+def signed(fields: dict[str, Any], user: User, body: bytes = b"") -> dict[str, str]:
+    """Return the header fields with the user's access key and signature."""
+    texts = {"AccessKey": user.name, **{name: str(value) for name, value in fields.items()}}
+    return {**texts, "Signature": signature_of(user.secret, texts, body)}
+
+
+def secured_rig(folder: Path, mode: AccessMode = AccessMode.ENFORCE) -> ProcessorRig:
+    """Return a `mapped_rig` that knows `ALICE`. The topics T and U have a few messages in queue 0."""
+    rig = mapped_rig(folder, access=AccessConfig(mode))
+    rig.broker.access.set_table(table_of(ALICE))
+    for number in range(24):
+        fields = rig.send_ext("TU"[number % 2]) | {"i": f"UNIQ_KEY\x01FIRST{number}\x02"}
+        assert rig.ask(RequestCode.SEND_MESSAGE_V2, signed(fields, ADMIN, b"old"), b"old").code == ResponseCode.SUCCESS
+    return rig
+
+
+def mapped_rig(folder: Path, **changes: Any) -> ProcessorRig:
+    """Return a node whose log counts as memory-mapped. `changes` go to `BrokerConfig`."""
+    rig = ProcessorRig(folder, nodes=1, **changes)
+    group: Any = rig.group
+    group.view = lambda _position, _nbytes, can_verify: (memoryview(bytes(group._log)), 0)
+    return rig
+
+
+class Client(RigConnection):
+    """A connection with a socket, which is served as `quorate.remoting.shared_reader` would serve it."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.socket, self.served = socket.socketpair()
+        self.served.setblocking(False)
+        self.socket.setblocking(False)
+        self.epoll = select.epoll()
+        self.epoll.register(self.served, select.EPOLLIN)
+
+    def serve(self, rig: ProcessorRig) -> bytes:
+        """Answer what has arrived. Returns what was left to Python."""
+        assert rig.pull.fast_path is not None
+        descriptor = self.served.fileno()
+        known = {} if self.told is None else {descriptor: (self, self.told)}
+        done = rig.pull.fast_path(self.epoll.fileno(), known)
+        if not known:
+            self.told = None
+        if done is None or done[0]:
+            assert done in (None, ([descriptor], None))
+            data = self.served.recv(1 << 20)
+        else:
+            assert done[1] is None or done[1][0] == descriptor
+            data = bytes(done[1][1] or b"") if done[1] is not None else b""
+        frames = FrameReader().parse(data)
+        if frames:
+            assert rig.router.on_frames(self, frames) is None
+            rig.router.on_read_done()
+        return data
+
+    def pull(self, rig: ProcessorRig, frames: list[Frame]) -> bytes:
+        """All answers, as bytes."""
+        self.socket.sendall(b"".join(map(written_out, frames)))
+        self.serve(rig)
+        sent = b""
+        with suppress(BlockingIOError):
+            while True:
+                sent += self.socket.recv(1 << 20)
+        return sent + self.take()
+
+
+def written_out(frame: Frame) -> bytes:
+    serialization, header, body = frame
+    return struct.pack(">II", 4 + len(header) + len(body), serialization << 24 | len(header)) + header + body
+
+
+def side_effects(rig: ProcessorRig) -> tuple[Any, ...]:
+    broker, stats = rig.broker, rig.broker.stats
+    items = {key: (item.value, item.times, item.nbytes) for key, item in stats._group_get_nums.items()}
+    totals = stats.get_total.total, stats.get_found.total, stats.get_missed.total, stats.transferred.total
+    return broker.offsets.pulled, broker.state.offsets._delta, items, totals, stats._broker_get.value

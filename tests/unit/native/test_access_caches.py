@@ -1,0 +1,124 @@
+"""The access decisions that Python caches for the C extension are only those that the current rules allow."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+from attrs import evolve
+
+from broker.remoting import native_access, pull_native
+from broker.remoting.send import SendProcessor
+from quorate import _native as native
+from quorate.access.config import AccessMode
+from quorate.access.control import LocalUsers, Principal
+from quorate.access.model import User
+from quorate.remoting.codes import RequestCode, ResponseCode
+from tests.support.broker.native_rig import ADMIN, ALICE, secured_rig, signed, table_of, user_with
+from tests.support.broker.processor_rig import ProcessorRig, RigConnection
+
+pytestmark = pytest.mark.skipif(not (native.IS_COMPILED or native.IS_LEFT_OUT), reason="the C extension is not built")
+REQUESTS = pytest.mark.parametrize("kind", ["send", "pull"])
+
+
+@pytest.fixture(autouse=True)
+def extension(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Use the C extension even with QUORATE_NATIVE=0, which is how the mutants run."""
+    hot = pytest.importorskip("_quorate_hot")
+    for module in ("send", "pull", "pull_native", "native_access"):
+        monkeypatch.setattr(f"broker.remoting.{module}.hot", hot)
+    monkeypatch.setattr("broker.storage.dedup.KeyTable", hot.KeyTable)
+
+
+def ask(rig: ProcessorRig, kind: str, user: User, topic: str = "T", **options: Any) -> int:
+    """Send or pull three times, so that the last request can be served from the cache. Return the response code."""
+    codes = set()
+    for offset in range(3):
+        if kind == "send":
+            fields = rig.send_ext(topic) | {"i": f"UNIQ_KEY\x01K{rig.group.end_position}\x02"}
+            response = rig.ask(RequestCode.SEND_MESSAGE_V2, signed(fields, user, b"body"), b"body", **options)
+        else:
+            response = rig.ask(RequestCode.PULL_MESSAGE, signed(rig.pull_ext(topic, offset), user), **options)
+        rig.group.commit()
+        codes.add(response.code)
+    (code,) = codes
+    return code
+
+
+@REQUESTS
+async def test_a_wrong_key_is_rejected(kind: str, tmp_path: Path) -> None:
+    rig = secured_rig(tmp_path)
+    assert ask(rig, kind, ALICE) == ResponseCode.SUCCESS
+    assert ask(rig, kind, evolve(ALICE, secret="wrong-secret")) == ResponseCode.NO_PERMISSION
+
+
+@REQUESTS
+async def test_a_change_applies_at_once(kind: str, tmp_path: Path) -> None:
+    rig = secured_rig(tmp_path)
+    access, renewed = rig.broker.access, evolve(ALICE, secret="new-secret")
+    for changed in (evolve(ALICE, rules=()), evolve(ALICE, is_enabled=False), renewed):
+        access.set_table(table_of(ALICE))
+        assert ask(rig, kind, ALICE) == ResponseCode.SUCCESS
+        access.set_table(table_of(changed))
+        assert ask(rig, kind, ALICE) == ResponseCode.NO_PERMISSION
+    assert ask(rig, kind, renewed) == ResponseCode.SUCCESS
+    assert ask(rig, kind, ALICE) == ResponseCode.NO_PERMISSION
+    access.set_local(LocalUsers(blocked=frozenset({ALICE.name})))
+    assert ask(rig, kind, renewed) == ResponseCode.NO_PERMISSION
+
+
+@REQUESTS
+async def test_a_right_for_one_address_does_not_serve_another(kind: str, tmp_path: Path) -> None:
+    rig = secured_rig(tmp_path)
+    local = user_with("local", "local-secret", "*", sources=("127.0.0.1",))
+    rig.broker.access.set_table(table_of(local))
+    assert ask(rig, kind, local) == ResponseCode.SUCCESS
+    assert ask(rig, kind, local, conn=RigConnection(("10.0.0.1", 50001))) == ResponseCode.NO_PERMISSION
+
+
+@REQUESTS
+async def test_audit_mode_counts_every_request_that_it_would_reject(kind: str, tmp_path: Path) -> None:
+    rig = secured_rig(tmp_path, AccessMode.AUDIT)
+    assert ask(rig, kind, ALICE, "U") == ResponseCode.SUCCESS
+    assert ask(rig, kind, evolve(ALICE, secret="wrong-secret")) == ResponseCode.SUCCESS
+    assert rig.broker.access.audit.totals["would_reject"] == 6
+
+
+async def test_rights_on_retry_topics_are_not_cached(tmp_path: Path) -> None:
+    authorizer, admin = secured_rig(tmp_path).broker.authorizer, Principal(ADMIN.name, "127.0.0.1")
+    assert authorizer.can_cache_consume(admin, "CG", "T") and authorizer.can_cache_send(admin, "T")
+    assert not authorizer.can_cache_consume(admin, "CG", "%RETRY%CG")
+    assert not authorizer.can_cache_send(admin, "%RETRY%CG")
+
+
+async def test_there_is_no_native_send_path_without_the_access_service(tmp_path: Path) -> None:
+    rig = secured_rig(tmp_path)
+    assert SendProcessor(rig.state, rig.broker.sends).take_native is None
+
+
+async def test_the_send_permissions_of_a_connection_are_bounded(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(native_access, "GRANTS_MAX", 1)
+    rig = secured_rig(tmp_path)
+    assert ask(rig, "send", ADMIN, "U") == ask(rig, "send", ALICE) == ResponseCode.SUCCESS
+    assert list(rig.conn.attributes[native_access.GRANTS]) == [(b"alice-key", b"T")]
+
+
+@pytest.mark.parametrize("offset", [0, 32])
+def test_a_pull_with_a_decoy_offset_is_not_cached(offset: int) -> None:
+    """The C extension takes the number outside of extFields for the queue offset, and Python the escaped field."""
+    fields = '"consumerGroup":"CG","topic":"T","queueId":"0","maxMsgNums":"1","sysFlag":"4","commitOffset":"0"'
+    fields += f',"queue\\u004fffset":"{offset}"'
+    frame = 0, f'{{"code":11,"extFields":{{{fields}}},"decoy":{{"queueOffset":"{offset}"}},"opaque":1}}'.encode(), b""
+    found = pull_native.hot.pull_key(*frame[:2])
+    assert found is not None and not pull_native.is_key_of(found, frame)
+
+
+async def test_a_pull_with_a_decoy_signature_is_not_cached(tmp_path: Path) -> None:
+    """Here the C extension would check a signature that Python treats as an ordinary field."""
+    rig = secured_rig(tmp_path)
+    frame = rig.frame(RequestCode.PULL_MESSAGE, rig.pull_ext("T", 0) | {'x"Signature': "A" * 28})
+    found = pull_native.hot.pull_key(*frame[:2])
+    assert found is not None and not pull_native.is_key_of(found, frame)
