@@ -6,7 +6,6 @@ from collections.abc import Mapping
 from typing import Any, Final
 from zlib import crc32
 
-import cbor2
 import msgspec
 from attrs import field, frozen
 
@@ -43,6 +42,8 @@ class AccessTable:
 
     def encode(self) -> bytes:
         """Serialize the table, including the secret keys."""
+        import cbor2  # the client imports this module, but has no use for CBOR
+
         users = [
             [user.name, user.secret, user.is_super, user.is_enabled, [rule_to_plain(rule) for rule in user.rules]]
             for user in self.users.values()
@@ -52,6 +53,8 @@ class AccessTable:
     @classmethod
     def decode(cls, data: bytes) -> AccessTable:
         """Deserialize the result of `encode`. Raises ValueError."""
+        import cbor2
+
         try:
             table_id, version, replaces, rows = msgspec.convert(cbor2.loads(data), _Document)
         except (cbor2.CBORDecodeError, ValueError, TypeError, OverflowError, RecursionError):

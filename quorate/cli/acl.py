@@ -12,7 +12,7 @@ from quorate.cli.exits import CHECK_FAILED, DONE, USAGE, Failure
 from quorate.cli.lazy import LazyGroup
 from quorate.cli.output import ago, table
 from quorate.cli.target import given, json_option, layout_of, remote_options
-from quorate.cli.user import administer, name_argument, report, source_option, target_of, write_private
+from quorate.cli.user import administer, name_argument, report, rule_document, source_option, target_of, write_private
 from quorate.cluster.hints import command
 from quorate.runtime.real import real_env
 from quorate.runtime.system.processes import absolute_path
@@ -52,9 +52,7 @@ def _split(actions: Sequence[str]) -> list[str]:
 
 
 def _plain(name: str, rule: Rule) -> dict[str, Any]:
-    from quorate.access.table import rule_to_plain
-
-    return {"user": name, **rule_to_plain(rule)}
+    return {"user": name, **rule_document(rule)}
 
 
 @acl.command(
@@ -123,7 +121,7 @@ def list_rules(name: str | None, as_json: bool, **options: Any) -> None:
             each["decision"],
             ",".join(each["actions"]),
             each["resource"],
-            ",".join(each["sourceIps"]) or "any",
+            ",".join(each["sources"]) or "any",
         )
         for each in rules
     ]

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 from attrs import evolve
 
+from quorate.access.model import Rule, action_names
 from quorate.cli.connect import Target, connected
 from quorate.cli.exits import USAGE, Failure, confirm, print_json
 from quorate.cli.lazy import LazyGroup
@@ -184,10 +185,19 @@ def report(document: Any, text: str, as_json: bool) -> None:
         click.echo(text)
 
 
-def _plain(info: UserInfo) -> dict[str, Any]:
-    from quorate.access.table import rule_to_plain
+def rule_document(rule: Rule) -> dict[str, Any]:
+    """Return a rule as --json shows it."""
+    decision = "Allow" if rule.is_allowed else "Deny"
+    return {
+        "decision": decision,
+        "actions": action_names(rule.actions),
+        "resource": str(rule.resource),
+        "sources": list(rule.sources),
+    }
 
-    rules = [rule_to_plain(rule) for rule in info.rules]
+
+def _plain(info: UserInfo) -> dict[str, Any]:
+    rules = [rule_document(rule) for rule in info.rules]
     return {"user": info.name, "super": bool(info.is_super), "enabled": bool(info.is_enabled), "rules": rules}
 
 

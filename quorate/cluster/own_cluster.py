@@ -10,6 +10,7 @@ import signal
 from collections.abc import Awaitable, Callable
 from typing import Final, TypeVar
 
+from quorate.access.credentials import Credentials
 from quorate.cluster.layout import Layout, RunningNode, UpState, read_up_state
 from quorate.cluster.status import leader_among, read_broker_status
 from quorate.runtime.env import Env
@@ -95,7 +96,7 @@ class OwnCluster:
         with env.clock.move_on_after(LEADER_WITHIN_S):
             while True:
                 brokers = [each for each in self._state(env).nodes if each.kind == "broker"]
-                statuses = await read_broker_status(env, state.namesrv, brokers)
+                statuses = await read_broker_status(env, state.namesrv, brokers, Credentials())
                 leader = leader_among(statuses)
                 wanted = [s.name for s in statuses if s.role == FOLLOWER] if node == FOLLOWER else []
                 if leader is not None and node == LEADER:
