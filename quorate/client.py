@@ -28,7 +28,7 @@ from quorate._produce.request_reply import Requests
 from quorate._produce.transactions import TransactionProducer, Transactions
 from quorate._session.arguments import Body, Start, Text, addresses_of, filters_of, invisible_time_of, path_of, text_of
 from quorate._session.compression import BODY_LIMIT_BYTES, inflate
-from quorate._session.filters import Sql, check_access, check_filters
+from quorate._session.filters import Sql, check_subscription
 from quorate._session.heartbeats import HEARTBEAT_S, BrokerRequests, Heartbeats
 from quorate._session.instance import RETRY_PAUSE_S, SETTLE_PAUSE_MAX_S, TRY_ANOTHER_MEMBER, ClientInstance
 from quorate._session.lifetime import connecting, joining
@@ -40,7 +40,7 @@ from quorate.remoting.message import Message, MessageExt, MessageQueue
 from quorate.runtime.env import Env
 
 if TYPE_CHECKING:
-    from os import PathLike
+    from pathlib import PurePath
 
     from quorate.admin import Admin
     from quorate.consumer import Inbox
@@ -354,8 +354,7 @@ class Client:
         from quorate.runtime.system.signals import stopping_on_signals
 
         group = text_of("a group", group)
-        if group in self.inboxes:
-            raise InvalidArgument(f"this client has joined group {group} already")
+        self._check_not_joined(group)
         if not self._instance.is_running:
             raise RuntimeError("the client is closed")
         filters = filters_of(topic, filter)
@@ -372,17 +371,19 @@ class Client:
             producer=self.producer,
             invisible_s=invisible_time_of(invisible_time, pop=pop),
         )
-        await check_access(self._instance, group, filters)
-        await check_filters(self._instance, group, filters)
-        if group in self.inboxes:  # another task has joined during the checks
-            raise InvalidArgument(f"this client has joined group {group} already")
+        await check_subscription(self._instance, group, filters)
         wake = partial(trio.lowlevel.current_trio_token().run_sync_soon, inbox.stop)
         with stopping_on_signals(wake if stop_on_signals else None):
             async with self._joined(inbox):
                 yield inbox
 
+    def _check_not_joined(self, group: str) -> None:
+        if group in self.inboxes:
+            raise InvalidArgument(f"this client has joined group {group} already")
+
     @asynccontextmanager
     async def _joined(self, inbox: Inbox) -> AsyncIterator[None]:
+        self._check_not_joined(inbox.group)  # another task may have joined while a broker checked the subscription
         self.inboxes[inbox.group] = inbox
         failure: BaseException | None = None
         try:
@@ -483,11 +484,11 @@ async def connect(
     compress: bool = True,
     access_key: str | None = None,
     secret_key: str | None = None,
-    credentials: str | PathLike[str] | Credentials | None = None,
+    credentials: str | PurePath | Credentials | None = None,
     tls: bool | None = None,
-    ca: str | PathLike[str] | None = None,
-    cert: str | PathLike[str] | None = None,
-    key: str | PathLike[str] | None = None,
+    ca: str | PurePath | None = None,
+    cert: str | PurePath | None = None,
+    key: str | PurePath | None = None,
 ) -> AsyncIterator[Client]:
     """Open a client for the duration of a `with` block. Connections are made on first use.
 

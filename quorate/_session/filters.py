@@ -59,6 +59,12 @@ def sql_subscription(topic: str, wanted: Sql, version: int) -> SubscriptionData:
     return SubscriptionData(topic=topic, sub_string=wanted.expression, sub_version=version, expression_type="SQL92")
 
 
+async def check_subscription(client: ClientInstance, group: str, filters: Mapping[str, Filter]) -> None:
+    """Have the brokers validate a new subscription. Raises the errors of `check_access` and `check_filters`."""
+    await check_access(client, group, filters)
+    await check_filters(client, group, filters)
+
+
 async def check_access(client: ClientInstance, group: str, topics: Iterable[str]) -> None:
     """Ask a broker of each topic whether this client may consume it as `group`.
 

@@ -39,7 +39,7 @@ Examples:
 """,
 )
 def acl() -> None:
-    """Change, list, check, audit, export and import the permissions of users.
+    """Grant, deny, check, audit, export and import the permissions of users.
 
     A RESOURCE is Topic:NAME, Group:NAME or Cluster:NAME, where NAME may end with *, or just *. An ACTION is Pub, Sub,
     Create, Update, Delete, Get, List or All. A producer needs Pub on its topic. A consumer needs Sub on its topic and

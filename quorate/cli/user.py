@@ -228,7 +228,7 @@ def show(name: str, as_json: bool, **options: Any) -> None:
     report(_plain(info), "\n".join(lines), as_json)
 
 
-def _update(name: str, as_json: bool, options: dict[str, Any], **changes: bool) -> None:
+def _update(name: str, as_json: bool, options: dict[str, Any], **changes: Any) -> None:
     async def update(access: AccessAdmin) -> UserInfo:
         current = await access.user(name)
         await access.update_user(name, **changes)

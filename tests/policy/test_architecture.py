@@ -136,6 +136,7 @@ def test_third_party_imports_are_declared() -> None:
     declared = {re.split(r"[<>=~!;\[ ]", text)[0].lower().replace("-", "_") for text in wanted} | {
         "attr",
         "opentelemetry",
+        "yaml",
     }
     known = declared | set(PACKAGES) | sys.stdlib_module_names
     faults = [
