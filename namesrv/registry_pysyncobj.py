@@ -67,6 +67,9 @@ class _Unpickler(pickle.Unpickler):
     def find_class(self, module: str, name: str) -> Any:
         if (module, name) in _ALLOWED_GLOBALS:
             return super().find_class(module, name)
+        if (module, name) == ("__builtin__", "bytes"):
+            # Protocol 2 writes b"", which ends every snapshot transfer, as a call of `bytes` without arguments.
+            return lambda: b""
         raise pickle.UnpicklingError(f"{module}.{name} does not belong in a control-plane message")
 
 
@@ -168,7 +171,8 @@ class _Transport(TCPTransport):  # type: ignore[misc]  # the library has no type
 
     def _onNodeConnected(self, node: Any) -> None:
         self._syncObj.stores_access_table[node.id] = False
-        super().send(node, _STORES_ACCESS_TABLE)
+        # `send` would drop the message, because a dialled connection is not yet marked as connected.
+        self._connections[node].send(_STORES_ACCESS_TABLE)
         super()._onNodeConnected(node)
 
     def _onMessageReceived(self, node: Any, message: Any) -> None:
