@@ -21,6 +21,7 @@ from quorate.remoting.bodies import (
 from quorate.remoting.codes import RequestCode
 from quorate.remoting.command import Command, encode_request
 from quorate.remoting.frames import FrameReader, decode_frame
+from quorate.remoting.signature import ACCESS_KEY, SIGNATURE, signature_of
 from quorate.runtime.env import Env, Stream
 from tests.support.env import test_env
 
@@ -47,9 +48,10 @@ NAME_SERVER_CODES = {
 
 
 class Peer:
-    """A client of the name server that sends one request at a time."""
+    """A client of the name server that sends one request at a time. `signed_by` is (access key, secret key)."""
 
-    def __init__(self, stream: Stream) -> None:
+    def __init__(self, stream: Stream, signed_by: tuple[str, str] | None = None) -> None:
+        self._signed_by = signed_by
         self.stream = stream
         self._reader = FrameReader()
         self._opaque = 0
@@ -57,6 +59,9 @@ class Peer:
     async def ask(self, code: int, body: bytes = b"", *, version: int = 479, **ext: object) -> Command:
         self._opaque += 1
         fields = {name: str(value) for name, value in ext.items()}
+        if self._signed_by is not None:
+            fields[ACCESS_KEY] = self._signed_by[0]
+            fields[SIGNATURE] = signature_of(self._signed_by[1], fields, body)
         await self.stream.send_parts([encode_request(code, self._opaque, fields, body, version=version)])
         while True:
             data = await self.stream.receive_some()

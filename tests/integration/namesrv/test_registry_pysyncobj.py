@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import pickle
+import shutil
 import socket
 import struct
 import subprocess
@@ -16,7 +17,11 @@ from pathlib import Path
 import pytest
 import trio
 
-from namesrv.registry import Outcome, OutcomeUnknown, RegistryUnavailable
+from namesrv.registry import CommandRejected, Outcome, OutcomeUnknown, RegistryUnavailable
+from namesrv.registry_pysyncobj import _Transport
+from quorate.access.bodies import Export, UserInfo, encode_export
+from quorate.access.changes import DeleteUser, Import, PutRules
+from tests.support.control_plane import access_command, rule, secret_of
 from tests.support.env import HANG_S, wait_until
 from tests.support.replicated_registry import Member, Touch
 
@@ -190,3 +195,39 @@ async def test_the_peer_port_opens_again_after_a_failed_accept(tmp_path: Path) -
 
         await wait_until(is_open, what="the port")
         assert await nodes[0].registry.propose(("kv_put", "ns", "k", "w")) == Outcome(2, True)
+
+
+async def test_a_large_access_table_is_replicated_into_private_files(tmp_path: Path) -> None:
+    rules = (rule("Topic:orders*", "Pub"), rule("Group:billing", "Sub"))
+    users = tuple(UserInfo(f"user{number}", secret_of("user"), rules=rules) for number in range(1_000))
+    peers = three()
+    async with members(tmp_path, peers) as nodes:
+        await nodes[0].registry.propose(access_command(Import(encode_export(Export(users)).decode())))
+        with pytest.raises(CommandRejected, match="not exist"):
+            await nodes[1].registry.propose(access_command(PutRules("nobody", [])))
+        await nodes[2].stop()
+        await nodes[1].registry.propose(access_command(DeleteUser("user0")))
+        for node in nodes[:2]:
+            assert node.registry._library is not None
+            node.registry._library.forceLogCompaction()
+        await wait_until(lambda: all((node.folder / "control.dump").exists() for node in nodes[:2]), what="snapshots")
+    shutil.rmtree(nodes[2].folder)
+    async with members(tmp_path, peers) as nodes:
+        await wait_until(lambda: all(node.registry.state.version == 2 for node in nodes), what="catching up")
+        assert [len(node.registry.state.access_table().users) for node in nodes] == [999] * 3
+    assert {path.stat().st_mode & 0o777 for node in nodes for path in node.folder.glob("control.*")} == {0o600}
+
+
+async def test_a_peer_counts_as_older_until_it_says_otherwise(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    peers, connected = three(), _Transport._onNodeConnected
+
+    def without_greeting_from_ns2(transport: _Transport, node: object) -> None:
+        is_older = transport._selfNode.port == peers["ns2"][1]
+        (_Transport.__base__._onNodeConnected if is_older else connected)(transport, node)  # type: ignore[union-attr]
+
+    assert Member("ns0", peers, tmp_path).registry.older_peers() == ["ns1", "ns2"]
+    monkeypatch.setattr(_Transport, "_onNodeConnected", without_greeting_from_ns2)
+    async with members(tmp_path, peers) as nodes:
+        await nodes[2].registry.propose(("wipe", "broker-a"))
+        await wait_until(lambda: nodes[0].registry.older_peers() == ["ns2"], what="the greeting of ns1 only")
+        await wait_until(lambda: not nodes[2].registry.older_peers(), what="both greetings")

@@ -166,3 +166,14 @@ def test_the_journal_of_an_earlier_release_is_taken_over(tmp_path: Path, torn: i
     assert [each.name for each in tmp_path.iterdir()] == ["control.log"]
     adopt_library_journal(files, old_path, path, LOG, _loads)  # nothing to take over: nothing changes
     assert content(journal_in(files, path)) == (entries, 4, "127.0.0.1:7")
+
+
+def test_a_journal_that_all_users_could_read_becomes_private(tmp_path: Path) -> None:
+    path, files = tmp_path / "control.log", test_env().files
+    journal = journal_in(files, str(path))
+    journal.add(b"command", 1, 1)
+    journal._destroy()
+    path.chmod(0o644)
+    journal = journal_in(files, str(path))
+    journal._destroy()
+    assert (path.stat().st_mode & 0o777, journal[0]) == (0o600, (b"command", 1, 1))
