@@ -83,6 +83,10 @@ class Mapped:
         """Return whether all messages are in the page cache, so that sending them will not block on the disk."""
 
     @staticmethod
+    def copy(items: list[Any]) -> bytes:
+        """Return the bytes that `send` would write, copied by the kernel, or b"" if the kernel cannot copy them."""
+
+    @staticmethod
     def send(descriptor: int, items: list[Any]) -> int:
         """Send the leading items of an outbox: buffers, and objects whose `mapped` attribute is a `Mapped`.
 

@@ -47,7 +47,8 @@ static Py_ssize_t length_of(Mapped *mapped)
 /* The buffers for one system call. */
 typedef struct {
     struct iovec parts[IOV_MAX];
-    int count;
+    PyObject *kept[ITEMS_MAX]; /* the owners of the bytes */
+    int count, kept_count;
 } Vector;
 
 /* Add one outbox item to the vector. Returns 0 if the vector is full or the item's type is unsupported, and -1 on
@@ -121,24 +122,67 @@ static Py_ssize_t send_vector(int descriptor, struct iovec *parts, size_t count)
     return -1;
 }
 
+/* Fill the vector with the first items of an outbox. Returns -1 on error. Always call `release_vector` afterwards. */
+static int fill_vector(Vector *vector, PyObject *items)
+{
+    vector->count = vector->kept_count = 0;
+    while (vector->kept_count < ITEMS_MAX && vector->kept_count < PyList_GET_SIZE(items)) {
+        int added = add_item(vector, PyList_GET_ITEM(items, vector->kept_count), &vector->kept[vector->kept_count]);
+        if (added <= 0)
+            return added;
+        vector->kept_count++;
+    }
+    return 0;
+}
+
+static void release_vector(Vector *vector)
+{
+    for (int number = 0; number < vector->kept_count; number++)
+        Py_DECREF(vector->kept[number]);
+}
+
 static PyObject *send_items(PyObject *Py_UNUSED(self), PyObject *args)
 {
     int descriptor;
-    PyObject *items, *kept[ITEMS_MAX];
+    PyObject *items;
     if (!PyArg_ParseTuple(args, "iO!", &descriptor, &PyList_Type, &items))
         return NULL;
-    Vector vector = {.count = 0};
-    int kept_count = 0, added = 1;
-    while (kept_count < ITEMS_MAX && kept_count < PyList_GET_SIZE(items)) {
-        added = add_item(&vector, PyList_GET_ITEM(items, kept_count), &kept[kept_count]);
-        if (added <= 0)
-            break;
-        kept_count++;
-    }
-    Py_ssize_t taken = added < 0 ? -1 : vector.count ? send_vector(descriptor, vector.parts, vector.count) : 0;
-    for (int number = 0; number < kept_count; number++)
-        Py_DECREF(kept[number]);
+    Vector vector;
+    int is_failed = fill_vector(&vector, items) < 0;
+    Py_ssize_t taken = is_failed ? -1 : vector.count ? send_vector(descriptor, vector.parts, vector.count) : 0;
+    release_vector(&vector);
     return taken < 0 ? NULL : PyLong_FromSsize_t(taken);
+}
+
+/* Have the kernel copy the buffers into one bytes object, which is empty if that fails. Returns NULL on error. */
+static PyObject *copy_vector(const Vector *vector)
+{
+#ifdef __linux__
+    size_t nbytes = 0;
+    for (int number = 0; number < vector->count; number++)
+        nbytes += vector->parts[number].iov_len;
+    PyObject *copy = PyBytes_FromStringAndSize(NULL, nbytes);
+    if (!copy)
+        return NULL;
+    struct iovec target = {PyBytes_AS_STRING(copy), nbytes};
+    if (process_vm_writev(getpid(), vector->parts, vector->count, &target, 1, 0) == (ssize_t)nbytes)
+        return copy;
+    Py_DECREF(copy);
+#else
+    (void)vector;
+#endif
+    return PyBytes_FromStringAndSize(NULL, 0);
+}
+
+static PyObject *copy_items(PyObject *Py_UNUSED(self), PyObject *args)
+{
+    PyObject *items;
+    if (!PyArg_ParseTuple(args, "O!", &PyList_Type, &items))
+        return NULL;
+    Vector vector;
+    PyObject *copy = fill_vector(&vector, items) < 0 ? NULL : copy_vector(&vector);
+    release_vector(&vector);
+    return copy;
 }
 
 Py_ssize_t send_mapped(PyObject *found, int descriptor)
@@ -150,6 +194,7 @@ Py_ssize_t send_mapped(PyObject *found, int descriptor)
 static PySequenceMethods mapped_as_sequence = {.sq_length = (lenfunc)length_of};
 static PyMethodDef mapped_methods[] = {
     {"is_cached", (PyCFunction)is_cached, METH_NOARGS, "See _hot.pyi."},
+    {"copy", copy_items, METH_VARARGS | METH_STATIC, "See _hot.pyi."},
     {"send", send_items, METH_VARARGS | METH_STATIC, "See _hot.pyi."},
     {NULL, NULL, 0, NULL},
 };

@@ -271,11 +271,16 @@ class Connection:
     def _copy_stored(self) -> None:
         """Copy the queued log data into memory if there is room, so that TLS can encrypt all responses in one step.
 
-        The memory map is never used, because the kernel would send its data unencrypted.
+        The data is never sent from the memory map, because the kernel would send it unencrypted.
         """
-        self._mapped = None
-        if self.has_memory:
-            self._outbox = read_all(self._outbox)
+        mapped, self._mapped = self._mapped, None
+        if not self.has_memory:
+            return
+        data = b"" if mapped is None else mapped.copy(self._outbox)
+        if len(data) == self.outbox_bytes:
+            self._outbox, self._stored_bytes = [data], 0
+        else:
+            self._outbox = read_all([data, *without_sent(self._outbox, len(data))])
             self._stored_bytes = stored_bytes(self._outbox)
 
     def _flush_mapped(self, mapped: Mapped) -> None:

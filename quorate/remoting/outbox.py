@@ -32,6 +32,9 @@ class Mapped(Protocol):
         Sending stops at the first item that is neither a byte buffer nor memory-mapped. Raises OSError.
         """
 
+    def copy(self, items: list[Any], /) -> bytes:
+        """Return the bytes that `send` would write, or b"" if they cannot be read safely in one step."""
+
 
 class Stored(Protocol):
     """A part of a response that stays in the commit log until the socket can accept it, so that it needs no buffer."""

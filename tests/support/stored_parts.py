@@ -21,8 +21,10 @@ class SomeMapped:
     def send(self, descriptor: int, items: list[Any], /) -> int:
         if self.limit < 0:
             raise BrokenPipeError(errno.EPIPE, "gone")
-        data = b"".join(item.data if isinstance(item, Kept) else item for item in items)
-        return os.write(descriptor, data[: self.limit])
+        return os.write(descriptor, self.copy(items))
+
+    def copy(self, items: list[Any], /) -> bytes:
+        return b"".join(item.data if isinstance(item, Kept) else item for item in items)[: self.limit]
 
 
 class Kept:

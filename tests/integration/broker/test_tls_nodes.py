@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import random
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -17,7 +18,7 @@ from namesrv.config import NamesrvConfig
 from namesrv.server import NameServer
 from quorate.remoting.codes import PULL_SUBSCRIPTION, RequestCode
 from quorate.remoting.connection import Limits
-from quorate.remoting.errors import ConnectionLost
+from quorate.remoting.errors import ConnectionLost, ResponseError
 from quorate.remoting.message_codec import decode_stored_many
 from quorate.remoting.pool import Client, open_client
 from quorate.runtime.tls import NodeSecurity, TlsError, client_net
@@ -109,6 +110,21 @@ async def test_pulls_are_the_same_with_and_without_tls(tmp_path: Path) -> None:
             async with trio.open_nursery() as nursery:  # together they are more than a socket accepts at once
                 for offset in range(len(sent)):
                     nursery.start_soon(check, client, offset)
+
+
+async def test_a_truncated_log_fails_the_pull_and_not_the_process(tmp_path: Path) -> None:
+    certificates = Certificates(tmp_path / "certs")
+    async with (
+        cluster_of(1, tmp_path, tls=certificates.node()) as (cluster, _plain),
+        tls_client(certificates.client()) as secure,
+    ):
+        address = cluster.address(await cluster.leader())
+        for _ in range(8):
+            await secure.call(address, RequestCode.SEND_MESSAGE_V2, send_ext(), bytes(5_000), timeout=HANG_S)
+        assert len(await pull(secure, address, 0, 0)) == 8
+        os.truncate(f"{tmp_path}/n0/raft/log/{cluster.env.files.listdir(f'{tmp_path}/n0/raft/log')[0]}", 0)
+        with pytest.raises((ConnectionLost, ResponseError), match=r"ended|cannot be read now"):
+            await pull(secure, address, 0, 0)
 
 
 async def test_metrics_are_served_with_tls_and_count_both_transports(tmp_path: Path) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import mmap
 import random
 import socket
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -78,6 +79,7 @@ def test_the_system_sends_what_lies_in_the_log(tmp_path: Path, seed: int) -> Non
             items += [b"head", Part(mapped)]
             wanted += b"head" + data
     stop = rng.choice([memoryview(b"view"), Part(None), Part(5)])
+    assert native.hot.Mapped.copy([*items, stop, b"behind"]) == (wanted if sys.platform == "linux" else b"")
     ours, theirs = socket.socketpair()
     with ours, theirs:
         ours.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1 << 20)
@@ -137,6 +139,7 @@ def test_no_page_of_a_truncated_file_is_touched_here(tmp_path: Path) -> None:
     ours, theirs = socket.socketpair()
     with ours, theirs:
         assert native.hot.Mapped.send(ours.fileno(), [part]) == 0
+    assert native.hot.Mapped.copy([b"head", part]) == b""
 
 
 def test_more_parts_than_the_system_takes_are_left_to_python(tmp_path: Path) -> None:
