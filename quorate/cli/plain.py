@@ -76,7 +76,11 @@ def client_snippets(config: ClusterConfig) -> list[str]:
         ]
     blocks = {
         "access:": [f"mode {config.access_mode}; the administrator's keys are in {path}"],
-        "Python:": [f"quorate.connect({namesrv}, credentials={literal(path)})"],
+        "Python:": [
+            "import quorate.blocking",
+            f"with quorate.blocking.connect({namesrv}, credentials={literal(path)}) as mq:",
+            '    mq.send("orders", "hello")',
+        ],
         "shell:": ["# for Java and Go", export("access_key"), export("secret_key")],
         "Java:": java,
         "Go:": [

@@ -142,7 +142,7 @@ def _converter() -> Any:
     converter.register_structure_hook(int, strict(int, "a whole number"))
     converter.register_structure_hook(bool, strict(bool, "true or false"))
     converter.register_structure_hook(float, number)
-    converter.register_structure_hook_func(lambda kind: get_origin(kind) is Literal, _choice)
+    converter.register_structure_hook_func(lambda kind: get_origin(kind) in (Literal,), _choice)
     for kind in _SECTIONS.values():
         attrs.resolve_types(kind)
     section(ClusterSection, secret=override(struct_hook=_secret), alternate_secret=override(struct_hook=_secret))

@@ -248,6 +248,7 @@ class SharingFiles:
         self.listdir = files.listdir
         self.make_dirs = files.make_dirs
         self.read_bytes = files.read_bytes
+        self.permissions = files.permissions
         self.write_atomic = files.write_atomic
         self.rename = files.rename
         self.unlink = files.unlink
