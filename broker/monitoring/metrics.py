@@ -16,11 +16,14 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 from broker.consume.lag import consumed_topics, queue_lags
 from broker.state.topics import HALF_TOPIC
 from dledger.core.types import Role
+from quorate.access.audit import LINES_PER_WINDOW
+from quorate.access.config import AccessMode
 
 if TYPE_CHECKING:
     from broker.context import BrokerContext
     from dledger.machine import GroupStatistics
     from dledger.metrics import Distribution
+    from quorate.access.control import AccessControl
     from quorate.runtime.tls import NodeSecurity
 
 LAGS_MAX: Final = 1_000
@@ -129,6 +132,22 @@ def _broker_families(broker: BrokerContext, labels: Mapping[str, str]) -> Iterat
     consumers = sum(len(group.client_ids()) for group in broker.clients.consumer_groups())
     yield _gauge("rocketmq_consumer_connections", "Connected consumers.", labels, consumers)
     yield from _rejected_sends(broker, labels)
+    yield from _access_families(broker.access, labels)
+
+
+def _access_families(access: AccessControl, labels: Mapping[str, str]) -> Iterator[Any]:
+    """Yield the access control metrics. They name no user or address, which ACCESS_DESCRIBE reports instead."""
+    modes = list(AccessMode.__members__)
+    yield from _one_of("quorate_access_mode", "Access control mode in force.", labels, "mode", modes, access.mode.name)
+    if not access.is_on:
+        return
+    version = -1 if access.table is None else access.table.version
+    yield _gauge("quorate_access_table_version", "Version of the access table, or -1 without one.", labels, version)
+    text = "Rejected requests, requests that audit mode would reject, and administrative changes, since startup."
+    family = CounterMetricFamily("quorate_access_events", text, labels=[*labels, "outcome"])
+    for outcome in LINES_PER_WINDOW:
+        family.add_metric([*labels.values(), outcome], access.audit.totals[outcome])
+    yield family
 
 
 def _security_warnings(kinds: Iterable[str], labels: Mapping[str, str]) -> Any:

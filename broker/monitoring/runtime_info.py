@@ -24,6 +24,7 @@ def runtime_info(broker: BrokerContext) -> dict[str, str]:
     table |= _thread_pools()
     table |= _delays(broker)
     table |= _raft(broker)
+    table |= _security(broker)
     return table
 
 
@@ -170,6 +171,19 @@ def _raft(broker: BrokerContext) -> dict[str, str]:
         "raftWaitingRecords": str(statistics.waiting_records),
         "raftLoopSaturation": f"{statistics.loop_saturation:.3f}",
         "raftDiskOk": "true" if statistics.disk_ok else "false",
+    }
+
+
+def _security(broker: BrokerContext) -> dict[str, str]:
+    """Return the security modes that are in force. A value is empty if there is no access table or no certificate."""
+    table, tls = broker.access.table, {} if broker.tls is None else broker.tls.describe()
+    return {
+        "accessMode": broker.access.mode.value,
+        "accessTableId": "" if table is None else table.id,
+        "accessTableVersion": "" if table is None else str(table.version),
+        "tlsMode": tls.get("mode", "disabled"),
+        "tlsBetweenNodes": tls.get("between_nodes", "disabled"),
+        "tlsCertificateExpiresAt": str(tls.get("certificate_expires_at", "")),
     }
 
 

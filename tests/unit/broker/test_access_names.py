@@ -1,0 +1,253 @@
+"""Requests that claim one topic or group and would touch another."""
+
+from __future__ import annotations
+
+import zlib
+from pathlib import Path
+
+import pytest
+import trio
+
+from broker.storage.key_index import index_key
+from quorate.remoting.codes import RequestCode, ResponseCode
+from quorate.remoting.command import Command
+from quorate.remoting.connection import Connection
+from quorate.remoting.frames import FrameReader
+from quorate.remoting.message_codec import decode_stored_many, encode_batch_item, encode_record
+from quorate.remoting.pop_info import PopInfo
+from tests.support.broker.access_examples import long_names
+from tests.support.broker.secured import (
+    HOUR_MS,
+    NO_KEY,
+    G,
+    H,
+    Request,
+    Secured,
+    T,
+    U,
+    commit,
+    create_group,
+    create_topic,
+    end_transaction,
+    heartbeat,
+    pop,
+    position_of,
+    pull,
+    secured,
+    send,
+    user,
+)
+from tests.support.env import wait_until
+
+Code = RequestCode
+
+
+def stored(rig: Secured, topic: str) -> int:
+    return rig.broker().state.queues.max_offset(topic, 0)
+
+
+def view(position: int) -> Request:
+    return Request(Code.VIEW_MESSAGE_BY_ID, {"offset": position, "topic": T})
+
+
+def send_back(position: int) -> Request:
+    return Request(Code.CONSUMER_SEND_MSG_BACK, {"group": G, "offset": position, "delayLevel": -1, "originTopic": T})
+
+
+async def ask_edited(rig: Secured, who: str, request: Request, old: bytes, new: bytes) -> Command | None:
+    """Sign a request, replace text in its header, and return the response, or None if the broker disconnects."""
+    connection = await (await rig.client(new.decode())).connect(rig.cluster.address(rig.leader))
+    write = connection.write
+
+    def write_edited(_connection: Connection, data: bytes) -> None:
+        ((_serialize, header, body),) = FrameReader().parse(data)
+        assert old in header
+        header = header.replace(old, new)
+        write((4 + len(header) + len(body)).to_bytes(4) + len(header).to_bytes(4) + header + body)
+
+    command = await rig.signed(who, request)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Connection, "write", write_edited)
+        asked = connection.ask(command, trio.Event())
+    await asked.event.wait()
+    return asked.response
+
+
+async def test_a_send_is_checked_under_the_name_that_stores_it(tmp_path: Path) -> None:
+    async with secured(tmp_path) as rig:
+        both = {**long_names(send(T)).ext, **send(U).ext}
+        swapped = {**long_names(send(U)).ext, **send(T).ext}
+        for node in (rig.leader, rig.follower):
+            await rig.rejected("producer", Request(Code.SEND_MESSAGE_V2, both, b"x"), node)
+            await rig.rejected("producer", Request(Code.SEND_MESSAGE, swapped, b"x"), node)
+            await rig.rejected("producer", Request(Code.SEND_REPLY_MESSAGE, both, b"x"), node)
+            await rig.rejected("producer", send(f"{T}-new"), node)
+        twice = await ask_edited(rig, "producer", send(U), b'"b":', f'"b":"{T}","b":'.encode())
+        assert twice is not None and twice.code == ResponseCode.NO_PERMISSION
+        await ask_edited(rig, "producer", send(T), b'"b":', f'"b":"{U}","b":'.encode())
+        assert stored(rig, U) == 1
+
+
+async def test_a_header_with_two_codes_closes_the_connection(tmp_path: Path) -> None:
+    """Otherwise a relayed request would reach the consumer under a code that was not checked."""
+    async with secured(tmp_path) as rig:
+        await rig.ok("consumer", heartbeat("c", {G: [T]}))
+        request = Request(Code.GET_CONSUMER_RUNNING_INFO, {"consumerGroup": G, "clientId": "c"})
+        assert await ask_edited(rig, "viewer", request, b'"flag":', b'"code":309,"flag":') is None
+        assert rig.pushed_to(Code.CONSUME_MESSAGE_DIRECTLY) == []
+
+
+async def test_properties_cannot_redirect_a_message(tmp_path: Path) -> None:
+    redirect = f"REAL_TOPIC\x01{U}\x02REAL_QID\x010\x02RETRY_TOPIC\x01{U}\x02INNER_MULTI_DISPATCH\x01{U}\x02"
+    async with secured(tmp_path) as rig:
+        for properties in ("", "DELAY\x011\x02", "TIMER_DELAY_MS\x01100\x02"):
+            await rig.ok("producer", send(T, redirect + properties))
+        batch = send(body=encode_batch_item(0, b"inner", redirect.encode()))
+        await rig.ok("producer", batch._replace(code=Code.SEND_BATCH_MESSAGE))
+        half = await rig.ok("producer", send(T, f"{redirect}TRAN_MSG\x01true\x02", a=f"PG\x02{redirect}", f=4))
+        await rig.ok("root", end_transaction(half))
+        await wait_until(lambda: stored(rig, T) == 6)
+        assert stored(rig, U) == 1
+
+
+async def test_a_template_topic_needs_a_right(tmp_path: Path) -> None:
+    async with secured(tmp_path) as rig:
+        await rig.ok("root", create_topic(U, perm=7))
+        await rig.rejected("topic-owner", send(f"{T}-new", c=U))
+        await rig.ok("topic-owner", send(T, c=U))
+        await rig.ok("topic-owner", send(f"{T}-new"))
+
+
+async def test_every_user_may_send_traces_but_not_read_them(tmp_path: Path) -> None:
+    async with secured(tmp_path) as rig:
+        await rig.ok("consumer", send("RMQ_SYS_TRACE_TOPIC"))
+        await rig.rejected(NO_KEY, send("RMQ_SYS_TRACE_TOPIC"))
+        await rig.rejected("consumer", pull("RMQ_SYS_TRACE_TOPIC"))
+
+
+@pytest.mark.parametrize("is_cold", [False, True])
+async def test_the_stored_topic_decides(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_cold: bool) -> None:
+    async with secured(tmp_path) as rig:
+        await rig.ok("consumer", heartbeat("c", {G: [T]}))
+        claim = f"REAL_TOPIC\x01{T}\x02"
+        half = await rig.half(U)
+        foreign = [half, *[await rig.ok("other", send(U, claim + more)) for more in ("", "DELAY\x0118\x02")]]
+        own = await rig.ok("producer", send(T, "DELAY\x0118\x02"))
+        if is_cold:
+            reader = type(rig.broker().state.reader)
+            monkeypatch.setattr(reader, "is_cold", lambda *_: True)
+            monkeypatch.setattr(reader, "read_message", lambda *_: None)
+        for sent in foreign:
+            await rig.rejected("consumer", view(position_of(sent)))
+            await rig.rejected("consumer", send_back(position_of(sent)), rig.follower)
+            ext = {"consumerGroup": G, "clientId": "c", "msgId": sent.ext["msgId"], "topic": T}
+            await rig.rejected("manager", Request(Code.CONSUME_MESSAGE_DIRECTLY, ext))
+        await rig.rejected("producer", end_transaction(half, topic=T))
+        await rig.rejected("topic-owner", Request(Code.RESUME_CHECK_HALF_MESSAGE, {"msgId": half.ext["msgId"]}))
+        await rig.ok("consumer", view(position_of(own)))
+        await rig.ok("consumer", send_back(position_of(own)))
+        await rig.ok("other", end_transaction(half))
+        await rig.rejected("consumer", pull(f"%DLQ%{G}"))
+
+
+async def test_a_record_inside_a_body_is_not_a_message(tmp_path: Path) -> None:
+    """Such a record could begin in one message and end in a later one, and so include other topics' messages."""
+
+    def record(position: int) -> bytes:
+        return encode_record(0, 0, 0, position, 0, 0, bytes(8), 0, bytes(8), 0, 0, b"inner", T.encode(), b"")
+
+    async with secured(tmp_path) as rig:
+        first, second = [position_of(await rig.ok("producer", send(body=record(0)))) for _ in range(2)]
+        position = 2 * second - first + (await rig.ok("root", view(first))).body.index(record(0))
+        await rig.ok("producer", send(body=record(position)))
+        assert rig.broker().state.reader.read_message(position) == record(position)
+        await rig.rejected("consumer", view(position))
+
+
+def colliding_key(topic: str, wanted: int) -> str:
+    """Return a key of the letters `b` and `c` that has the hash `wanted` in the topic. CRC-32 is linear."""
+    plain = b"b" * 64
+    rows: list[tuple[int, int]] = []
+
+    def reduce(value: int, flips: int) -> tuple[int, int]:
+        for other, other_flips in rows:
+            if value ^ other < value:
+                value, flips = value ^ other, flips ^ other_flips
+        return value, flips
+
+    for at in range(64):
+        rows.append(reduce(zlib.crc32(plain[:at] + b"c" + plain[at + 1 :]) ^ zlib.crc32(plain), 1 << at))
+    flips = reduce(wanted ^ index_key(topic.encode(), plain), 0)[1]
+    return "".join("bc"[flips >> at & 1] for at in range(64))
+
+
+async def test_a_key_with_the_hash_of_another_topic_finds_nothing(tmp_path: Path) -> None:
+    async with secured(tmp_path) as rig:
+        await rig.ok("other", send(U, "KEYS\x01salary\x02"))
+        key = colliding_key(T, index_key(U.encode(), b"salary"))
+        assert rig.broker().state.index.lookup(T, key, 1, 0, 2**62)
+        ext = {"topic": T, "key": key, "maxNum": 1, "beginTimestamp": 0, "endTimestamp": 2**62}
+        assert (await rig.ask("consumer", Request(Code.QUERY_MESSAGE, ext))).code == ResponseCode.QUERY_NOT_FOUND
+
+
+async def test_every_name_in_a_request_is_checked(tmp_path: Path) -> None:
+    def ack(group: str, topic: str, kind: str = "0") -> dict[str, object]:
+        return {"consumerGroup": group, "topic": topic, "retry": kind, "so": 0, "q": 0, "pt": 1, "b": "AQ=="}
+
+    def receipt(topic: str, kind: str) -> dict[str, object]:
+        info = PopInfo(0, 1, HOUR_MS, 0, kind, "broker-a", 0, 0)
+        return {"consumerGroup": G, "topic": topic, "queueId": 0, "offset": 0, "extraInfo": str(info)}
+
+    queues = [{"topic": topic, "brokerName": "broker-a", "queueId": 0} for topic in (T, U)]
+    topics = [{"topicName": name} for name in (f"{T}-new", U)]
+    groups = [{"groupName": name} for name in (f"{G}-new", H)]
+    claim = {"consumerGroup": G, "topic": T}
+    requests = [
+        ("consumer", pull(U, sysFlag=5, commitOffset=1)),
+        ("consumer", pull(T, "new-group", sysFlag=5, commitOffset=1)),
+        ("consumer", Request(Code.BATCH_ACK_MESSAGE, claim, {"acks": [ack(G, T), ack(H, T)]})),
+        ("consumer", Request(Code.BATCH_ACK_MESSAGE, claim, {"acks": [ack(G, T), ack(G, U, "2")]})),
+        ("consumer", Request(Code.ACK_MESSAGE, receipt(U, "2"))),
+        ("consumer", Request(Code.ACK_MESSAGE, receipt(f"%RETRY%{H}+{T}", "2"))),
+        ("consumer", Request(Code.LOCK_BATCH_MQ, claim, {"consumerGroup": G, "clientId": "c", "mqSet": queues})),
+        ("consumer", Request(Code.GET_CONSUME_STATS, {**claim, "topicList": f"{T};{U}"})),
+        ("topic-owner", Request(Code.UPDATE_AND_CREATE_TOPIC_LIST, claim, {"topicConfigList": topics})),
+        ("group-owner", Request(Code.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP_LIST, claim, {"groupConfigList": groups})),
+        ("manager", Request(Code.CLONE_GROUP_OFFSET, {"srcGroup": H, "destGroup": G, "topic": T})),
+        ("manager", Request(Code.CLONE_GROUP_OFFSET, {"srcGroup": f"{G}-source", "destGroup": G})),
+    ]
+    async with secured(tmp_path) as rig:
+        await rig.ok("root", commit(U, f"{G}-source", 1))
+        for who, request in requests:
+            await rig.rejected(who, request)
+        handle = (await rig.ok("other", send(U, "TIMER_DELAY_SEC\x01600\x02"))).ext["recallHandle"]
+        response = await rig.ask("producer", Request(Code.RECALL_MESSAGE, {"topic": T, "recallHandle": handle}))
+        assert (response.code, rig.broker().state.timers.recalled_count) == (ResponseCode.ILLEGAL_OPERATION, 0)
+
+
+async def test_a_retry_topic_belongs_to_the_group_in_its_name(tmp_path: Path) -> None:
+    async with secured(tmp_path) as rig:
+        rig.set_users(user("all-topics", "All Topic:*", f"Sub Group:{H}"))
+        await rig.ok("consumer", send(f"%RETRY%{G}", a="CLIENT_INNER_PRODUCER"))
+        await rig.ok("consumer", pull(f"%RETRY%{G}"))
+        await rig.ok("consumer", Request(Code.GET_MAX_OFFSET, {"topic": f"%RETRY%{G}", "queueId": 0}))
+        await rig.rejected("all-topics", send(f"%RETRY%{G}", a=H))
+        await rig.rejected("all-topics", pull(f"%RETRY%{G}", H))
+        await rig.rejected("all-topics", pull(f"%RETRY%{G}+{T}", H))
+        await rig.rejected("consumer", pull(f"%RETRY%{G}+{U}"))
+        await rig.rejected("consumer", pull(f"%RETRY%{G}_{U}"))
+
+
+async def test_a_pop_retry_topic_is_not_shared_with_a_group_of_the_same_name(tmp_path: Path) -> None:
+    twin, name = f"{G}_{T}", f"%RETRY%{G}_{T}"
+    async with secured(tmp_path) as rig:
+        rig.set_users(user("twin", f"Sub Group:{twin}"))
+        await rig.rejected("twin", send(name))
+        await rig.ok("root", send(name, body=b"retry"))
+        await rig.ok("consumer", pull(name))
+        await rig.ok("consumer", commit(name))
+        await rig.rejected("twin", pull(name, twin))
+        await rig.ok("root", create_group(twin))
+        await rig.rejected("consumer", pull(name))
+        popped = await rig.ok("consumer", pop(maxMsgNums=32))
+        assert [message.body for message in decode_stored_many(popped.body)] == [b"payload"]
