@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from enum import Enum, auto
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 import cbor2
@@ -94,6 +96,7 @@ class NamesrvAccess:
         if isinstance(principal, str):
             return principal
         connection.is_authenticated = True
+        connection.principal = principal
         match permission:
             case Permission.ROUTES:
                 return None
@@ -107,6 +110,13 @@ class NamesrvAccess:
                 return control.check_super(principal, "act as a broker")
             case Permission.SUPER:
                 return control.check_super(principal, "read the audit log", also_in_audit=True)
+
+    def auditor(self, connection: Connection, detail: str) -> Callable[[], None]:
+        """Return a function that records a change in the audit log, by the sender of the request being handled."""
+        principal = connection.principal
+        if principal is None:  # access control is off
+            return lambda: None
+        return partial(self.control.audit.record, "changed", principal.user, principal.host, detail)
 
     def describe(self, request: Command, connection: Connection) -> bytes:
         """Handle ACCESS_DESCRIBE."""

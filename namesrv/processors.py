@@ -122,12 +122,20 @@ class Processors:
     # ------------------------------------------------------------------------------------------------------- KV config
 
     def _put_kv(self, request: Command, connection: Connection) -> Change:
-        names = (require(request.ext, name, str) for name in ("namespace", "key", "value"))
-        return Change(("kv_put", *names), lambda: encode_response(request, ResponseCode.SUCCESS))
+        return self._change_kv(request, connection, "kv_put", ("namespace", "key", "value"))
 
     def _delete_kv(self, request: Command, connection: Connection) -> Change:
-        names = (require(request.ext, name, str) for name in ("namespace", "key"))
-        return Change(("kv_delete", *names), lambda: encode_response(request, ResponseCode.SUCCESS))
+        return self._change_kv(request, connection, "kv_delete", ("namespace", "key"))
+
+    def _change_kv(self, request: Command, connection: Connection, kind: str, fields: tuple[str, ...]) -> Change:
+        values = [require(request.ext, name, str) for name in fields]
+        audit = self._access.auditor(connection, f"{RequestCode(request.code).name} {values[0]} {values[1]}")
+
+        def respond() -> bytes:
+            audit()
+            return encode_response(request, ResponseCode.SUCCESS)
+
+        return Change((kind, *values), respond)
 
     def _get_kv(self, request: Command, connection: Connection) -> bytes:
         namespace = require(request.ext, "namespace", str)
@@ -301,6 +309,7 @@ class Processors:
         topic = require(request.ext, "topic", str)
         cluster = optional(request.ext, "clusterName", str, "")
         self._routes.delete_topic(topic, cluster or None)
+        self._access.auditor(connection, f"DELETE_TOPIC_IN_NAMESRV {topic}")()
         self._log.info("topic deleted from routes", topic=topic, cluster=cluster or None, peer=connection.peer_text)
         return encode_response(request, ResponseCode.SUCCESS)
 
@@ -309,8 +318,10 @@ class Processors:
     def _wipe_write_perm(self, request: Command, connection: Connection) -> bytes | Change:
         broker = require(request.ext, "brokerName", str)
         count = self._routes.topic_count(broker)
+        audit = self._access.auditor(connection, f"WIPE_WRITE_PERM_OF_BROKER {broker}")
 
         def respond() -> bytes:
+            audit()
             self._log.warning("write permission wiped", broker=broker, topics=count, peer=connection.peer_text)
             return encode_response(request, ResponseCode.SUCCESS, {"wipeTopicCount": count})
 
@@ -321,8 +332,10 @@ class Processors:
 
     def _add_write_perm(self, request: Command, connection: Connection) -> bytes | Change:
         broker = require(request.ext, "brokerName", str)
+        audit = self._access.auditor(connection, f"ADD_WRITE_PERM_OF_BROKER {broker}")
 
         def respond() -> bytes:
+            audit()
             count = self._routes.add_write_perm(broker)
             self._log.warning("write permission added", broker=broker, topics=count, peer=connection.peer_text)
             return encode_response(request, ResponseCode.SUCCESS, {"addTopicCount": count})
@@ -357,6 +370,7 @@ class Processors:
             return encode_response(request, ResponseCode.SYSTEM_ERROR, remark=remark)
         self.settings = settings
         known = {name: value for name, value in properties.items() if name in settings.properties()}
+        self._access.auditor(connection, f"UPDATE_NAMESRV_CONFIG {known}")()
         self._log.warning("settings changed", peer=connection.peer_text, **known)
         return encode_response(request, ResponseCode.SUCCESS)
 

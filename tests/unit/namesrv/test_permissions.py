@@ -130,6 +130,9 @@ async def test_only_permitted_senders_are_served(tmp_path: Path, code: Code) -> 
                 assert (response.code, response.ext, response.body) == (ResponseCode.NO_PERMISSION, {}, b""), sender
             has_changed = state_of(server, tmp_path / name) != before
             assert has_changed == (changes and sender in allowed), sender
+            authors = [event.user for event in server.access.control.audit.recent if event.outcome == "changed"]
+            if allowed != NODES:  # registrations are routine, and are not audited
+                assert authors == [sender.replace("node", "admin")] * has_changed
             if has_changed:
                 name, server = f"ns{number}", await populated(plane, f"ns{number}")
 
