@@ -97,13 +97,15 @@ def up(
         if secure or is_secured(env.files, layout):
             config = with_generated_security(config, layout)
             generate_files(env, config, layout)
-        _warn(env, config)
+        warnings = _warnings(env, config)
     except ConfigError as error:
         raise Failure(str(error), USAGE) from None
     except ClusterError as error:
         raise Failure(str(error), CLUSTER_ANSWERED_ERROR) from None
     config = attrs.evolve(config, cluster=attrs.evolve(config.cluster, data=data))
-    start = Start(config, layout, restarts=not no_restart, ephemeral=ephemeral)
+    start = Start(config, layout, restarts=not no_restart, ephemeral=ephemeral, warnings=warnings)
+    for warning in () if as_json else warnings:
+        click.echo(f"warning: {warning}", err=True)
     if is_detached:
         _up_detached(env, start, as_json)
     else:
@@ -115,11 +117,11 @@ def up(
                 env.files.remove_tree(data)
 
 
-def _warn(env: Env, config: ClusterConfig) -> None:
-    """Print the configuration's security warnings on stderr. Raises ConfigError if a node's secret is unusable."""
+def _warnings(env: Env, config: ClusterConfig) -> tuple[str, ...]:
+    """Return the configuration's security warnings. Raises ConfigError if a node's secret is unusable."""
     secrets = [read_secrets(env.files, os.environ, config, node.name) for node in config.nodes()]
-    for warning in dict.fromkeys(warning for each in secrets for warning in security_warnings(config, each)):
-        click.echo(f"warning: {warning.text}; {warning.next_step}", err=True)
+    found = dict.fromkeys(warning for each in secrets for warning in security_warnings(config, each))
+    return tuple(f"{warning.text}; {warning.next_step}" for warning in found)
 
 
 @attrs.frozen
@@ -130,6 +132,7 @@ class Start:
     layout: Layout
     restarts: bool = attrs.field(kw_only=True)
     ephemeral: bool = attrs.field(kw_only=True)
+    warnings: tuple[str, ...] = attrs.field(default=(), kw_only=True)
 
 
 def _view(env: Env, start: Start, as_json: bool) -> View:
@@ -168,7 +171,7 @@ async def _up(env: Env, start: Start, view: View, daemon: Daemon | None, as_json
     )
     async with trio.open_nursery() as nursery:
         await nursery.start(_stop_on_signals, supervisor)
-        nursery.start_soon(_when_ready, supervisor, view, daemon, as_json)
+        nursery.start_soon(_when_ready, supervisor, start, view, daemon, as_json)
         if daemon is not None:
             nursery.start_soon(_report_startup_progress, env, supervisor, daemon)
         await supervisor.run()
@@ -184,11 +187,13 @@ async def _stop_on_signals(
             supervisor.request_stop()
 
 
-async def _when_ready(supervisor: Supervisor, view: View, daemon: Daemon | None, as_json: bool) -> None:
+async def _when_ready(supervisor: Supervisor, start: Start, view: View, daemon: Daemon | None, as_json: bool) -> None:
     await supervisor.ready.wait()
     document = supervisor.state().document(supervisor.layout.data)
     if supervisor.config.access_mode != "off":
         document["credentials"] = access_config(supervisor.config, supervisor.config.nodes()[0].name).admin_file
+    if start.warnings:
+        document["warnings"] = list(start.warnings)
     if supervisor.notice:
         document["notice"] = supervisor.notice
     if daemon is not None:

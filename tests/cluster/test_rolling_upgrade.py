@@ -15,6 +15,7 @@ import trio
 import quorate
 from dledger.recovery.lost_writes import STAMP_FILE
 from quorate._consume.pop import pop
+from quorate.cluster.config import default_text, parse, with_port_base
 from quorate.pull import subscription_of
 from quorate.remoting.errors import RemotingError
 from quorate.runtime.real import real_env
@@ -164,3 +165,36 @@ def test_clients_and_brokers_of_different_releases_work_together(tmp_path: Path,
             return (lags["g-pull"], lags["g-pop"]) == (0, 0)
 
         harness.wait_for(has_no_lag, 30, "no lag in `group list`", harness.STATUS_EVERY_S)
+
+
+def test_a_node_with_two_secrets_connects_to_peers_of_both_releases(tmp_path: Path, other_ports: int) -> None:
+    secret = 'secret = "a secret for this test only"'
+    nodes = {
+        "n0": (Installation(tmp_path / "first", "f042e10").python, "cli", secret),
+        "n1": (Installation(tmp_path / "second", RELEASE).python, "quorate", secret),
+        "n2": (sys.executable, "quorate", f'{secret}\nalternate_secret = "the next secret of this test"'),
+    }
+    processes = []
+    try:
+        for name, (python, module, secrets) in nodes.items():
+            config = tmp_path / f"{name}.toml"
+            config.write_text(default_text().replace("[cluster]", f"[cluster]\n{secrets}"))
+            command = [python, "-P", "-m", module, "serve", name, "--format", "--config", str(config)]
+            processes.append(subprocess.Popen([*command, "--port-base", str(other_ports)]))
+        addresses = [str(node.listen) for node in with_port_base(parse(default_text(), ""), other_ports).nodes()[1:]]
+
+        async def wait_connected() -> None:
+            async with quorate.connect(addresses[0]) as mq:
+                with trio.fail_after(WITHIN_S):
+                    for address in addresses:
+                        while True:
+                            with suppress(quorate.Unavailable):
+                                if list((await mq.admin.raft.describe(address))["connected"].values()) == [True] * 2:
+                                    break
+                            await trio.sleep(harness.STATUS_EVERY_S)
+
+        trio.run(wait_connected)
+    finally:
+        for process in processes:
+            process.kill()
+            process.wait()

@@ -3,7 +3,13 @@
 from __future__ import annotations
 
 import json
+import re
 import subprocess
+import sys
+import textwrap
+from contextlib import closing
+from functools import partial
+from http.client import HTTPConnection
 from pathlib import Path
 
 import pytest
@@ -23,13 +29,13 @@ def is_open(running: Cluster) -> bool:
     return ran.returncode == 0
 
 
-def exported_keys(running: Cluster) -> tuple[str, ...]:
-    """Run the shell lines that `up` prints, and return the keys that they export."""
+def run_snippet(running: Cluster, label: str, *program: str, then: str = "") -> str:
+    """Run the code that `up` prints under `label`, followed by the line `then`, and return the output."""
     identity = read_identity(RealFiles(), Layout(str(running.data)))
     assert identity is not None
-    lines = [line for line in client_snippets(identity.config) if " export " in line]
-    script = "\n".join([*lines, "printenv QUORATE_ACCESS_KEY QUORATE_SECRET_KEY"])
-    return tuple(subprocess.check_output(["/bin/sh", "-c", script], text=True).split())
+    (block,) = re.findall(rf"^{label}.*(?:\n .*)*", "\n".join(client_snippets(identity.config)), re.MULTILINE)
+    script = textwrap.dedent(block.replace(label, " " * len(label), 1))
+    return subprocess.check_output([*program, "-c", f"{script}\n{then}"], text=True)
 
 
 def test_a_directory_keeps_its_data_and_stays_secured_until_told_otherwise(tmp_path: Path) -> None:
@@ -41,10 +47,12 @@ def test_a_directory_keeps_its_data_and_stays_secured_until_told_otherwise(tmp_p
         assert not (data / "security").exists()
     with cluster(data, secure=True) as running:
         keys = running.keys
-        assert exported_keys(running) == keys
+        exported = run_snippet(running, "shell:", "/bin/sh", then="printenv QUORATE_ACCESS_KEY QUORATE_SECRET_KEY")
+        assert tuple(exported.split()) == keys
         assert not is_open(running)
         target = ("--namesrv", running.namesrv, "--credentials", running.credentials)
         assert "before" in quorate("consume", "orders", "--group", "g", "--from-start", "--count", "1", *target).stdout
+        run_snippet(running, "Python:", sys.executable)
         running.verb("backup", str(tmp_path / "backup"))
     with cluster(data) as running:
         assert running.keys == keys and not is_open(running)
@@ -61,3 +69,22 @@ def test_a_directory_keeps_its_data_and_stays_secured_until_told_otherwise(tmp_p
     assert [path for path in created if path.stat().st_mode & 0o007] == []
     with cluster(data, config=f'{default_text()}\n[access]\nmode = "off"\n') as running:
         assert is_open(running)
+
+
+def test_a_short_secret_is_reported_everywhere_and_changes_no_exit_code(tmp_path: Path, other_ports: int) -> None:
+    path, data = tmp_path / "cluster.toml", str(tmp_path / "data")
+    listen, peer, metrics, namesrv = (f"127.0.0.1:{other_ports + offset}" for offset in range(10, 14))
+    path.write_text(
+        f'[cluster]\nsecret_env = "THE_SECRET"\n[[namesrv]]\nlisten = "{namesrv}"\n[[group]]\n'
+        f'[[group.node]]\nname = "n0"\nlisten = "{listen}"\npeer = "{peer}"\nmetrics = "{metrics}"\n'
+    )
+    run = partial(quorate, environment={"THE_SECRET": "sesame", "QUORATE_CONFIG": str(path)})
+    try:
+        outputs = [run("up", "--detach", "--json").stdout, run("doctor").stdout, Path(data, "logs/n0.log").read_text()]
+        with closing(HTTPConnection(metrics)) as connection:
+            connection.request("GET", "/metrics")
+            assert b'kind="short_secret"' in connection.getresponse().read()
+    finally:
+        run("down", check=False)
+    assert all("fewer than 16 characters" in output for output in outputs)
+    assert "sesame" not in "".join([*outputs, Path(data, "cluster.json").read_text()])
