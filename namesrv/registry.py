@@ -10,6 +10,7 @@ The state machine is deterministic, so PySyncObj can replicate it (`registry_pys
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import lru_cache
 from typing import Any, Protocol
 
 import cbor2
@@ -68,6 +69,12 @@ class Change:
     """The response code if the state machine rejects the command."""
 
 
+@lru_cache(maxsize=1)
+def _decoded_table(encoded: bytes) -> AccessTable:
+    """Decode an access table. The result is cached, because decoding a large one would delay Raft's heartbeats."""
+    return AccessTable.decode(encoded)
+
+
 class ControlState:
     """The operator settings that name servers replicate, as a deterministic state machine."""
 
@@ -80,7 +87,7 @@ class ControlState:
         self._requests: dict[bytes, tuple[int, bool]] = {}
 
     def access_table(self) -> AccessTable:
-        return AccessTable.decode(self.access) if self.access else AccessTable()
+        return _decoded_table(self.access) if self.access else AccessTable()
 
     def apply(self, request_id: bytes, command: Command) -> Outcome:
         """Apply a command idempotently: a repeated request id changes nothing and returns the first outcome.
