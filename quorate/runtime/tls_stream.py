@@ -27,7 +27,7 @@ _RECORD_BYTES_MAX: Final = _HEADER_BYTES + 16_384 + 2_048
 _STEP_BYTES: Final = 65_536
 """The most bytes that OpenSSL gets at once. Its buffers never shrink, so this bounds the memory of a connection."""
 _READ_BYTES: Final = 262_144
-_UNSENT_ALERT_BYTES_MAX: Final = 256
+_REPLY_BYTES_MAX: Final = 4096
 
 _send_bare = SocketStream.send_nowait
 _receive_bare = SocketStream.receive_nowait
@@ -237,9 +237,18 @@ class TlsStream(SocketStream):
                 continue
             except ssl.SSLError as error:
                 raise self._failure(error) from error
-        if self._outgoing.pending > _UNSENT_ALERT_BYTES_MAX:
-            raise TlsError(f"{address_text(self.peer)} keeps asking for a TLS renegotiation, which is not supported")
+        if self._outgoing.pending:
+            self._check_replies()
         return decrypted[:size] if size else None
+
+    def _check_replies(self) -> None:
+        """Raise TlsError unless the replies that OpenSSL has written during a read can wait for the next write.
+
+        In TLS 1.3 they acknowledge key updates, and can wait. In TLS 1.2 they refuse a renegotiation, and the other
+        side would hang without them.
+        """
+        if self._tls.version() != "TLSv1.3" or self._outgoing.pending > _REPLY_BYTES_MAX:
+            raise TlsError(f"{address_text(self.peer)} asks for a TLS renegotiation, or for too many key updates")
 
     async def receive_some(self, max_bytes: int = _READ_BYTES) -> bytes:
         """Wait for data and return up to `max_bytes`, or b"" at end of stream. Cancel-safe."""
