@@ -48,7 +48,7 @@ from namesrv.registry import (
     check,
 )
 from quorate.runtime.env import Env, Files
-from quorate.runtime.files import FILE_MODE
+from quorate.runtime.file_modes import FILE_MODE
 
 PROPOSAL_S = 5.0
 _RETRY_S = 0.2

@@ -24,7 +24,8 @@ from attrs import field, frozen
 from quorate.cluster.config import ClusterConfig, GroupSection, from_plain, to_plain
 from quorate.cluster.hints import command
 from quorate.runtime.env import Env, Files
-from quorate.runtime.files import FILE_MODE, Locked
+from quorate.runtime.file_modes import FILE_MODE
+from quorate.runtime.files import Locked
 from quorate.runtime.system.processes import ProcessId, unwritable_reason
 
 STATE_FORMAT = 1

@@ -142,7 +142,7 @@ def _converter() -> Any:
     converter.register_structure_hook(int, strict(int, "a whole number"))
     converter.register_structure_hook(bool, strict(bool, "true or false"))
     converter.register_structure_hook(float, number)
-    converter.register_structure_hook_func(lambda kind: get_origin(kind) in (Literal,), _choice)
+    converter.register_structure_hook_func(_is_choice, _choice)
     for kind in _SECTIONS.values():
         attrs.resolve_types(kind)
     section(ClusterSection, secret=override(struct_hook=_secret), alternate_secret=override(struct_hook=_secret))
@@ -153,6 +153,11 @@ def _converter() -> Any:
     section(GroupSection, flush=override(struct_hook=flush), disk_watermarks=override(struct_hook=watermarks))
     section(ClusterConfig, source=override(omit=True))
     return converter
+
+
+def _is_choice(kind: Any) -> bool:
+    origin: object = get_origin(kind)
+    return origin is Literal
 
 
 def _choice(value: Any, kind: Any) -> Any:

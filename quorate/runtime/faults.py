@@ -51,7 +51,8 @@ import trio
 from attrs import field, frozen
 
 from quorate.runtime.env import Buffer, File, FileIdentity
-from quorate.runtime.files import FILE_MODE, RealFile, RealFiles, data_extents, identity_of
+from quorate.runtime.file_modes import FILE_MODE
+from quorate.runtime.files import RealFile, RealFiles, data_extents, identity_of
 
 STAGING = ".unsynced"
 _POLL_INTERVAL_S = 0.02

@@ -19,11 +19,7 @@ from contextlib import AbstractContextManager, contextmanager, suppress
 import trio
 
 from quorate.runtime.env import Buffer, File, FileIdentity, Files
-
-FILE_MODE = 0o600
-LOG_FILE_MODE = 0o640
-"""Logs contain no messages or secrets, so a log collector in the owner's group may read them."""
-DIRECTORY_MODE = 0o750
+from quorate.runtime.file_modes import FILE_MODE, make_directories
 
 _PARTS_PER_CALL = 1024  # IOV_MAX on Linux and macOS
 _PARTS_WORTH_A_MAP = 4  # below this, separate reads are cheaper
@@ -519,14 +515,6 @@ def replace_atomically(files: Files, path: str, data: bytes) -> None:
         file.close()
     files.rename(temporary, path)
     files.sync_dir(_directory_of(path))
-
-
-def make_directories(path: str) -> None:
-    """Create a directory and its missing parents on the real file system, all closed to other users."""
-    parent = _directory_of(path.rstrip("/"))
-    if parent != path and not os.path.exists(parent):  # noqa: PTH110
-        make_directories(parent)  # `os.makedirs` would apply the mode only to the last directory
-    os.makedirs(path, DIRECTORY_MODE, exist_ok=True)  # noqa: PTH103
 
 
 def read_private(files: Files, path: str) -> bytes:

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from functools import lru_cache
 from typing import Any
 
-from quorate.runtime.files import LOG_FILE_MODE, make_directories
+from quorate.runtime.file_modes import LOG_FILE_MODE, make_directories
 
 _LEVELS = {"debug": 10, "info": 20, "warning": 30, "error": 40, "critical": 50}
 

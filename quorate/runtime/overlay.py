@@ -12,7 +12,8 @@ from contextlib import AbstractContextManager
 import trio
 
 from quorate.runtime.env import Buffer, File, FileIdentity, Files
-from quorate.runtime.files import FILE_MODE, join_parts
+from quorate.runtime.file_modes import FILE_MODE
+from quorate.runtime.files import join_parts
 
 PAGE_BYTES = 4096
 

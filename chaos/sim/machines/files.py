@@ -11,7 +11,8 @@ import trio
 from chaos.sim.machines.disk import PAGE, Inode, parent_of
 from chaos.sim.machines.machine import BaseProcess, Machine, ProcessDead
 from quorate.runtime.env import Buffer, File, FileIdentity
-from quorate.runtime.files import FILE_MODE, Locked, join_parts, replace_atomically
+from quorate.runtime.file_modes import FILE_MODE
+from quorate.runtime.files import Locked, join_parts, replace_atomically
 
 
 class SimFile:

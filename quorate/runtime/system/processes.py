@@ -22,7 +22,7 @@ from typing import Any, NoReturn
 import trio
 from attrs import define, field, frozen
 
-from quorate.runtime.files import LOG_FILE_MODE, make_directories
+from quorate.runtime.file_modes import LOG_FILE_MODE, make_directories
 from quorate.runtime.limits import open_files_max as open_files_max  # a released import path
 
 EVENT_LINE_BYTES_MAX = 4096
