@@ -37,6 +37,10 @@ CLIENT_ID_LENGTH: Final = 256
 _NOBODY: Final = Principal("", "")
 _WAITING_TOPICS: Final = frozenset({SCHEDULE_TOPIC, TIMER_TOPIC, HALF_TOPIC, CHECK_MAX_TIME_TOPIC})
 """The system topics that hold messages of other topics. Only in these is REAL_TOPIC set by the broker."""
+_READING_ALL_TOPICS: Final = frozenset(
+    (any_of, Kind.TOPIC, name) for any_of in (Action.SUB, READ) for name in _WAITING_TOPICS
+)
+"""The rights that a prefix rule does not grant, because they would bypass a rule that denies one topic."""
 
 
 class AccessService:
@@ -91,9 +95,20 @@ class AccessService:
     def _denial(self, principal: Principal, rights: Iterable[Right]) -> str | None:
         for right in rights:
             reason = self.control.denial(principal, *right)
+            if reason is None and right in _READING_ALL_TOPICS:
+                reason = self._prefix_denial(principal, right)
             if reason is not None:
                 return reason
         return None
+
+    def _prefix_denial(self, principal: Principal, right: Right) -> str | None:
+        """Return a reason unless the principal is an administrator, or has the right by a rule with the exact name."""
+        any_of, kind, name = right
+        user = self.control.user(principal.user)
+        rules = [] if user is None else [user.deciding_rule(one, kind, name, principal.host) for one in any_of]
+        if self.control.is_super(principal) or any(r and r.is_allowed and not r.resource.is_prefix for r in rules):
+            return None
+        return f"User:{principal.user} needs a rule for exactly Topic:{name}, which holds other topics' messages."
 
     def topic_rights(self, any_of: Action, topic: str, group: str = "") -> Iterator[Right]:
         """Yield the rights needed for an action on a topic. `group` is the consumer group that acts, if any.

@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from broker.storage.key_index import index_key
-from quorate.remoting.codes import RequestCode, ResponseCode
+from quorate.remoting.codes import SCHEDULE_TOPIC, RequestCode, ResponseCode
 from quorate.remoting.command import Command
 from quorate.remoting.connection import Connection
 from quorate.remoting.frames import FrameReader
@@ -125,6 +125,17 @@ async def test_every_user_may_send_traces_but_not_read_them(tmp_path: Path) -> N
         await rig.rejected("consumer", pull("RMQ_SYS_TRACE_TOPIC"))
 
 
+async def test_a_prefix_rule_does_not_open_the_waiting_messages_of_all_topics(tmp_path: Path) -> None:
+    ext = {"topic": SCHEDULE_TOPIC, "key": "key", "maxNum": 1, "beginTimestamp": 0, "endTimestamp": 2**62}
+    async with secured(tmp_path) as rig:
+        rig.set_users(user("prefix", "All *"), user("exact", "All *", f"Sub Topic:{SCHEDULE_TOPIC}"))
+        await rig.ok("other", send(U, "DELAY\x0118\x02KEYS\x01key\x02"))
+        for request in (pull(SCHEDULE_TOPIC, queueId=17), Request(Code.QUERY_MESSAGE, ext)):
+            await rig.rejected("prefix", request)
+            for who in ("exact", "root"):
+                assert (await rig.ask(who, request)).code != ResponseCode.NO_PERMISSION
+
+
 @pytest.mark.parametrize("is_cold", [False, True])
 async def test_the_stored_topic_decides(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_cold: bool) -> None:
     async with secured(tmp_path) as rig:
@@ -203,6 +214,8 @@ async def test_every_name_in_a_request_is_checked(tmp_path: Path) -> None:
     groups = [{"groupName": name} for name in (f"{G}-new", H)]
     claim = {"consumerGroup": G, "topic": T}
     requests = [
+        ("topic-owner", send(T)._replace(code=Code.SEND_REPLY_MESSAGE_V2)),
+        ("consumer", Request(Code.UNREGISTER_CLIENT, {"consumerGroup": H, "clientID": "unused"})),
         ("consumer", pull(U, sysFlag=5, commitOffset=1)),
         ("consumer", pull(T, "new-group", sysFlag=5, commitOffset=1)),
         ("consumer", Request(Code.BATCH_ACK_MESSAGE, claim, {"acks": [ack(G, T), ack(H, T)]})),
