@@ -13,8 +13,8 @@ from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 
 import pytest
-from attrs import define
 
+from tests.support.interop.mqadmin import MqAdmin, start_mqadmin
 from tests.support.interop.programs import (
     Programs,
     java_command,
@@ -49,6 +49,12 @@ def two_groups(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Target]:
     if outside_namesrv():
         pytest.skip("an outside cluster is under test, which has the groups it has")
     yield from our_cluster(tmp_path_factory.mktemp("two-groups"), 2)
+
+
+@pytest.fixture(scope="session")
+def secured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Target]:
+    """One Raft group of three brokers, started by `quorate up --secure`."""
+    yield from our_cluster(tmp_path_factory.mktemp("secured"), 1, secure=True)
 
 
 @pytest.fixture(scope="module")
@@ -119,84 +125,15 @@ def start_java(tmp_path: Path) -> Callable[..., AbstractContextManager[subproces
     return start
 
 
-# mqadmin.
-
-
-@define
-class MqAdmin:
-    """Stock mqadmin 5.3.3, its commands run one after another in one JVM where they allow it."""
-
-    namesrv: str
-    command: list[str]
-    process: subprocess.Popen[str]
-
-    def run(self, command: str, *words: str) -> str:
-        """Everything the sub-command prints.
-
-        :raises AssertionError: it says that it failed, or prints a stack trace
-        """
-        text = self.attempt(command, *words)
-        assert "Exception" not in text and "failed" not in text, text
-        return text
-
-    def attempt(self, command: str, *words: str) -> str:
-        """Everything the sub-command prints, whether it worked or not."""
-        line = "\t".join([command, *words, "-n", self.namesrv]) + "\n"
-        if command == "sendMessage":
-            # The tool keeps the producer it shut down, so a second one in the same JVM would fail.
-            done = subprocess.run(self.command, input=line, capture_output=True, text=True, check=True, timeout=60)
-            return done.stdout
-        assert self.process.stdin is not None and self.process.stdout is not None
-        self.process.stdin.write(line)
-        self.process.stdin.flush()
-        lines: list[str] = []
-        for line in self.process.stdout:
-            if line.startswith("@@@ end"):
-                return "".join(lines)
-            if line.startswith("@@@ begin"):
-                lines.clear()
-            else:
-                lines.append(line)
-        raise AssertionError(f"mqadmin {command} ended the JVM: {''.join(lines)}")
-
-    def table(self, command: str, *words: str) -> list[dict[str, str]]:
-        """The printed table, one mapping of heading to cell for each row; only the last cell may be empty."""
-        lines = iter(self.run(command, *words).splitlines())
-        head = next(line for line in lines if line.startswith("#"))
-        heads = [cell.strip() for cell in head.split("#") if cell.strip()]
-        rows = []
-        for line in lines:
-            if not line.strip():
-                break
-            rows.append(dict(zip(heads, line.split(), strict=False)))
-        return rows
-
-
 @pytest.fixture(scope="session")
 def mqadmin(target: Target, tmp_path_factory: pytest.TempPathFactory) -> Iterator[MqAdmin]:
     """mqadmin against one group."""
-    yield from _mqadmin(target, tmp_path_factory.mktemp("mqadmin-home"))
+    with start_mqadmin(target, tmp_path_factory.mktemp("mqadmin-home")) as tool:
+        yield tool
 
 
 @pytest.fixture(scope="module")
 def mqadmin_of_four(four_nodes: Target, tmp_path_factory: pytest.TempPathFactory) -> Iterator[MqAdmin]:
     """mqadmin against the group whose members change."""
-    yield from _mqadmin(four_nodes, tmp_path_factory.mktemp("mqadmin-home"))
-
-
-def _mqadmin(target: Target, home: Path) -> Iterator[MqAdmin]:
-    command = java_command("5.3.3", "Admin", home)
-    process = subprocess.Popen(
-        command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True
-    )
-    try:
-        yield MqAdmin(target.namesrv, command, process)
-    finally:
-        assert process.stdin is not None and process.stdout is not None
-        process.stdin.close()
-        try:
-            process.wait(10)
-        except subprocess.TimeoutExpired:
-            process.kill()
-            process.wait()
-        process.stdout.close()
+    with start_mqadmin(four_nodes, tmp_path_factory.mktemp("mqadmin-home")) as tool:
+        yield tool

@@ -3,26 +3,20 @@ and no half message is seen."""
 
 from __future__ import annotations
 
-import contextlib
-import os
-import time
 from collections.abc import Iterator
 
 import pytest
 
-from tests.support.interop.kills import asking_cluster, delivered, kill_the_leader
+from tests.support.interop.kills import asking_cluster, delivered, run_through_kills
 from tests.support.interop.programs import Programs, scenarios_wanted
 from tests.support.interop.target import Target
 
 pytestmark = [pytest.mark.interop, pytest.mark.timeout(900)]
 
-SECONDS = int(os.environ.get("INTEROP_SECONDS", "32"))
-"""How long the programs send. Then they may wait for the rest."""
-KILL_EVERY_S = 10
 CLIENTS = {
-    "go-2.1.2": ["locks", "transactions", "delay", "sql", "compressed", "polled", "request", "traced"],
-    "node-3.12.0": ["steady", "delay", "sql", "compressed"],
-    "python-0.4.4": ["locks", "delay", "compressed"],
+    "go-2.1.2": ["locks", "transactions", "delay", "sql", "compressed", "polled", "request", "traced", "retries"],
+    "node-3.12.0": ["steady", "delay", "sql", "compressed", "retries"],
+    "python-0.4.4": ["locks", "delay", "compressed", "retries"],
 }
 EVERY = [(client, scenario) for client, scenarios in CLIENTS.items() for scenario in scenarios]
 
@@ -38,19 +32,7 @@ def lasting(
     request: pytest.FixtureRequest, asking: Target, suffix: str, tmp_path_factory: pytest.TempPathFactory
 ) -> Programs:
     """Programs that have been through the kills, and may still wait for their last messages."""
-    wanted = scenarios_wanted(request)
-    environment = {"INTEROP_SECONDS": str(SECONDS)}
-    programs = Programs(asking, suffix, tmp_path_factory.mktemp("home"), len(wanted), environment)
-    for client in wanted:
-        with contextlib.suppress(pytest.skip.Exception):  # its tests will say so
-            programs.command(client)
-    programs.start(wanted)
-    killed = 0
-    for _ in range(SECONDS // KILL_EVERY_S if asking.pids_known else 0):
-        time.sleep(KILL_EVERY_S)
-        killed += kill_the_leader(asking)
-    print(f"{killed} leaders killed")
-    return programs
+    return run_through_kills(asking, suffix, scenarios_wanted(request), tmp_path_factory.mktemp("home"))
 
 
 @pytest.mark.parametrize(("client", "scenario"), EVERY)

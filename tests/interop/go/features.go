@@ -129,6 +129,7 @@ func (s *suite) polled() (string, error) {
 	}
 	defer p.Shutdown()
 	c, err := rocketmq.NewPullConsumer(consumer.WithGroupName(s.group("polled")), consumer.WithInstance("c_polled"),
+		consumer.WithCredentials(consumerKeys),
 		consumer.WithNsResolver(primitive.NewPassthroughResolver([]string{s.namesrv})),
 		consumer.WithConsumeFromWhere(consumer.ConsumeFromFirstOffset), consumer.WithPullBatchSize(32))
 	if err != nil {
@@ -229,8 +230,10 @@ func (s *suite) requests() (string, error) {
 // sends traces once, so that some are lost with a leader.
 func (s *suite) traced() (string, error) {
 	resolver := primitive.NewPassthroughResolver([]string{s.namesrv})
-	trace := &primitive.TraceConfig{Access: primitive.Local, Resolver: resolver}
-	topic, p, err := s.begin("traced", producer.WithTrace(trace))
+	trace := func(credentials primitive.Credentials) *primitive.TraceConfig {
+		return &primitive.TraceConfig{Access: primitive.Local, Resolver: resolver, Credentials: credentials}
+	}
+	topic, p, err := s.begin("traced", producer.WithTrace(trace(producerKeys)))
 	if err != nil {
 		return "", err
 	}
@@ -240,7 +243,7 @@ func (s *suite) traced() (string, error) {
 		return "", err
 	}
 	defer reader.Shutdown()
-	c, err := s.pushConsumer("traced", consumer.WithTrace(trace))
+	c, err := s.pushConsumer("traced", consumer.WithTrace(trace(consumerKeys)))
 	if err != nil {
 		return "", err
 	}

@@ -67,6 +67,68 @@ func (s *suite) begin(name string, options ...producer.Option) (string, rocketmq
 	return topic, p, nil
 }
 
+// retries sends messages that the consumer fails once, and every tenth time one that it always fails, which becomes a dead
+// letter.
+func (s *suite) retries() (string, error) {
+	topic, p, err := s.begin("retries")
+	if err != nil {
+		return "", err
+	}
+	defer p.Shutdown()
+	if err := s.createGroup("retries", topic); err != nil {
+		return "", err
+	}
+	c, err := s.pushConsumer("retries", consumer.WithMaxReconsumeTimes(1), consumer.WithInstance("c_retries_2"))
+	if err != nil {
+		return "", err
+	}
+	handled := newInbox()
+	err = c.Subscribe(topic, consumer.MessageSelector{}, func(ctx context.Context, messages ...*primitive.MessageExt) (consumer.ConsumeResult, error) {
+		if messages[0].ReconsumeTimes > 0 && !strings.HasPrefix(string(messages[0].Body), "poison") {
+			handled.add(messages)
+			return consumer.ConsumeSuccess, nil
+		}
+		if concurrently, ok := primitive.GetConcurrentlyCtx(ctx); ok {
+			concurrently.DelayLevelWhenNextConsume = 1
+		}
+		return consumer.ConsumeRetryLater, nil
+	})
+	if err != nil {
+		return "", err
+	}
+	if err := c.Start(); err != nil {
+		return "", err
+	}
+	defer c.Shutdown()
+	var retried, poison []string
+	_, err = lasting(func(number int) error {
+		body := fmt.Sprintf("fails-%d", number)
+		if number%10 == 0 {
+			body = fmt.Sprintf("poison-%d", number)
+			poison = append(poison, body)
+		} else {
+			retried = append(retried, body)
+		}
+		return sendUntilDone(p, primitive.NewMessage(topic, []byte(body)))
+	})
+	if err != nil {
+		return "", err
+	}
+	if err := handled.await(retried); err != nil {
+		return "", err
+	}
+	deadTopic := "%DLQ%" + s.group("retries")
+	if err := s.awaitQueues(deadTopic); err != nil {
+		return "", err
+	}
+	dead, d, err := s.consume("retries_dead", deadTopic, consumer.MessageSelector{})
+	if err != nil {
+		return "", err
+	}
+	defer d.Shutdown()
+	return fmt.Sprintf("%d retried, %d dead letters", len(retried), len(poison)), dead.await(poison)
+}
+
 // lockedOrders sends numbered messages of four orders to an orderly consumer. Another one soon takes over, and with it the
 // locks of the queues.
 func (s *suite) lockedOrders() (string, error) {

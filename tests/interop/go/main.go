@@ -25,6 +25,8 @@ import (
 
 const patience = 60 * time.Second
 
+var producerKeys, consumerKeys = keys("INTEROP_PRODUCER"), keys("INTEROP_CONSUMER")
+
 type suite struct {
 	namesrv string
 	suffix  string
@@ -57,6 +59,7 @@ func main() {
 		{"ordered", s.ordered},
 		{"tag", s.tagFilter},
 		{"pull", s.pullFrom},
+		{"retries", s.retries},
 		{"locks", s.lockedOrders},
 		{"transactions", s.transactions},
 		{"delay", s.delays},
@@ -360,21 +363,9 @@ func (s *suite) retryThenDeadLetter() (string, error) {
 	if err := send(p, primitive.NewMessage(topic, []byte("early"))); err != nil {
 		return "", err
 	}
-	a, err := admin.NewAdmin(admin.WithResolver(primitive.NewPassthroughResolver([]string{s.namesrv})))
-	if err != nil {
+	if err := s.createGroup("retry", topic); err != nil {
 		return "", err
 	}
-	defer a.Close()
-	// The client looks for new routes each 30 s only. A first consumer makes the group, and with it the group's retry topic,
-	// so that the one under test finds its route at the start.
-	_, founder, err := s.consume("retry", topic, consumer.MessageSelector{})
-	if err != nil {
-		return "", err
-	}
-	if err := awaitQueues(a, "%RETRY%"+s.group("retry")); err != nil {
-		return "", err
-	}
-	founder.Shutdown()
 	if err := send(p, primitive.NewMessage(topic, []byte("good"))); err != nil {
 		return "", err
 	}
@@ -411,7 +402,7 @@ func (s *suite) retryThenDeadLetter() (string, error) {
 		return "", err
 	}
 	deadTopic := "%DLQ%" + s.group("retry")
-	if err := awaitQueues(a, deadTopic); err != nil {
+	if err := s.awaitQueues(deadTopic); err != nil {
 		return "", err
 	}
 	dead, d, err := s.consume("retry_dead", deadTopic, consumer.MessageSelector{})
@@ -453,6 +444,7 @@ func (s *suite) pullFrom() (string, error) {
 		offsets = append(offsets, result.QueueOffset)
 	}
 	c, err := rocketmq.NewPullConsumer(consumer.WithGroupName(s.group("pull")), consumer.WithInstance("c_pull"),
+		consumer.WithCredentials(consumerKeys),
 		consumer.WithNsResolver(primitive.NewPassthroughResolver([]string{s.namesrv})))
 	if err != nil {
 		return "", err
@@ -486,12 +478,24 @@ func (s *suite) pullFrom() (string, error) {
 
 // Helpers.
 
-type queueFinder interface {
-	FetchPublishMessageQueues(ctx context.Context, topic string) ([]*primitive.MessageQueue, error)
+// createGroup runs a first consumer, which creates the group and its retry topic. The client looks for new routes only every
+// 30 s, so the next consumer has to find that route when it starts.
+func (s *suite) createGroup(name, topic string) error {
+	_, first, err := s.consume(name, topic, consumer.MessageSelector{})
+	if err != nil {
+		return err
+	}
+	defer first.Shutdown()
+	return s.awaitQueues("%RETRY%" + s.group(name))
 }
 
 // awaitQueues waits until the name server has a route for the topic.
-func awaitQueues(a queueFinder, topic string) error {
+func (s *suite) awaitQueues(topic string) error {
+	a, err := admin.NewAdmin(admin.WithResolver(primitive.NewPassthroughResolver([]string{s.namesrv})))
+	if err != nil {
+		return err
+	}
+	defer a.Close()
 	end := time.Now().Add(patience)
 	for {
 		queues, err := a.FetchPublishMessageQueues(context.Background(), topic)
@@ -503,6 +507,13 @@ func awaitQueues(a queueFinder, topic string) error {
 		}
 		time.Sleep(200 * time.Millisecond)
 	}
+}
+
+// keys returns the credentials in an environment variable of the form ACCESS_KEY:SECRET_KEY. If the variable is not set, they
+// are empty, and the client signs nothing.
+func keys(variable string) primitive.Credentials {
+	access, secret, _ := strings.Cut(os.Getenv(variable), ":")
+	return primitive.Credentials{AccessKey: access, SecretKey: secret}
 }
 
 func (s *suite) topic(name string) string { return "Go_" + name + "_" + s.suffix }
@@ -521,7 +532,8 @@ func (s *suite) producer(name string, options ...producer.Option) (rocketmq.Prod
 	options = append(options,
 		producer.WithNsResolver(primitive.NewPassthroughResolver([]string{s.namesrv})),
 		producer.WithGroupName("P_go_"+name+"_"+s.suffix),
-		producer.WithInstanceName("p_"+name),
+		producer.WithInstanceName("p_"+name+"_"+s.suffix),
+		producer.WithCredentials(producerKeys),
 		producer.WithRetry(2),
 		producer.WithSendMsgTimeout(10*time.Second))
 	p, err := rocketmq.NewProducer(options...)
@@ -535,7 +547,8 @@ func (s *suite) pushConsumer(name string, options ...consumer.Option) (rocketmq.
 	usual := []consumer.Option{
 		consumer.WithNsResolver(primitive.NewPassthroughResolver([]string{s.namesrv})),
 		consumer.WithGroupName(s.group(name)),
-		consumer.WithInstance("c_" + name),
+		consumer.WithInstance("c_" + name + "_" + s.suffix),
+		consumer.WithCredentials(consumerKeys),
 		consumer.WithConsumeFromWhere(consumer.ConsumeFromFirstOffset),
 		consumer.WithRebalanceLockInterval(2 * time.Second),
 	}

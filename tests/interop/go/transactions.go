@@ -50,6 +50,7 @@ func (s *suite) transactions() (string, error) {
 	listener := &bank{}
 	p, err := rocketmq.NewTransactionProducer(listener,
 		producer.WithNsResolver(primitive.NewPassthroughResolver([]string{s.namesrv})),
+		producer.WithCredentials(producerKeys),
 		producer.WithGroupName("P_go_transactions_"+s.suffix), producer.WithInstanceName("p_transactions"))
 	if err != nil {
 		return "", err

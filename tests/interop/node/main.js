@@ -33,13 +33,17 @@ async function until(condition, what, patience = PATIENCE_MS) {
   }
 }
 
-function settings(name) {
+// `keys` has the form ACCESS_KEY:SECRET_KEY. Without it, the client signs nothing.
+function settings(name, keys = '') {
+  const [ accessKey, secretKey ] = keys.split(':');
   return {
     nameSrv,
+    accessKey,
+    secretKey,
     // Asked for, but used only to look name servers up by a URL.
     httpclient: {},
     logger: silent,
-    instanceName: name,
+    instanceName: `${name}_${suffix}`,
     // Seconds instead of half a minute until a retry topic's route is seen.
     pollNameServerInteval: 1000,
     heartbeatBrokerInterval: 2000,
@@ -78,7 +82,11 @@ async function sendUntilDone(producer, make) {
 const close = client => client.close().catch(() => {});
 
 async function withProducer(name, work, options = {}) {
-  const producer = new Producer({ ...settings(`p_${name}`), producerGroup: `P_node_${name}_${suffix}`, ...options });
+  const producer = new Producer({
+    ...settings(`p_${name}`, process.env.INTEROP_PRODUCER),
+    producerGroup: `P_node_${name}_${suffix}`,
+    ...options,
+  });
   producer.on('error', () => {});
   await producer.ready();
   try {
@@ -94,7 +102,7 @@ function consume(name, topic, filter, handler, maxReconsumeTimes = 16) {
   let hasBegun = false;
   const start = () => {
     const consumer = new Consumer({
-      ...settings(`c_${name}`),
+      ...settings(`c_${name}`, process.env.INTEROP_CONSUMER),
       consumerGroup: groupOf(name),
       consumeFromWhere: 'CONSUME_FROM_FIRST_OFFSET',
       maxReconsumeTimes,
@@ -290,6 +298,32 @@ const scenarios = {
       const names = new Set([ ...queues.values() ].flatMap(of => [ ...of ].map(queue => queue.split('/')[0])));
       check(next.size || names.size > 1, 'each order was in several queues');
       return `4 orders of ${steps} steps, ${next.size} of them in one queue each, in order`;
+    } finally {
+      await close(consumer);
+    }
+  },
+
+  // The consumer fails each message once. It always fails every tenth one, which becomes a dead letter.
+  async retries() {
+    const topic = topicOf('retries');
+    const handled = new Set();
+    const consumer = consume('retries', topic, '*', async message => {
+      const body = message.body.toString();
+      check(message.reconsumeTimes > 0 && !body.startsWith('poison'), 'not today');
+      handled.add(body);
+    }, 1);
+    try {
+      const retried = [];
+      const poison = [];
+      await withProducer('retries', producer => lasting(async number => {
+        const body = `${number % 10 ? 'fails' : 'poison'}-${number}`;
+        await sendUntilDone(producer, () => new Message(topic, '', body));
+        (number % 10 ? retried : poison).push(body);
+      }));
+      const missing = () => retried.filter(body => !handled.has(body));
+      await until(() => missing().length === 0, missing);
+      await collect('retries_dead', `%DLQ%${groupOf('retries')}`, '*', poison);
+      return `${retried.length} retried, ${poison.length} dead letters`;
     } finally {
       await close(consumer);
     }

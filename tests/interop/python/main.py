@@ -15,6 +15,7 @@ import sys
 import threading
 import time
 import traceback
+from pathlib import Path
 
 from rocketmq.client import Message, Producer, PullConsumer, PushConsumer
 from rocketmq.exceptions import RocketMQException
@@ -64,12 +65,19 @@ def message(topic, body, tag="", key=""):
     return made
 
 
+def configure(client, variable):
+    """Give a client the name server, and the keys in an environment variable of the form ACCESS_KEY:SECRET_KEY."""
+    client.set_namesrv_addr(NAMESRV)
+    if variable in os.environ:
+        client.set_session_credentials(*os.environ[variable].split(":"), "ALIYUN")
+
+
 class Producing:
     """A started producer, ended with the block."""
 
     def __init__(self, name):
         self.producer = Producer(f"P_python_{name}_{SUFFIX}", timeout=5000)
-        self.producer.set_namesrv_addr(NAMESRV)
+        configure(self.producer, "INTEROP_PRODUCER")
 
     def __enter__(self):
         self.producer.start()
@@ -89,7 +97,7 @@ class Consuming:
         self._lock = threading.Lock()
         self._handle = handle
         self.consumer = PushConsumer(f"C_python_{name}_{SUFFIX}", **options)
-        self.consumer.set_namesrv_addr(NAMESRV)
+        configure(self.consumer, "INTEROP_CONSUMER")
         self.consumer.set_thread_count(2)
         self.consumer.subscribe(topic, self._take, expression)
 
@@ -203,6 +211,51 @@ def retry():
     return "one retry"
 
 
+def wait_unless_dropped(wanted, received):
+    """Wait until `received()` has the wanted bodies, except for as many as the library has failed to send back.
+
+    The library logs such a failure, which is normal during a failover, and drops the message.
+    """
+
+    def missing():
+        return sorted(set(wanted) - set(received()))
+
+    def dropped():
+        logs = Path.home().glob(f"logs/rocketmq-cpp/{os.getpid()}_*")
+        return sum(log.read_bytes().count(b"[sendMessageBack:") for log in logs)
+
+    until(lambda: len(missing()) <= min(dropped(), len(wanted) // 2), lambda: missing()[:5])
+
+
+def retries():
+    """One group fails each message once. Another always fails, so that all of its messages become dead letters.
+
+    The client has no setting for the number of retries, so the second group has to exist with a limit of one.
+    """
+    topic = topic_of("retries")
+    sent, handled = [], set()
+
+    def fail(_):
+        raise ValueError("not today")
+
+    def fail_once(found):
+        if found[3] == 0:
+            fail(found)
+        handled.add(found[0])
+
+    with Producing("retries") as producer:
+        until_done(producer.send_sync, message(topic, "first"))
+        with Consuming("retries", topic, handle=fail_once), Consuming("failing", topic, handle=fail) as failing:
+            for number in lasting():
+                sent.append(f"fails-{number}")
+                until_done(producer.send_sync, message(topic, sent[-1]))
+            wait_unless_dropped(sent, handled.copy)
+            until(lambda: any(found[3] for found in failing.got), lambda: "no message has failed twice")
+            with Consuming("dead", f"%DLQ%C_python_failing_{SUFFIX}") as dead:
+                wait_unless_dropped(sent, dead.bodies)
+    return f"of {len(sent)}, {len(handled)} retried in one group and {len(dead.bodies())} dead letters in another"
+
+
 def pull():
     topic = topic_of("pull")
     wanted = [f"pull-{number}" for number in range(20)]
@@ -210,7 +263,7 @@ def pull():
         for body in wanted:
             producer.send_sync(message(topic, body))
     consumer = PullConsumer(f"C_python_pull_{SUFFIX}")
-    consumer.set_namesrv_addr(NAMESRV)
+    configure(consumer, "INTEROP_CONSUMER")
     consumer.start()
     try:
         found = [received.body.decode() for received in consumer.pull(topic)]
@@ -303,6 +356,7 @@ def compressed():
 
 SCENARIOS = {
     "retry": retry,
+    "retries": retries,
     "sync": sync,
     "async": asynchronous,
     "oneway": oneway,

@@ -28,7 +28,7 @@ from tests.support.trees import ROOT, TESTS
 SOURCES = TESTS / "interop"
 CACHE = ROOT / ".cache" / "interop"
 PYTHON_CLIENT = "rocketmq==0.4.4"
-NODE_TOPICS = ("retry_dlq", "sync", "async", "ordered", "tag", "steady", "delay", "sql", "compressed")
+NODE_TOPICS = ("retry_dlq", "sync", "async", "ordered", "tag", "steady", "retries", "delay", "sql", "compressed")
 _MACHINE_CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "quorate-interop"
 """Programs that take minutes to build are shared by all clones of this repository on the machine."""
 PROGRAMS_AT_ONCE = 3
@@ -220,6 +220,9 @@ class Programs:
         environment = dict(self.environment)
         if client.startswith("python"):
             environment |= {"PYTHONPATH": str(python_library()), "HOME": str(self.home)}
+            if "retries" in scenarios:
+                with self.target.connect() as mq:
+                    mq.admin.create_group(f"C_python_failing_{self.word(client)}", max_reconsume_times=1)
         elif client.startswith("node"):
             make_topics(self.target, [f"Node_{name}_{self.word(client)}" for name in NODE_TOPICS])
         return run_program(command, **environment)

@@ -11,8 +11,10 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
+import pytest
 from attrs import frozen
 
+import quorate.blocking
 from benchmarks.harness import wire
 from quorate.runtime.system.ports import take_ports
 from tests.support.trees import ROOT
@@ -27,6 +29,8 @@ class Target:
     """Broker names that have a leader."""
     data: Path | None = None
     """Our cluster's data folder, ``None`` for an outside cluster."""
+    credentials: str | None = None
+    """The path of the administrator's credentials file, if the cluster is secured."""
 
     @property
     def pids_known(self) -> bool:
@@ -38,6 +42,10 @@ class Target:
         if not self.pids_known:
             return {}
         return {node["pid"]: node["listen"] for node in self.quorate("ps") if node["kind"] == "broker"}
+
+    def connect(self) -> quorate.blocking.Client:
+        """Connect Quorate's own client, as the administrator if the cluster is secured."""
+        return quorate.blocking.connect(self.namesrv, credentials=self.credentials)
 
     def quorate(self, *words: str) -> Any:
         """Run a `quorate` command against this cluster and return its JSON output."""
@@ -60,9 +68,9 @@ def _leaders(namesrv: str, groups: int) -> dict[str, str]:
 def make_topics(target: Target, names: Sequence[str], queues: int = 4) -> None:
     """Create topics on every leader and wait until the name server knows them all there."""
     leaders = _leaders(target.namesrv, target.groups)
-    for name in names:
-        for address in leaders.values():
-            wire.create_topic(address, name, queues)
+    with target.connect() as mq:
+        for name in names:
+            mq.admin.create_topic(name, queues=queues)
 
     def known(name: str) -> bool | None:
         route = wire.query_route(target.namesrv, name)
@@ -72,20 +80,23 @@ def make_topics(target: Target, names: Sequence[str], queues: int = 4) -> None:
         wire.wait_until(lambda name=name: known(name), 30.0, f"route of {name}")  # type: ignore[misc]
 
 
-def our_cluster(data: Path, groups: int, config: Path | None = None) -> Iterator[Target]:
+def our_cluster(data: Path, groups: int, config: Path | None = None, *, secure: bool = False) -> Iterator[Target]:
     """Yield a Quorate cluster for the lifetime of a fixture, or the external cluster if one is configured."""
+    if secure and outside_namesrv():
+        pytest.skip("an external cluster is under test, and its administrator's keys are unknown")
     outside = _outside()
     if outside is not None:
         yield outside
         return
     with take_ports() as base:
-        yield from _our_cluster(base, data, groups, config)
+        yield from _our_cluster(base, data, groups, config, secure)
 
 
-def _our_cluster(base: int, data: Path, groups: int, config: Path | None) -> Iterator[Target]:
+def _our_cluster(base: int, data: Path, groups: int, config: Path | None, secure: bool) -> Iterator[Target]:
     quorate = [sys.executable, "-m", "quorate"]
     command = [*quorate, "up", "--detach", "--json", "--port-base", str(base), "--groups", str(groups)]
     command += [] if config is None else ["--config", str(config)]
+    command += ["--secure"] if secure else []
     begin = time.monotonic()
     done = subprocess.run(
         [*command, "--data", str(data)], cwd=ROOT, capture_output=True, text=True, check=False, timeout=90
@@ -95,7 +106,7 @@ def _our_cluster(base: int, data: Path, groups: int, config: Path | None) -> Ite
     try:
         _leaders(document["namesrv"], groups)
         print(f"quorate up with {groups} groups took {time.monotonic() - begin:.1f} s")
-        yield Target(document["namesrv"], groups, data)
+        yield Target(document["namesrv"], groups, data, document["credentials"] if secure else None)
     finally:
         subprocess.run([*quorate, "down", "--data", str(data)], cwd=ROOT, check=False, timeout=60)
 

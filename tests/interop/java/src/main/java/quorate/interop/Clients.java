@@ -1,19 +1,27 @@
 package quorate.interop;
 
 import java.nio.charset.StandardCharsets;
+import org.apache.rocketmq.acl.common.AclClientRPCHook;
+import org.apache.rocketmq.acl.common.SessionCredentials;
 import org.apache.rocketmq.client.ClientConfig;
 import org.apache.rocketmq.client.consumer.DefaultMQPushConsumer;
 import org.apache.rocketmq.client.consumer.listener.ConsumeConcurrentlyStatus;
 import org.apache.rocketmq.client.consumer.listener.MessageListenerConcurrently;
+import org.apache.rocketmq.client.consumer.rebalance.AllocateMessageQueueAveragely;
 import org.apache.rocketmq.client.producer.DefaultMQProducer;
 import org.apache.rocketmq.common.consumer.ConsumeFromWhere;
 import org.apache.rocketmq.common.message.Message;
+import org.apache.rocketmq.remoting.RPCHook;
 import org.apache.rocketmq.remoting.exception.RemotingException;
 
 /** Stock clients of one cluster. What they are called includes a word that nobody else uses. */
 public final class Clients {
     /** How long a program waits for what has to come. */
     public static final long PATIENCE_S = 60;
+    /** The hooks that sign the requests of each role. They are {@code null} if the environment has no keys. */
+    public static final RPCHook PRODUCER = hook("INTEROP_PRODUCER");
+    public static final RPCHook CONSUMER = hook("INTEROP_CONSUMER");
+    public static final RPCHook OPERATOR = hook("INTEROP_OPERATOR");
 
     private final String namesrv;
     private final String suffix;
@@ -21,6 +29,16 @@ public final class Clients {
     public Clients(String namesrv, String suffix) {
         this.namesrv = namesrv;
         this.suffix = suffix;
+    }
+
+    /** Returns the stock ACL hook for an environment variable of the form ACCESS_KEY:SECRET_KEY. */
+    private static RPCHook hook(String variable) {
+        String keys = System.getenv(variable);
+        if (keys == null) {
+            return null;
+        }
+        String[] parts = keys.split(":", 2);
+        return new AclClientRPCHook(new SessionCredentials(parts[0], parts[1]));
     }
 
     public String namesrv() {
@@ -53,7 +71,7 @@ public final class Clients {
     }
 
     public DefaultMQProducer producer(String name) throws Exception {
-        DefaultMQProducer producer = configured(new DefaultMQProducer(producerGroup(name)), "p_" + name);
+        DefaultMQProducer producer = configured(new DefaultMQProducer(producerGroup(name), PRODUCER), "p_" + name);
         producer.setSendMsgTimeout(10_000);
         producer.start();
         return producer;
@@ -91,7 +109,8 @@ public final class Clients {
 
     /** A consumer that has no topic yet. */
     public DefaultMQPushConsumer consumer(String name) {
-        return fromTheStart(configured(new DefaultMQPushConsumer(consumerGroup(name)), "c_" + name));
+        return fromTheStart(configured(
+            new DefaultMQPushConsumer(consumerGroup(name), CONSUMER, new AllocateMessageQueueAveragely()), "c_" + name));
     }
 
     public static DefaultMQPushConsumer fromTheStart(DefaultMQPushConsumer consumer) {

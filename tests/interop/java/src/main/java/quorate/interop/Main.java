@@ -93,7 +93,8 @@ public final class Main {
                     Report.line(name, true, System.currentTimeMillis() - begin, detail);
                 } catch (Exception | AssertionError error) {
                     failures.incrementAndGet();
-                    Report.line(name, false, System.currentTimeMillis() - begin, String.valueOf(error));
+                    String cause = error.getCause() == null ? "" : ", caused by " + error.getCause();
+                    Report.line(name, false, System.currentTimeMillis() - begin, error + cause);
                     error.printStackTrace();
                 }
             });

@@ -15,7 +15,7 @@ public final class Cluster {
     private final DefaultMQAdminExt admin;
 
     public Cluster(Clients clients, String name) throws Exception {
-        admin = clients.configured(new DefaultMQAdminExt(), "admin_" + name);
+        admin = clients.configured(new DefaultMQAdminExt(Clients.OPERATOR), "admin_" + name);
         admin.start();
     }
 

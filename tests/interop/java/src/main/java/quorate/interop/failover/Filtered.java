@@ -30,7 +30,7 @@ public final class Filtered implements Program {
         push.registerMessageListener(Clients.into(pushed));
         push.start();
         DefaultLitePullConsumer pull =
-            clients.configured(new DefaultLitePullConsumer(clients.consumerGroup("pulled")), "c_pulled");
+            clients.configured(new DefaultLitePullConsumer(clients.consumerGroup("pulled"), Clients.CONSUMER), "c_pulled");
         pull.setConsumeFromWhere(ConsumeFromWhere.CONSUME_FROM_FIRST_OFFSET);
         pull.subscribe(topic, MessageSelector.bySql(WANTED));
         pull.start();

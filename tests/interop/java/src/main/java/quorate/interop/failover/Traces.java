@@ -22,11 +22,12 @@ public final class Traces implements Program {
     public String run(Clients clients, Period period) throws Exception {
         String topic = clients.topic("traces");
         DefaultMQProducer producer = clients.configured(
-            new DefaultMQProducer(clients.producerGroup("traces"), null, true, null), "p_traces");
+            new DefaultMQProducer(clients.producerGroup("traces"), Clients.PRODUCER, true, null), "p_traces");
         producer.start();
         Inbox inbox = new Inbox();
         DefaultMQPushConsumer consumer = Clients.fromTheStart(clients.configured(
-            new DefaultMQPushConsumer(clients.consumerGroup("traces"), null, new AllocateMessageQueueAveragely(), true, null),
+            new DefaultMQPushConsumer(
+                clients.consumerGroup("traces"), Clients.CONSUMER, new AllocateMessageQueueAveragely(), true, null),
             "c_traces"));
         Set<String> sent = new TreeSet<>();
         int number = 0;

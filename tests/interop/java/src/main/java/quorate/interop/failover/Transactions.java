@@ -124,7 +124,7 @@ public final class Transactions implements Program {
 
     private static TransactionMQProducer producer(Clients clients, String name, Consumer<String> halfIsStored) throws Exception {
         TransactionMQProducer producer =
-            clients.configured(new TransactionMQProducer(clients.producerGroup("transactions")), "p_" + name);
+            clients.configured(new TransactionMQProducer(clients.producerGroup("transactions"), Clients.PRODUCER), "p_" + name);
         producer.setTransactionListener(new Listener(halfIsStored));
         producer.start();
         return producer;
