@@ -55,8 +55,9 @@ static void keep(Key *key, const uint8_t *start, const uint8_t *end)
 }
 
 /* Return the index of the name that the text starts with, or -1. */
-static int find_name(const Name *names, const uint8_t *at, const uint8_t *end)
+static inline int find_name(const Name *names, const uint8_t *at, const uint8_t *end)
 {
+#pragma GCC unroll 4 /* turns the names into constants */
     for (int which = 0; which < VARYING; which++)
         if ((size_t)(end - at) >= names[which].length && *at == names[which].text[0]
             && !memcmp(at, names[which].text, names[which].length))
