@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import socket
+import ssl
 import struct
 from collections import Counter
 
@@ -60,6 +61,7 @@ class Puller:
         self.queues = queues
         self.errors: Counter[str] = Counter()
         self._keys = keys
+        self._has_tls = isinstance(connection, ssl.SSLSocket)
         self._requests = [_templates(topic, number, queue, count, keys) for number, queue in enumerate(queues)]
         self._buffer = bytearray(_BUFFER_BYTES)
         self._view = memoryview(self._buffer)
@@ -73,10 +75,10 @@ class Puller:
 
         :raises wire.WireError: the connection was closed, or a response is truncated
         """
-        got = self.connection.recv_into(self._view[self._fill :])
-        if not got:
-            raise wire.WireError("the broker closed the connection")
-        end = self._fill + got
+        end = self._receive(self._fill)
+        # Each read returns only one TLS record, so finish the response here instead of polling for every record.
+        while self._has_tls and end >= 4 and end < 4 + _LENGTH.unpack_from(self._buffer)[0]:
+            end = self._receive(end)
         at = 0
         messages = 0
         requests = []
@@ -94,6 +96,13 @@ class Puller:
         if self._fill and at:
             self._buffer[: self._fill] = self._buffer[at:end]
         return messages
+
+    def _receive(self, at: int) -> int:
+        """Read once into the buffer from position `at`, and return the end of the data."""
+        got = self.connection.recv_into(self._view[at:])
+        if not got:
+            raise wire.WireError("the broker closed the connection")
+        return at + got
 
     def _request(self, number: int) -> bytes:
         header, signed_text = self._requests[number]
