@@ -275,9 +275,15 @@ class Leadership:
                 latest = max((progress.last_sent_at for progress in followers), default=recent)
                 # A follower is spared (`spared_since` is set) while entries are held back from it because the quorum
                 # does not need it. As long as new entries keep coming, its backlog is sent along with a later entry.
+                # Heartbeats keep `latest` recent too, but carry no entries, so the wait has its own limit.
+                overdue = recent - ENTRIES_FLOW_SECONDS
                 is_late = any(
                     self._needs_commit_update(progress)
-                    and (progress.last_sent_at if progress.spared_since is None else latest) <= recent
+                    and (
+                        progress.last_sent_at <= recent
+                        if progress.spared_since is None
+                        else latest <= recent or progress.spared_since <= overdue
+                    )
                     for progress in followers
                 )
                 if is_late:

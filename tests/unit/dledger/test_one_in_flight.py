@@ -157,3 +157,14 @@ def entries_sent(leader: Node, monkeypatch: pytest.MonkeyPatch, *, is_first_lost
 
     monkeypatch.setattr(peers, "send", noted)
     return sent
+
+
+async def test_frequent_heartbeats_do_not_keep_an_entry_from_a_spared_follower(tmp_path: Path) -> None:
+    async with toy_cluster(tmp_path, heartbeat_ms=10) as toy:
+        await toy.put(b"first")
+        await toy.level()
+        for phase in range(40):
+            await trio.sleep(0.02 + phase * 0.00025)
+            for _ in range(3):
+                await toy.put(b"next")
+            await toy.level(limit=0.1)
