@@ -238,7 +238,7 @@ typedef struct {
     PyObject *clients, *ahead, *stretch_around;
     long long bytes_max;
     const char *head_end;
-    PyObject *responseed, *others; /* lists */
+    PyObject *served, *others; /* lists */
     PyObject *rest;              /* NULL if there is none */
     Stretch stretches[STRETCHES_MAX];
     size_t stretches_found;
@@ -282,7 +282,7 @@ static int send_response(Service *service, Client *client, PyObject *known, cons
     if (mapped && mapped != Py_None)
         note = Py_BuildValue("(OOLLLL)", client->client, known, (long long)pull->offset, (long long)commits,
             (long long)choice->count, (long long)choice->nbytes);
-    int is_noted = note && !PyList_Append(service->responseed, note);
+    int is_noted = note && !PyList_Append(service->served, note);
     if (is_noted) {
         Py_ssize_t length = PyBytes_GET_SIZE(head) + choice->nbytes, taken = send_mapped(mapped, client->descriptor);
         if (taken < 0) {
@@ -300,7 +300,7 @@ static int send_response(Service *service, Client *client, PyObject *known, cons
 }
 
 /* Serve the pull at the start of `input` and advance past it. Returns 0 if Python must handle it, and on error. */
-static int response_pull(Service *service, Client *client, Input *input)
+static int serve_pull(Service *service, Client *client, Input *input)
 {
     Key key;
     Text frame;
@@ -322,12 +322,12 @@ static int response_pull(Service *service, Client *client, Input *input)
     if (PyErr_Occurred() || !choose_messages(&pull, &choice))
         return 0;
     Py_INCREF(known);
-    int is_responseed = send_response(service, client, known, &pull, &choice, key.numbers[2]);
+    int is_served = send_response(service, client, known, &pull, &choice, key.numbers[2]);
     Py_DECREF(known);
     Py_DECREF(choice.held);
-    if (is_responseed)
+    if (is_served)
         *input = rest;
-    return is_responseed;
+    return is_served;
 }
 
 /* Read once from a client and serve its pulls. Returns 0 if Python must continue with this client, and on error. */
@@ -338,7 +338,7 @@ static int serve_client(Service *service, Client *client)
     if (length < 0 && (errno == EAGAIN || errno == EWOULDBLOCK || errno == EINTR))
         return 1;
     Input input = {data, data + (length < 0 ? 0 : length)};
-    while (input.at < input.end && !client->unsent && response_pull(service, client, &input))
+    while (input.at < input.end && !client->unsent && serve_pull(service, client, &input))
         ;
     if (PyErr_Occurred()) {
         if (!PyErr_ExceptionMatches(PyExc_Exception))
@@ -399,14 +399,14 @@ PyObject *serve_pulls(PyObject *Py_UNUSED(module), PyObject *args)
     if (!PyArg_ParseTuple(args, "iO!O!LyO", &epoll, &PyDict_Type, &service.clients, &PyDict_Type, &service.ahead,
                           &service.bytes_max, &service.head_end, &service.stretch_around))
         return NULL;
-    service.responseed = PyList_New(0);
+    service.served = PyList_New(0);
     service.others = PyList_New(0);
-    if (service.responseed && service.others)
-        while (serve_ready(&service, epoll) && PyList_GET_SIZE(service.responseed) < RESPONSES_MAX)
+    if (service.served && service.others)
+        while (serve_ready(&service, epoll) && PyList_GET_SIZE(service.served) < RESPONSES_MAX)
             ;
     PyObject *rest = service.rest ? service.rest : Py_None;
-    PyObject *result = PyErr_Occurred() ? NULL : PyTuple_Pack(3, service.responseed, service.others, rest);
-    Py_XDECREF(service.responseed);
+    PyObject *result = PyErr_Occurred() ? NULL : PyTuple_Pack(3, service.served, service.others, rest);
+    Py_XDECREF(service.served);
     Py_XDECREF(service.others);
     Py_XDECREF(service.rest);
     for (int number = 0; number < STRETCHES_MAX; number++)
