@@ -86,7 +86,17 @@ APP_BYTES_MAX = 64 * 1024 * 1024
 
 
 class Driver:
-    """Runs the Raft core of one member, on a log that has been recovered and replayed."""
+    """Runs the Raft core of one member, on a log that has been recovered and replayed.
+
+    The constructor takes these callbacks:
+
+    - `need_segments(first_index)` is called when this node is so far behind that it must fetch the entries before
+      `first_index` as whole segment files.
+    - `leased_position` returns the first log position that a peer is still fetching. Retention deletes nothing at
+      or after that position.
+    - `note_last(store, index)` remembers how far the log has been written, so that lost writes can be detected
+      after a restart.
+    """
 
     def __init__(
         self,
@@ -106,15 +116,6 @@ class Driver:
         leased_position: Callable[[], int | None],
         note_last: Callable[[LogStore, int], None],
     ) -> None:
-        """Set up the driver, with these callbacks:
-
-        - `need_segments(first_index)` is called when this node is so far behind that it must fetch the entries before
-          `first_index` as whole segment files.
-        - `leased_position` returns the first log position that a peer is still fetching. Retention deletes nothing at
-          or after that position.
-        - `note_last(store, index)` remembers how far the log has been written, so that lost writes can be detected
-          after a restart.
-        """
         self._env = env
         self._config = config
         self._machine = machine
