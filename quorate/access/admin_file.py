@@ -34,7 +34,8 @@ def _read(files: Files, path: str) -> bytes:
     try:
         return read_private(files, path)
     except OSError as error:
-        raise ValueError(f"cannot use the admin file {path}: {error.strerror}") from None
+        advice = "; copy it from another node, or create it" if isinstance(error, FileNotFoundError) else ""
+        raise ValueError(f"cannot use the admin file {path}: {error.strerror}{advice}") from None
 
 
 def load_admin_file(files: Files, path: str) -> LocalUsers:

@@ -14,7 +14,14 @@ from attrs import field, frozen
 from quorate.cli.exits import CLUSTER_ANSWERED_ERROR, USAGE, Failure
 from quorate.cli.target import config_option, data_option, load_config
 from quorate.cluster.config import ClusterConfig, ConfigError, Node, with_groups, with_port_base
-from quorate.cluster.layout import Layout, UpRefused, read_identity, refuse_opening
+from quorate.cluster.layout import (
+    Layout,
+    UpRefused,
+    read_identity,
+    record_protections,
+    refuse_opening,
+    refuse_opening_node,
+)
 from quorate.cluster.security import access_config, node_tls, read_secrets, security_warnings
 from quorate.runtime.clock import PlainTime
 from quorate.runtime.cluster_secrets import ClusterSecrets
@@ -158,6 +165,7 @@ def serve(
             if env.files.exists(layout.security) and (identity := read_identity(env.files, layout)) is not None:
                 refuse_opening(layout, identity.config, config)
         found = config.find(node)
+        refuse_opening_node(env.files, layout.node(found.name), config)
         assignment = Assignment(
             config=config,
             node=found,
@@ -246,6 +254,7 @@ async def _run_all(env: Env, assignment: Assignment, service: Service) -> None:
     async with trio.open_nursery() as nursery:
         await nursery.start(_handle_signals, service, assignment)
         await nursery.start(_run_service, service, nursery.cancel_scope)
+        _record_protections(env, assignment)
         freeze_gc()
         if assignment.events is not None:
             assignment.events.write({"event": "ready"})
@@ -253,6 +262,21 @@ async def _run_all(env: Env, assignment: Assignment, service: Service) -> None:
         nursery.start_soon(_return_memory, env)
         if assignment.events is not None and assignment.is_join_allowed:
             nursery.start_soon(_report_when_filled, env, service, assignment.events)
+
+
+def _record_protections(env: Env, assignment: Assignment) -> None:
+    """Record whether the node uses access control and TLS, so that an outdated configuration cannot turn them off.
+
+    This follows the start, so that a failed attempt to secure a node does not block its previous configuration.
+    """
+    folder = assignment.layout.node(assignment.node.name)
+    try:
+        record_protections(env.files, folder, assignment.config)
+    except OSError as error:  # a node must also start on a full disk
+        log = get_logger("serve", node=assignment.node.name)
+        log.warning(
+            "cannot record the security settings; repair the disk and restart", path=folder, error=error.strerror
+        )
 
 
 async def _return_memory(env: Env) -> None:

@@ -21,7 +21,7 @@ from quorate.cli.target import (
     local_options,
     running_cluster,
 )
-from quorate.cluster.config import DEFAULT_NAME, Address, ClusterConfig
+from quorate.cluster.config import DEFAULT_NAME, ClusterConfig
 from quorate.cluster.layout import RunningNode
 from quorate.cluster.security_status import SecurityStatus, nodes_by, read_security
 from quorate.cluster.status import NodeStatus, read_broker_status, read_namesrv_status
@@ -57,7 +57,8 @@ async def _status(data_path: str | None, config_path: str | None, as_json: bool)
         if config is None or config.source == DEFAULT_NAME:
             raise
         statuses, security = await _read(env, ";".join(config.namesrv_addresses()), _nodes_of(config), config)
-        if all(one.state == "down" for one in statuses):
+        # A node that fails the TLS handshake is running, so the advice to start a cluster would be wrong.
+        if all(one.state == "down" and "TLS" not in (one.reason or "") for one in statuses):
             raise
     else:
         config = running.config
@@ -90,17 +91,13 @@ def _nodes_of(config: ClusterConfig) -> tuple[RunningNode, ...]:
 
     Nodes started with `quorate serve` have no supervisor to list them, so the configuration is the only source.
     """
-    advertised: dict[tuple[str | None, str], Address | None] = {
-        (group.name, node.name): node.advertise for group in config.groups for node in group.nodes
-    }
-    advertised |= {(None, namesrv.name): namesrv.advertise for namesrv in config.namesrvs}
     return tuple(
         RunningNode(
             name=node.name,
             group=node.group,
             kind=node.kind,
             process=None,
-            listen=str(advertised[node.group, node.id] or node.listen),
+            listen=str(config.client_address(node)),
             state="up",
         )
         for node in config.nodes()

@@ -14,9 +14,9 @@ from __future__ import annotations
 import errno
 import json
 import uuid
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import AbstractContextManager, suppress
-from typing import Any
+from typing import Any, NamedTuple
 
 import attrs
 from attrs import field, frozen
@@ -320,20 +320,60 @@ def prepare(env: Env, layout: Layout, config: ClusterConfig) -> ClusterIdentity:
     return identity
 
 
+class _Protection(NamedTuple):
+    """The state of access control or TLS in one configuration."""
+
+    name: str
+    mark: str
+    """The name of the empty file that a node keeps in its directory while it uses this protection."""
+    is_on: bool
+    has_table: bool
+    how_to_turn_off: str
+
+
+def _protections(config: ClusterConfig) -> tuple[_Protection, ...]:
+    has_access = config.access_mode != "off"
+    return (
+        _Protection("access control", "uses-access", has_access, config.access is not None, 'mode = "off" in [access]'),
+        _Protection("TLS", "uses-tls", config.has_tls, config.tls is not None, 'mode = "disabled" in [tls]'),
+    )
+
+
+def _refuse_dropping(folder: str, config: ClusterConfig, were_on: Collection[str], remedy: str) -> None:
+    """Raise UpRefused if `config` has no table for a protection whose name is in `were_on`."""
+    dropped = [one for one in _protections(config) if one.name in were_on and not one.has_table]
+    if dropped:
+        what, how = " and ".join(one.name for one in dropped), " and ".join(one.how_to_turn_off for one in dropped)
+        raise UpRefused(
+            f"{folder} was last used with {what}, which {config.source} does not configure; use {remedy}, or turn "
+            f"{what} off with {how}"
+        )
+
+
 def refuse_opening(layout: Layout, former: ClusterConfig, config: ClusterConfig) -> None:
     """Raise UpRefused if `config` would turn off access control or TLS merely by lacking the table for it.
 
     `former` is the configuration with which the data directory was last used.
     """
-    for was_on, section, what, how in (
-        (former.access_mode != "off", config.access, "access control", 'mode = "off" in [access]'),
-        (former.has_tls, config.tls, "TLS", 'mode = "disabled" in [tls]'),
-    ):
-        if was_on and section is None:
-            raise UpRefused(
-                f"{layout.data} was last used with {what}, but {config.source} does not configure it; use the former "
-                f"configuration or `quorate up --secure`, or turn {what} off with {how}"
-            )
+    were_on = [one.name for one in _protections(former) if one.is_on]
+    _refuse_dropping(layout.data, config, were_on, "the former configuration or `quorate up --secure`")
+
+
+def refuse_opening_node(files: Files, folder: str, config: ClusterConfig) -> None:
+    """Raise UpRefused if the node in `folder` last ran with access control or TLS, and `config` has no table for it."""
+    were_on = [one.name for one in _protections(config) if files.exists(f"{folder}/{one.mark}")]
+    _refuse_dropping(folder, config, were_on, "the configuration that has these settings")
+
+
+def record_protections(files: Files, folder: str, config: ClusterConfig) -> None:
+    """Record in a node's directory whether the node runs with access control and TLS. Raises OSError."""
+    for one in _protections(config):
+        path = f"{folder}/{one.mark}"
+        if one.is_on and not files.exists(path):
+            files.write_atomic(path, b"")
+        elif not one.is_on and files.exists(path):
+            files.unlink(path)
+            files.sync_dir(folder)
 
 
 def is_node_blank(files: Files, folder: str) -> bool:

@@ -355,6 +355,11 @@ class ClusterConfig:
                 return group
         raise ConfigError(f'no Raft group "{name}" in this cluster; there are {", ".join(g.name for g in self.groups)}')
 
+    def client_address(self, node: Node) -> Address:
+        """Return the address at which clients reach a node: `advertise` if it is set, or else `listen`."""
+        sections = self.namesrvs if node.group is None else self.group(node.group).nodes
+        return next(each.advertise for each in sections if each.name == node.id) or node.listen
+
     def vip_address(self, node: Node) -> Address | None:
         """Return the address of the broker's VIP channel, a second port that RocketMQ clients can be set to use.
 

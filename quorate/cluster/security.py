@@ -7,6 +7,7 @@ from typing import Final, NamedTuple
 
 from quorate.access.config import AccessConfig, AccessMode
 from quorate.cluster.config import ClusterConfig, ConfigError, is_loopback, path_for
+from quorate.cluster.sections import ALL_ADDRESSES
 from quorate.runtime.cluster_secrets import ClusterSecrets
 from quorate.runtime.env import Files
 from quorate.runtime.files import read_private
@@ -59,6 +60,7 @@ def node_tls(config: ClusterConfig, node: str) -> NodeTls | None:
     tls = config.tls
     if tls is None or not config.has_tls:
         return None
+    host = config.client_address(config.find(node)).host
     return NodeTls(
         ca=path_for(tls.ca, node),
         cert=path_for(tls.cert, node),
@@ -66,6 +68,7 @@ def node_tls(config: ClusterConfig, node: str) -> NodeTls | None:
         mode=TlsMode(tls.mode),
         between_nodes=TlsMode(tls.node_mode),
         client_certificates=tls.client_certificates,
+        host=None if host in ALL_ADDRESSES else host.partition("%")[0],
     )
 
 
@@ -106,6 +109,11 @@ def read_secrets(files: Files, environment: Mapping[str, str], config: ClusterCo
 def _read_secret_file(files: Files, path: str, where: str) -> str:
     try:
         text = read_private(files, path).decode().strip()
+    except FileNotFoundError:
+        raise ConfigError(
+            f"{where}: cannot use {path}: No such file or directory; copy it from another node, or for a new cluster "
+            "write the output of `openssl rand -hex 32` to it"
+        ) from None
     except OSError as error:
         raise ConfigError(f"{where}: cannot use {path}: {error.strerror}") from None
     except UnicodeDecodeError:

@@ -30,6 +30,8 @@ class NodeTls:
     """The mode of connections between nodes. With PERMISSIVE, a node dials with TLS, and falls back to plaintext only
     if the other node does not offer TLS."""
     client_certificates: Literal["none", "optional", "required"] = "none"
+    host: str | None = None
+    """The host name or IP address that clients dial, if known. The certificate must list it."""
 
 
 @frozen(kw_only=True)

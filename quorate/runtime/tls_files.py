@@ -110,7 +110,8 @@ def _load_certificates(context: ssl.SSLContext, kind: str, path: str) -> None:
         context.load_verify_locations(cafile=path)
     except ssl.SSLError:
         raise TlsFileError(
-            f"the TLS {kind} file {path} is incomplete or holds no PEM certificate; check the path, or copy it again"
+            f"the TLS {kind} file {path} is incomplete or holds no PEM certificate; check that it is not a key file, "
+            "or copy it again"
         ) from None
     except OSError as error:
         raise _unreadable(kind, path, error) from None
@@ -151,24 +152,26 @@ def _unreadable(kind: str, path: str, error: OSError) -> TlsFileError:
 def _connect_to_self(tls: NodeTls, dialling: ssl.SSLContext, accepting: ssl.SSLContext) -> ssl.SSLObject:
     """Perform a handshake in memory between two of a node's own contexts, and return the client's side."""
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
-    client = dialling.wrap_bio(to_client, to_server)  # without a host name, only the chain is verified
+    client = dialling.wrap_bio(to_client, to_server, server_hostname=tls.host)  # None verifies only the chain
     server = accepting.wrap_bio(to_server, to_client, server_side=True)
     try:
         for side in (client, server) * _HANDSHAKE_ROUNDS:
             with suppress(ssl.SSLWantReadError):
                 side.do_handshake()
     except ssl.SSLCertVerificationError as error:
-        raise TlsFileError(f"the TLS certificate {tls.cert} {_why_invalid(error, tls.ca)}") from None
+        raise TlsFileError(f"the TLS certificate {tls.cert} {_why_invalid(error, tls)}") from None
     except ssl.SSLError as error:
         raise TlsFileError(f"the TLS certificate {tls.cert} is unusable ({reason_of(error)}); replace it") from None
     return client
 
 
-def _why_invalid(error: ssl.SSLCertVerificationError, ca: str) -> str:
+def _why_invalid(error: ssl.SSLCertVerificationError, tls: NodeTls) -> str:
     if error.verify_code == EXPIRED:
         return "or its CA has expired; issue a new certificate, for example with `quorate cert`"
     if error.verify_code == NOT_YET_VALID:
         return "is not valid yet; check this machine's clock"
     if error.verify_code == WRONG_PURPOSE:
         return "is not valid for both server and client authentication; issue one that is"
-    return f"is not signed by a CA in {ca} ({error.verify_message}); add its CA to that file"
+    if error.verify_code in WRONG_HOST:
+        return f"does not list this node's address, {tls.host}; install this node's certificate, or issue one that does"
+    return f"is not signed by a CA in {tls.ca} ({error.verify_message}); add its CA to that file"

@@ -1,4 +1,4 @@
-"""`quorate up --secure` on real processes."""
+"""`quorate up --secure`, and secured nodes under `quorate serve`, on real processes."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from quorate.cli.plain import client_snippets
 from quorate.cluster.config import default_text
 from quorate.cluster.layout import Layout, read_identity
 from quorate.runtime.files import RealFiles
-from tests.support.cluster.harness import Cluster, cluster, quorate
+from tests.support.cluster.harness import QUORATE, Cluster, cluster, quorate, wait_for
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(300)]
 
@@ -88,3 +88,28 @@ def test_a_short_secret_is_reported_everywhere_and_changes_no_exit_code(tmp_path
         run("down", check=False)
     assert all("fewer than 16 characters" in output for output in outputs)
     assert "sesame" not in "".join([*outputs, Path(data, "cluster.json").read_text()])
+
+
+def test_an_outdated_configuration_neither_opens_a_node_nor_hides_it(tmp_path: Path, other_ports: int) -> None:
+    old, new, admin = tmp_path / "old.toml", tmp_path / "new.toml", tmp_path / "admin.toml"
+    listen, peer, namesrv = (f"127.0.0.1:{other_ports + offset}" for offset in range(10, 13))
+    old.write_text(
+        f'[cluster]\ndata = "{tmp_path}/data"\nsecret = "only the nodes know this"\n[[namesrv]]\nlisten = "{namesrv}"\n'
+        f'[[group]]\n[[group.node]]\nname = "n0"\nlisten = "{listen}"\npeer = "{peer}"\n'
+    )
+    new.write_text(f'{old.read_text()}[tls]\nmode = "enforcing"\n[access]\nadmin_file = "admin.toml"\n')
+    admin.touch(0o600)
+    admin.write_text('access_key = "administrator"\nsecret_key = "only the operator knows this"\n')
+    mark = tmp_path / "data/ns0/uses-tls"
+    assert "cannot read the TLS" in quorate("serve", "ns0", "--config", str(new), check=False).stderr
+    assert not mark.exists(), "a failed start must not block the previous configuration"
+    quorate("cert", "create", "--config", str(new))
+    with subprocess.Popen([*QUORATE, "serve", "ns0", "--config", str(new)]) as node:
+        try:
+            wait_for(mark.exists, 60, "the start of ns0")
+            ran = quorate("status", "--config", str(old), check=False)
+        finally:
+            node.kill()
+    assert ran.returncode == 3 and "requires TLS" in ran.stdout and "quorate up" not in ran.stderr
+    ran = quorate("serve", "ns0", "--config", str(old), check=False)
+    assert ran.returncode == 2 and "was last used with access control and TLS" in ran.stderr

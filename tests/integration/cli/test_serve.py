@@ -8,14 +8,13 @@ import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
-from types import SimpleNamespace
-from typing import Any
 
 import pytest
 import trio
 
 from quorate.cli import serve
-from quorate.cluster.config import default_text
+from quorate.cluster.config import default_text, parse
+from quorate.cluster.layout import Layout
 from quorate.runtime.real import real_env
 from quorate.runtime.system.ports import take_ports
 from tests.support.env import HANG_S
@@ -39,13 +38,16 @@ class HoldingService:
 
 
 async def test_a_step_that_holds_the_loop_is_named_in_the_log(
-    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, tmp_path: Path
 ) -> None:
     def is_reported() -> bool:
         return any("loop stalled" in line and "HoldingService.run" in line for line in caplog.messages)
 
     monkeypatch.setattr(serve, "_service", lambda env, assignment: HoldingService(is_reported))
-    assignment: Any = SimpleNamespace(node=SimpleNamespace(name="n0"), events=None, supervisor_pid=None)
+    config = parse(default_text(), "cluster.toml")
+    assignment = serve.Assignment(
+        config=config, node=config.find("n0"), layout=Layout(str(tmp_path)), is_format_allowed=False
+    )
     with caplog.at_level(logging.WARNING):
         await serve._run(real_env(), assignment)
     assert is_reported(), caplog.messages

@@ -118,3 +118,16 @@ async def test_bad_files_are_logged_once_and_the_previous_ones_stay(tmp_path: Pa
     assert [event for event, _ in log.lines[1:]] == ["TLS files reloaded"]
     assert node.describe()["certificate_expires_at"] == first.expires_at - 10 * 86_400
     assert node.reload_error is None
+
+
+@pytest.mark.parametrize("host", ["127.0.0.1", "localhost"])
+async def test_the_certificate_of_another_host_is_not_loaded(tmp_path: Path, host: str) -> None:
+    certificates = Certificates(tmp_path)
+    log: Any = RecordingLog()
+    node = NodeSecurity(test_env(), certificates.node(host=host), log)
+    first = node.contexts
+    certificates.issue("node", ("127.0.0.2", "other.example"))
+    for _ in range(3):
+        await node.reload()
+    assert node.contexts is first
+    assert f"does not list this node's address, {host};" in str(node.reload_error)

@@ -7,15 +7,16 @@ from pathlib import Path
 
 import pytest
 
+from quorate.access.admin_file import load_admin_file
 from quorate.access.config import AccessConfig, AccessMode
 from quorate.access.credentials import load_credentials
 from quorate.cli import serve
 from quorate.cli.plain import client_snippets
 from quorate.cli.target import load_config
 from quorate.cluster.config import ClusterConfig, ConfigError, default_text, from_plain, parse, to_plain, with_groups
-from quorate.cluster.layout import Layout, UpRefused, prepare
+from quorate.cluster.layout import Layout, UpRefused, prepare, record_protections, refuse_opening_node
 from quorate.cluster.secure_up import check_not_weakened, generate_files, is_secured, with_generated_security
-from quorate.cluster.security import read_secrets, security_warnings
+from quorate.cluster.security import node_tls, read_secrets, security_warnings
 from quorate.runtime.cluster_secrets import ClusterSecrets
 from quorate.runtime.files import RealFiles
 from quorate.runtime.real import real_env
@@ -158,6 +159,38 @@ def test_a_secured_directory_is_opened_only_explicitly(tmp_path: Path, tables: s
         check_not_weakened(config_with(LITERAL, off))
     prepare(env, layout, config_with(LITERAL, off))
     prepare(env, layout, config_with())
+
+
+@pytest.mark.parametrize(
+    ("tables", "off"),
+    [(ACCESS, '[access]\nmode = "off"'), ("[tls]", '[tls]\nmode = "disabled"')],
+    ids=["access", "tls"],
+)
+def test_a_secured_node_is_opened_only_explicitly(tmp_path: Path, tables: str, off: str) -> None:
+    files, folder = RealFiles(), str(tmp_path)
+    record_protections(files, folder, config_with(LITERAL, tables))
+    with pytest.raises(UpRefused, match="was last used with"):
+        refuse_opening_node(files, folder, config_with(LITERAL))
+    refuse_opening_node(files, folder, config_with(LITERAL, off))
+    record_protections(files, folder, config_with(LITERAL, off))
+    assert list(tmp_path.iterdir()) == []
+
+
+@pytest.mark.parametrize(
+    ("address", "host"),
+    [('listen = "10.0.0.1:9876"', "10.0.0.1"), ('listen = "0.0.0.0:9876"\nadvertise = "ns.example:1"', "ns.example")],
+)
+def test_a_certificate_must_list_the_address_that_clients_dial(address: str, host: str) -> None:
+    group = '[[group]]\n[[group.node]]\nname = "n0"\nlisten = "10.0.0.2:10911"\npeer = "10.0.0.2:10915"'
+    config = parse(f"[tls]\n[[namesrv]]\n{address}\n{group}", "my.toml")
+    assert [tls and tls.host for tls in (node_tls(config, "ns0"), node_tls(config, "n0"))] == [host, "10.0.0.2"]
+
+
+def test_a_missing_secret_or_admin_file_has_a_next_step(tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match="copy it from another node"):
+        read_secrets(RealFiles(), {}, config_with(f'secret_file = "{tmp_path}/missing"'), "n0")
+    with pytest.raises(ValueError, match="copy it from another node"):
+        load_admin_file(RealFiles(), f"{tmp_path}/missing")
 
 
 def test_a_literal_secret_that_an_earlier_release_stored_becomes_private(tmp_path: Path) -> None:
