@@ -58,16 +58,14 @@ class AccessService:
     # --------------------------------------------------------------------------------------------------- principals
 
     def is_user(self, principal: Principal | None) -> bool:
-        """Return whether the principal is a user who exists, and is neither disabled nor blocked."""
-        user = None if principal is None else self.control.user(principal.user)
-        return user is not None and self.control.is_active(user)
+        """Return whether the principal is a user who exists, is neither disabled nor blocked, and has the same key."""
+        return principal is not None and self.control.revocation(principal) is None
 
     def check_user(self, principal: Principal | None) -> Failure | None:
         """Check that the principal is an active user. No rule is needed."""
-        if not self.is_on or self.is_user(principal):
-            return None
         principal = principal or _NOBODY
-        return self._reject(principal, f"User:{principal.user} is disabled.")
+        reason = self.control.revocation(principal) if self.is_on else None
+        return None if reason is None else self._reject(principal, reason)
 
     def check_super(self, principal: Principal | None, what: str, *, also_in_audit: bool = False) -> Failure | None:
         """Check that the principal is an administrator. `what` completes the phrase "has no permission to"."""

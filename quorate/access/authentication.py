@@ -4,13 +4,11 @@ from __future__ import annotations
 
 from typing import Final
 
-from quorate.access.control import AccessControl, Principal
+from quorate.access.control import BAD_SIGNATURE, AccessControl, Principal
 from quorate.remoting.command import Command
 from quorate.remoting.signature import ACCESS_KEY, is_signed_by
 
 NO_KEY: Final = "username cannot be null."
-BAD_SIGNATURE: Final = "check signature failed."
-"""The message for a wrong signature, and also for an unknown user, so that user names cannot be discovered."""
 
 
 def identify(access: AccessControl, request: Command, host: str) -> Principal | str:
@@ -22,7 +20,7 @@ def identify(access: AccessControl, request: Command, host: str) -> Principal | 
     # The signature is computed for unknown users too, so that the response time does not reveal them.
     if not is_signed_by(request, "" if user is None else user.secret) or user is None:
         return BAD_SIGNATURE
-    return Principal(name, host) if access.is_active(user) else f"User:{name} is disabled."
+    return Principal(name, host, False, user.key_id) if access.is_active(user) else f"User:{name} is disabled."
 
 
 def authenticate(access: AccessControl, request: Command, host: str) -> Principal | str:

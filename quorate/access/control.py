@@ -13,6 +13,8 @@ from quorate.access.model import Action, Kind, User
 from quorate.access.table import AccessTable
 
 DECISIONS_MAX: Final = 50_000
+BAD_SIGNATURE: Final = "check signature failed."
+"""The message for a wrong signature, and also for an unknown user, so that user names cannot be discovered."""
 NAME_LENGTH_MAX: Final = 600
 """No valid topic or group has a longer name. Decisions about longer names are not cached."""
 
@@ -25,6 +27,8 @@ class Principal(NamedTuple):
     host: str
     is_node: bool = False
     """Whether the sender has proved that it knows the cluster secret."""
+    key_id: int | None = None
+    """The `User.key_id` of the key that signed the request, or None if another node verified the signature."""
 
 
 @frozen
@@ -84,9 +88,16 @@ class AccessControl:
         """Return whether the user is enabled, and is not on the block list in the admin file of this node."""
         return user.is_enabled and user.name not in self.local.blocked
 
+    def revocation(self, principal: Principal) -> str | None:
+        """Return why the principal's user may do nothing at all, or None if the user's rules apply."""
+        user = self.user(principal.user)
+        if user is None or not self.is_active(user):
+            return f"User:{principal.user} is disabled."
+        return None if principal.key_id in (None, user.key_id) else BAD_SIGNATURE
+
     def is_super(self, principal: Principal) -> bool:
         user = self.user(principal.user)
-        return user is not None and user.is_super and self.is_active(user)
+        return user is not None and user.is_super and self.revocation(principal) is None
 
     def denial(self, principal: Principal, any_of: Action, kind: Kind, name: str) -> str | None:
         """Return None if the rules allow at least one of the actions on a resource, and otherwise the reason."""
@@ -103,8 +114,8 @@ class AccessControl:
 
     def _decide(self, principal: Principal, any_of: Action, kind: Kind, name: str) -> str | None:
         user = self.user(principal.user)
-        if user is not None and not self.is_active(user):
-            return f"User:{user.name} is disabled."
+        if user is not None and (reason := self.revocation(principal)) is not None:
+            return reason
         if user is not None and user.is_super:
             return None
         rules = [] if user is None else [user.deciding_rule(one, kind, name, principal.host) for one in any_of]

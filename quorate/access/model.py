@@ -163,6 +163,11 @@ class User:
         if len(self.rules) > RULES_PER_USER_MAX:
             raise ValueError(f"user {self.name} may have at most {RULES_PER_USER_MAX} rules; use prefixes")
 
+    @property
+    def key_id(self) -> int:
+        """A number that changes when the secret key does. It is valid only in this process."""
+        return hash(self.secret)
+
     def deciding_rule(self, action: Action, kind: Kind, name: str, host: str) -> Rule | None:
         """Return the most specific rule that covers a single action, or None. Among equally specific rules, Deny
         wins."""

@@ -10,9 +10,9 @@ import trio
 
 from quorate.access import audit, control
 from quorate.access.audit import AuditLog
-from quorate.access.authentication import BAD_SIGNATURE, NO_KEY, authenticate, identify
+from quorate.access.authentication import NO_KEY, authenticate, identify
 from quorate.access.config import AccessMode
-from quorate.access.control import AccessControl, LocalUsers, Principal
+from quorate.access.control import BAD_SIGNATURE, AccessControl, LocalUsers, Principal
 from quorate.access.model import Action, Kind, Resource, Rule, User
 from quorate.access.table import AccessTable
 from quorate.remoting.command import Command
@@ -101,7 +101,8 @@ async def test_cached_decisions_are_bounded(tmp_path: Path, monkeypatch: pytest.
 
 async def test_only_a_right_signature_identifies_a_user(tmp_path: Path) -> None:
     access = access_of(tmp_path)
-    assert authenticate(access, request_of("alice", "alice-secret"), HOST) == ALICE
+    signer = ALICE._replace(key_id=User("alice", "alice-secret").key_id)
+    assert authenticate(access, request_of("alice", "alice-secret"), HOST) == signer
     assert authenticate(access, Command(code=26, opaque=1), HOST) == NO_KEY
     for name, secret in (("alice", "root-secret"), ("unknown", "alice-secret"), ("unknown", "")):
         assert authenticate(access, request_of(name, secret), HOST) == BAD_SIGNATURE

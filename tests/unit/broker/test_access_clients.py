@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from pathlib import Path
+from typing import Any
 
 import pytest
 import trio
@@ -141,7 +142,29 @@ async def test_a_withdrawn_right_ends_waiting_pulls_and_pops(tmp_path: Path) -> 
         assert [responses[0].code for responses in waiting] == [DENIED] * 3
 
 
-async def test_a_withdrawn_right_fails_requests_that_wait_for_a_leader(tmp_path: Path) -> None:
+async def test_a_new_secret_key_ends_what_the_old_one_began(tmp_path: Path) -> None:
+    waiting_pull = pull(queueOffset=1, sysFlag=6, suspendTimeoutMillis=20_000)
+    async with secured(tmp_path) as rig:
+        await rig.ok("consumer", pop())
+        await rig.ok("consumer", heartbeat("c", {G: [T]}, "PG"))
+        await rig.ok("consumer", heartbeat("c", {G: [T]}), rig.follower)
+        await rig.ok("other", heartbeat("o", {H: [U]}, "kept"), via="other")
+        await rig.ok("producer", send(REPLY_TOPIC, "REPLY_TO_CLIENT\x01p\x02"), via="producer")
+        waiting = [rig.in_background("consumer", waiting_pull, node) for node in (rig.leader, rig.follower)]
+        waiting.append(rig.in_background("consumer", pop(pollTime=20_000)))
+        leader, follower = rig.broker(), rig.broker(rig.follower)
+        await wait_until(lambda: leader.long_poll and follower.long_poll and leader.pop_waits)
+        rig.set_users(*(evolve(rig.users[name], secret="new-secret") for name in ("consumer", "producer")))
+        assert [group.name for group in leader.clients.consumer_groups()] == [H]
+        assert list(leader.clients.producer_groups()) == ["kept"] and not follower.clients.consumer_groups()
+        await wait_until(lambda: all(waiting), limit=0.1)
+        assert [(each[0].code, each[0].remark) for each in waiting] == [(DENIED, "check signature failed.")] * 3
+        await rig.ask("root", reply("p"))
+        assert not rig.pushed_to(Code.PUSH_REPLY_MESSAGE_TO_CLIENT)
+
+
+@pytest.mark.parametrize("change", [{"rules": ()}, {"secret": "new-secret"}], ids=["rules", "key"])
+async def test_a_withdrawn_right_fails_requests_that_wait_for_a_leader(tmp_path: Path, change: dict[str, Any]) -> None:
     async with secured(tmp_path) as rig:
         await rig.ok("consumer", commit())
         await rig.settle()
@@ -153,7 +176,7 @@ async def test_a_withdrawn_right_fails_requests_that_wait_for_a_leader(tmp_path:
         waiting = [rig.in_background(who, request, rig.follower) for who, request in requests]
         rig.in_background("other", send(U), rig.follower)
         await wait_until(lambda: follower.forwarder.held == 3)
-        rig.set_users(user("producer"), user("consumer"))
+        rig.set_users(*(evolve(rig.users[name], **change) for name in ("producer", "consumer")))
         assert follower.forwarder.held == 1
         await wait_until(lambda: all(waiting), limit=0.1)
         assert [responses[0].code for responses in waiting] == [DENIED] * 2
