@@ -10,7 +10,7 @@ The state machine is deterministic, so PySyncObj can replicate it (`registry_pys
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Any, Protocol
 
 import cbor2
@@ -177,6 +177,12 @@ class ControlState:
         return state
 
 
+async def decode_in_thread(env: Env, state: ControlState) -> None:
+    """Decode and cache the state's access table, so that listeners need not do so on the event loop."""
+    if state.access:
+        await env.run_in_thread(state.access_table)
+
+
 def check(command: Command) -> None:
     """Validate a command before it is appended to the Raft log. Raises CommandRejected."""
     if len(command) != _ARITY.get(command[0]):
@@ -258,7 +264,9 @@ class LocalRegistry:
         check(command)
         async with self._lock:
             state = ControlState.restore(self._state.snapshot())
-            outcome = state.apply(self._env.ids.salt(16), command)
+            apply = partial(state.apply, self._env.ids.salt(16), command)
+            outcome = await self._env.run_in_thread(apply) if command[0] == ACCESS_COMMAND else apply()
+            await decode_in_thread(self._env, state)
             snapshot = state.snapshot()
             if len(snapshot) > STATE_LIMIT_BYTES:
                 raise CommandRejected(f"the control plane would hold more than {STATE_LIMIT_BYTES} bytes")

@@ -46,6 +46,7 @@ from namesrv.registry import (
     OutcomeUnknown,
     RegistryUnavailable,
     check,
+    decode_in_thread,
 )
 from quorate.runtime.env import Env, Files
 from quorate.runtime.file_modes import FILE_MODE
@@ -434,6 +435,7 @@ class ReplicatedRegistry:
         # A restart replays the journal. The visible state must not fall behind the mirror file meanwhile.
         if state.version < self._state.version:
             return
+        await decode_in_thread(self._env, state)
         self._adopt(state)
         try:
             await self._env.run_in_thread(self._mirror.save, snapshot)

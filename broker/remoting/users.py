@@ -6,7 +6,7 @@ table admits only Super users. No response contains a secret key.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable, Mapping
 from functools import wraps
 from typing import TYPE_CHECKING, Final
 
@@ -78,6 +78,14 @@ def _entries(text: str | None) -> list[str] | None:
     return None if text is None else [entry for entry in text.split(",") if entry.strip()]
 
 
+def _import_of(body: bytes, known: Mapping[str, User]) -> Import:
+    """Parse an ACCESS_IMPORT, and take missing secret keys from the `known` users. Raises ValueError."""
+    export = bodies.decode_export(body)
+    secrets = {name: user.secret for name, user in known.items()}
+    users = (evolve(user, secret=user.secret or secrets.get(user.name)) for user in export.users)
+    return Import(bodies.encode_export(Export(tuple(users), export.table_id)).decode())
+
+
 class UserProcessor:
     """Handles the requests that read or change users and rules."""
 
@@ -118,13 +126,18 @@ class UserProcessor:
     @_handler
     def list_rules(self, request: Command, conn: Client) -> bytes | None:
         subject, resource = request.ext.get("subjectFilter", ""), request.ext.get("resourceFilter", "")
-        acls = [
-            (name, rules)
-            for name, user in self._users().items()
-            if subject in bodies.subject_of(name)
-            and (rules := [rule for rule in user.rules if resource in str(rule.resource)])
-        ]
-        return _success(request, bodies.encode_acls(acls) if acls else b"")
+        users = self._users()
+
+        def encode() -> bytes:
+            acls = [
+                (name, rules)
+                for name, user in users.items()
+                if subject in bodies.subject_of(name)
+                and (rules := [rule for rule in user.rules if resource in str(rule.resource)])
+            ]
+            return bodies.encode_acls(acls) if acls else b""
+
+        return self._start(self._respond_with, request, conn, encode)
 
     @_handler
     def version(self, request: Command, conn: Client) -> bytes | None:
@@ -141,7 +154,19 @@ class UserProcessor:
 
     @_handler
     def export(self, request: Command, conn: Client) -> bytes | None:
-        return _success(request, bodies.encode_export(Export.of(self._table())))
+        table = self._table()
+        return self._start(self._respond_with, request, conn, lambda: bodies.encode_export(Export.of(table)))
+
+    async def _respond_with(self, request: Command, conn: Client, encode: Callable[[], bytes]) -> bytes:
+        """Build a response's body in a thread, because encoding a large table would delay Raft's heartbeats."""
+        return _success(request, await self._broker.env.run_in_thread(encode))
+
+    def _start(
+        self, job: Callable[..., Awaitable[bytes]], request: Command, conn: Client, *args: object
+    ) -> bytes | None:
+        if start_job(self._broker.jobs, job, request, conn, *args):
+            return None
+        return encode_response(request, ResponseCode.SYSTEM_BUSY, remark="too many requests are waiting; try again")
 
     @_handler
     def reject_white_list(self, request: Command, conn: Client) -> bytes | None:
@@ -202,24 +227,28 @@ class UserProcessor:
 
     @_handler
     def import_users(self, request: Command, conn: Client) -> bytes | None:
-        export = bodies.decode_export(request.body)
-        if self.access.table_problem is not None:
-            # The name servers have lost the secret keys, which an export omits. This broker's copy still has them.
-            secrets = {name: user.secret for name, user in self._table().users.items()}
-            users = (evolve(user, secret=user.secret or secrets.get(user.name)) for user in export.users)
-            export = Export(tuple(users), export.table_id)
-        return self._submit(request, conn, Import(bodies.encode_export(export).decode()))
+        # If the name servers have lost the secret keys, which an export omits, this broker's copy still has them.
+        known = {} if self.access.table_problem is None else self._table().users
+        return self._start(self._import, request, conn, known, conn.principal)
+
+    async def _import(self, request: Command, conn: Client, known: Mapping[str, User], by: Principal) -> bytes:
+        try:
+            change = await self._broker.env.run_in_thread(_import_of, bytes(request.body), known)
+            self._validate(change)
+        except ValueError as error:
+            return encode_response(request, ResponseCode.SYSTEM_ERROR, remark=str(error))
+        return await self._change(request, conn, change, by)
 
     def _submit(self, request: Command, conn: Client, change: Change) -> bytes | None:
         """Validate a change, and respond to the request once the name servers have made that change."""
+        self._validate(change)
+        return self._start(self._change, request, conn, change, conn.principal)
+
+    def _validate(self, change: Change) -> None:
         self.access.local.validate_change(change.names())
         change.describe()  # parses the rules, so that a mistake is reported without the name servers
         if len(msgspec.json.encode(change)) > CHANGE_BYTES_MAX:
             raise ValueError(f"a change may have at most {CHANGE_BYTES_MAX >> 20} MiB; import fewer users at a time")
-        assert conn.principal is not None, "the router has authenticated the request"
-        if start_job(self._broker.jobs, self._change, request, conn, change, conn.principal):
-            return None
-        return encode_response(request, ResponseCode.SYSTEM_BUSY, remark="too many requests are waiting; try again")
 
     async def _change(self, request: Command, conn: Client, change: Change, by: Principal) -> bytes:
         failure = await self._broker.access_mirror.change(change, by)

@@ -74,6 +74,15 @@ class _Export(msgspec.Struct):
     table_id: str = ""
 
 
+class _UserName(msgspec.Struct):
+    username: str
+
+
+class _ExportOutline(msgspec.Struct):
+    users: list[_UserName]
+    table_id: str = ""
+
+
 def _decode(body: Buffer, shape: type[_T]) -> _T:
     try:
         return msgspec.json.decode(body, type=shape)
@@ -135,6 +144,12 @@ def decode_export(body: Buffer) -> Export:
     if len(export.table_id) > 64:
         raise ValueError("table_id is not the id of a table")
     return Export(tuple(map(_user_from_wire, export.users)), export.table_id)
+
+
+def outline_export(body: Buffer) -> tuple[list[str], str]:
+    """Return the user names and the table id of an export. Unlike `decode_export`, this skips the rules and is fast."""
+    export = _decode(body, _ExportOutline)
+    return [user.username for user in export.users], export.table_id
 
 
 # --------------------------------------------------------------------------------------------------------------- rules

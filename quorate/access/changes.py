@@ -11,13 +11,13 @@ from typing import Any, Final
 import msgspec
 from attrs import evolve
 
-from quorate.access.bodies import decode_export
+from quorate.access.bodies import decode_export, outline_export
 from quorate.access.model import USERS_MAX, User
 from quorate.access.plain_acl import rules_of_account
 from quorate.access.table import TABLE_BYTES_MAX, AccessTable, rule_from_plain
 
 REPLACED_IDS_MAX: Final = 16
-CHANGE_BYTES_MAX: Final = 2 * TABLE_BYTES_MAX
+CHANGE_BYTES_MAX: Final = 3 * TABLE_BYTES_MAX
 """Enough to import the largest table, whose JSON is longer than its stored form."""
 
 Users = dict[str, User]
@@ -150,7 +150,7 @@ class Import(_Change, frozen=True, tag="import"):
     export: str
 
     def names(self) -> list[str]:
-        return [user.name for user in decode_export(self.export.encode()).users]
+        return outline_export(self.export.encode())[0]
 
     def apply(self, users: Users) -> None:
         for user in decode_export(self.export.encode()).users:
@@ -188,7 +188,7 @@ class Proposal(msgspec.Struct, frozen=True):
     def applied_to(self, table: AccessTable, new_id: str) -> AccessTable:
         """Return the table after the change, with the id `new_id` if it needs a new one. Raises ValueError."""
         is_lost = not table.includes(self.table_id, self.table_version)
-        exported_id = decode_export(self.change.export.encode()).table_id if isinstance(self.change, Import) else ""
+        exported_id = outline_export(self.change.export.encode())[1] if isinstance(self.change, Import) else ""
         if is_lost and not exported_id:
             raise ValueError(lost_table_message(table, self.table_id, self.table_version))
         users = dict(table.users)

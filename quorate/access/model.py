@@ -5,7 +5,8 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable
 from enum import Enum, Flag, auto
-from ipaddress import IPv6Address, ip_address, ip_network
+from functools import lru_cache
+from ipaddress import IPv4Network, IPv6Address, IPv6Network, ip_address, ip_network
 from typing import Final
 
 from attrs import field, frozen
@@ -96,12 +97,18 @@ class Resource:
         return self.kind is not None, not self.is_prefix, len(self.name)
 
 
+@lru_cache(maxsize=4_096)
+def _network(source: str) -> IPv4Network | IPv6Network:
+    """Parse a rule's source address or range. Parsing is slow, and many rules have the same sources."""
+    return ip_network(source, strict=False)
+
+
 def _validate_sources(_rule: object, _attribute: object, sources: tuple[str, ...]) -> None:
     if len(sources) > SOURCES_PER_RULE_MAX:
         raise ValueError(f"a rule may have at most {SOURCES_PER_RULE_MAX} source addresses; use CIDR ranges")
     for source in sources:
         try:
-            ip_network(source, strict=False)
+            _network(source)
         except ValueError:
             raise ValueError(
                 f"invalid source {source[:200]!r}; use an IP address or a range such as 10.0.0.0/8"
@@ -134,7 +141,7 @@ class Rule:
             return not self.is_allowed  # An address that cannot be compared must not gain access.
         if isinstance(address, IPv6Address):
             address = address.ipv4_mapped or address
-        return any(address in ip_network(source, strict=False) for source in self.sources)
+        return any(address in _network(source) for source in self.sources)
 
 
 def validate_user_name(name: str) -> None:
@@ -153,6 +160,8 @@ class User:
     """Whether the user is an administrator, who may do everything regardless of rules."""
     is_enabled: bool = True
     rules: tuple[Rule, ...] = ()
+    encoded: bytes = field(default=b"", init=False, eq=False, repr=False)
+    """The user's entry in a stored access table, or b"" if the user was not read from one."""
 
     def __attrs_post_init__(self) -> None:
         validate_user_name(self.name)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from typing import Any, Final
+from weakref import WeakValueDictionary
 from zlib import crc32
 
 import msgspec
@@ -12,14 +13,19 @@ from attrs import field, frozen
 from quorate.access.model import Resource, Rule, User, action_names, parse_actions
 from quorate.runtime.env import Files
 
-TABLE_BYTES_MAX: Final = 4 * 1024 * 1024
+TABLE_BYTES_MAX: Final = 1024 * 1024
+"""About 10,000 rules. A lost table is restored in one change, which name servers must apply within their timeouts."""
 FETCH_HOLD_S: Final = 2.0
 """The longest time for which a name server holds a broker's request for a newer table."""
 COPY_FILE: Final = "access.cbor"
 """The name of the file in a broker's data directory that holds the broker's copy of the table."""
 
 _COPY_MAGIC: Final = b"QAT1"
-_Document = tuple[str, int, list[str], list[tuple[str, str, bool, bool, list[dict[str, Any]]]]]
+_Document = tuple[str, int, list[str], list[bytes]]
+_UserEntry = tuple[str, str, bool, bool, list[dict[str, Any]]]
+
+_decoded_users: Final[WeakValueDictionary[bytes, User]] = WeakValueDictionary()
+"""The users of all tables in memory, by their encoded form. Decoding all users after each change would be slow."""
 
 
 @frozen
@@ -44,26 +50,37 @@ class AccessTable:
         """Serialize the table, including the secret keys."""
         import cbor2  # the client imports this module, but has no use for CBOR
 
-        users = [
-            [user.name, user.secret, user.is_super, user.is_enabled, [rule_to_plain(rule) for rule in user.rules]]
-            for user in self.users.values()
-        ]
+        users = [user.encoded or cbor2.dumps(_user_entry(user)) for user in self.users.values()]
         return cbor2.dumps([self.id, self.version, self.replaces, users])
 
     @classmethod
     def decode(cls, data: bytes) -> AccessTable:
         """Deserialize the result of `encode`. Raises ValueError."""
-        import cbor2
+        table_id, version, replaces, entries = _load(data, _Document)
+        return cls(table_id, version, {user.name: user for user in map(_decode_user, entries)}, tuple(replaces))
 
-        try:
-            table_id, version, replaces, rows = msgspec.convert(cbor2.loads(data), _Document)
-        except (cbor2.CBORDecodeError, ValueError, TypeError, OverflowError, RecursionError):
-            raise ValueError("the data is not an access table") from None
-        users = {
-            name: User(name, secret, is_super, is_enabled, tuple(map(rule_from_plain, rules)))
-            for name, secret, is_super, is_enabled, rules in rows
-        }
-        return cls(table_id, version, users, tuple(replaces))
+
+def _user_entry(user: User) -> _UserEntry:
+    return user.name, user.secret, user.is_super, user.is_enabled, [rule_to_plain(rule) for rule in user.rules]
+
+
+def _decode_user(encoded: bytes) -> User:
+    user = _decoded_users.get(encoded)
+    if user is None:
+        name, secret, is_super, is_enabled, rules = _load(encoded, _UserEntry)
+        user = User(name, secret, is_super, is_enabled, tuple(map(rule_from_plain, rules)))
+        object.__setattr__(user, "encoded", encoded)  # not a parameter, so that a changed copy does not inherit it
+        _decoded_users[encoded] = user
+    return user
+
+
+def _load(data: bytes, shape: Any) -> Any:
+    import cbor2
+
+    try:
+        return msgspec.convert(cbor2.loads(data), shape, builtin_types=(bytes,))
+    except (cbor2.CBORDecodeError, ValueError, TypeError, OverflowError, RecursionError):
+        raise ValueError("the data is not an access table") from None
 
 
 def write_copy(files: Files, path: str, table: AccessTable) -> None:
