@@ -45,7 +45,7 @@ from types import MappingProxyType
 from attrs import asdict, define, evolve, field, frozen
 
 from benchmarks.harness import kernel, wire
-from benchmarks.harness.puller import PulledQueue, Puller
+from benchmarks.harness.puller import BufferedTls, PulledQueue, Puller
 from benchmarks.harness.ring import Ring
 
 BATCH_MESSAGES = 32
@@ -399,8 +399,10 @@ def run_pull(
         poll = opened.enter_context(select.epoll())
         pullers = {}
         for number in range(min(connections, len(found))):
-            connection = opened.enter_context(_connect(address, security.ca))
-            puller = Puller(connection, topic, found[number::connections], PULL_MESSAGES, security.keys)
+            connection = opened.enter_context(_connect(address))
+            host, _port = wire.parse_address(address)
+            stream = connection if security.ca is None else BufferedTls(connection, host, security.ca)
+            puller = Puller(stream, topic, found[number::connections], PULL_MESSAGES, security.keys)
             pullers[connection.fileno()] = puller
             poll.register(connection, select.EPOLLIN)
             puller.start()

@@ -6,6 +6,7 @@ import socket
 import ssl
 import struct
 from collections import Counter
+from contextlib import suppress
 
 import msgspec
 from attrs import define
@@ -13,6 +14,7 @@ from attrs import define
 from benchmarks.harness import wire
 
 _BUFFER_BYTES = 4 << 20
+_TLS_READ_BYTES = 256 << 10
 _MARK = 987_654_321
 _LENGTH = struct.Struct(">I")
 _PREFIX = struct.Struct(">II")
@@ -42,6 +44,47 @@ class PulledQueue:
     at: int
 
 
+class BufferedTls:
+    """A TLS client on a blocking socket. Like Java's client, it decrypts everything that one system call returns.
+
+    `ssl.SSLSocket` makes two system calls for each record, and returns only one record at a time.
+    """
+
+    def __init__(self, connection: socket.socket, host: str, ca: str) -> None:
+        self._connection = connection
+        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._encrypted = memoryview(bytearray(_TLS_READ_BYTES))
+        context = ssl.create_default_context(cafile=ca)
+        self._tls = context.wrap_bio(self._incoming, self._outgoing, server_hostname=host)
+        while True:
+            try:
+                self._tls.do_handshake()
+                return
+            except ssl.SSLWantReadError:
+                connection.sendall(self._outgoing.read())
+                if not self._fill():
+                    raise wire.WireError("the broker closed the connection during the TLS handshake") from None
+
+    def _fill(self) -> int:
+        return self._incoming.write(self._encrypted[: self._connection.recv_into(self._encrypted)])
+
+    def sendall(self, data: bytes) -> None:
+        self._tls.write(data)
+        self._connection.sendall(self._outgoing.read())
+
+    def recv_into(self, buffer: memoryview) -> int:
+        """Decrypt at least one record into `buffer`. Return the number of bytes, or 0 at end of stream."""
+        size = 0
+        while not size and self._fill():
+            with suppress(ssl.SSLWantReadError):
+                while self._incoming.pending:
+                    count: int = self._tls.read(_TLS_READ_BYTES, buffer[size:])  # type: ignore[arg-type, assignment]
+                    if not count:
+                        return size
+                    size += count
+        return size
+
+
 class Puller:
     """Rereads a set of queues in a loop, keeping one pull in flight per queue after `start`.
 
@@ -51,7 +94,7 @@ class Puller:
 
     def __init__(
         self,
-        connection: socket.socket,
+        connection: socket.socket | BufferedTls,
         topic: str,
         queues: list[PulledQueue],
         count: int,
@@ -61,7 +104,6 @@ class Puller:
         self.queues = queues
         self.errors: Counter[str] = Counter()
         self._keys = keys
-        self._has_tls = isinstance(connection, ssl.SSLSocket)
         self._requests = [_templates(topic, number, queue, count, keys) for number, queue in enumerate(queues)]
         self._buffer = bytearray(_BUFFER_BYTES)
         self._view = memoryview(self._buffer)
@@ -75,10 +117,10 @@ class Puller:
 
         :raises wire.WireError: the connection was closed, or a response is truncated
         """
-        end = self._receive(self._fill)
-        # Each read returns only one TLS record, so finish the response here instead of polling for every record.
-        while self._has_tls and end >= 4 and end < 4 + _LENGTH.unpack_from(self._buffer)[0]:
-            end = self._receive(end)
+        got = self.connection.recv_into(self._view[self._fill :])
+        if not got:
+            raise wire.WireError("the broker closed the connection")
+        end = self._fill + got
         at = 0
         messages = 0
         requests = []
@@ -96,13 +138,6 @@ class Puller:
         if self._fill and at:
             self._buffer[: self._fill] = self._buffer[at:end]
         return messages
-
-    def _receive(self, at: int) -> int:
-        """Read once into the buffer from position `at`, and return the end of the data."""
-        got = self.connection.recv_into(self._view[at:])
-        if not got:
-            raise wire.WireError("the broker closed the connection")
-        return at + got
 
     def _request(self, number: int) -> bytes:
         header, signed_text = self._requests[number]

@@ -140,27 +140,33 @@ class NativePulls:
         return others, (descriptor, data)
 
     def _take(self, frames: list[Frame], at: int, client: Client) -> int:
-        """Queue the response to `frames[at]` if it is a cached pull. Return the index of the first unhandled frame."""
+        """Queue the responses to the cached pulls from `frames[at]` on. Return the index of the first other frame."""
         broker, conn = self._broker, cast("DirectClient", client)
         cached = conn.attributes.get(CACHE)
-        if cached is None or cached.epoch is not self._current_epoch():
+        if cached is None or cached.epoch is not self._current_epoch() or not conn.has_time_slice:
             return at
-        if conn.outbox_bytes > PULLED_AT_ONCE_BYTES or not conn.has_time_slice:
-            return at
-        found = hot.match_pull(frames[at], cached)
-        if found is None:
-            return at
-        pull, opaque, offset, commit_offset = found
-        ahead, limits = self._queues.ahead.get(pull.queue), (pull.messages_max, broker.settings.pull_max_bytes)
-        built = hot.build_pull_response(pull.queue, ahead, offset, limits, opaque, PULL_FOUND_END, self.view_hot)
-        if built is None:
-            return at
-        head, mapped, units = built
-        total = len(mapped)
-        conn.write_stored(MessagesInLog(broker.group, [(head, units)], total, mapped))
-        self._record([((conn, cached), pull, offset, commit_offset, len(units) // UNIT_BYTES, total - len(head))])
-        conn.enable_fast_path(cached)
-        return at + 1
+        ahead, bytes_max, owner = self._queues.ahead, broker.settings.pull_max_bytes, (conn, cached)
+        served = []
+        while at < len(frames) and conn.outbox_bytes <= PULLED_AT_ONCE_BYTES:
+            found = hot.match_pull(frames[at], cached)
+            if found is None:
+                break
+            pull, opaque, offset, commit_offset = found
+            queue, limits = pull.queue, (pull.messages_max, bytes_max)
+            built = hot.build_pull_response(
+                queue, ahead.get(queue), offset, limits, opaque, PULL_FOUND_END, self.view_hot
+            )
+            if built is None:
+                break
+            head, mapped, units = built
+            total = len(mapped)
+            conn.write_stored(MessagesInLog(broker.group, [(head, units)], total, mapped))
+            served.append((owner, pull, offset, commit_offset, len(units) // UNIT_BYTES, total - len(head)))
+            at += 1
+        if served:
+            self._record(served)
+            conn.enable_fast_path(cached)
+        return at
 
     def _record(self, served: list[tuple[tuple[Any, Any], Any, int, int, int, int]]) -> None:
         """Update offsets and statistics for served pulls, which have the format that `hot.serve_pulls` returns."""

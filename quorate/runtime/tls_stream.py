@@ -26,6 +26,8 @@ _HEADER_BYTES: Final = 5
 _RECORD_BYTES_MAX: Final = _HEADER_BYTES + 16_384 + 2_048
 _STEP_BYTES: Final = 65_536
 """The most bytes that OpenSSL gets at once. Its buffers never shrink, so this bounds the memory of a connection."""
+_SEND_BYTES: Final = 2 * _STEP_BYTES
+"""The most bytes that are encrypted for one system call."""
 _READ_BYTES: Final = 262_144
 _REPLY_BYTES_MAX: Final = 4096
 
@@ -174,7 +176,7 @@ class TlsStream(SocketStream):
             taken = self._send_encrypted(total)
             if self._unreported:
                 return taken
-        elif 0 < total <= _STEP_BYTES:
+        elif 0 < total <= _SEND_BYTES:
             return self._encrypt_and_send(parts[0] if len(parts) == 1 else b"".join(parts))
         for step in _steps(parts, taken):
             taken += self._encrypt_and_send(step)
@@ -183,11 +185,19 @@ class TlsStream(SocketStream):
         return taken
 
     def _encrypt_and_send(self, data: Buffer) -> int:
+        size, write, read = len(data), self._tls.write, self._outgoing.read
         try:
-            size = self._tls.write(data)
+            if size <= _STEP_BYTES:
+                write(data)
+                records = read()
+            else:
+                view = memoryview(data)
+                write(view[:_STEP_BYTES])
+                records = read()
+                write(view[_STEP_BYTES:])
+                records += read()
         except ssl.SSLError as error:
             raise self._failure(error) from error
-        records = self._outgoing.read()
         sent = _send_bare(self, (records,))
         if sent == len(records):
             return size
@@ -301,12 +311,12 @@ def explain(error: ssl.SSLError) -> str:
 
 
 def _steps(parts: Sequence[Buffer], skip: int) -> Iterator[Buffer]:
-    """Yield the bytes of `parts` after the first `skip`, in pieces of at most _STEP_BYTES.
+    """Yield the bytes of `parts` after the first `skip`, in pieces of at most _SEND_BYTES.
 
     Small parts are joined, because each piece costs a TLS record and a system call.
     """
     pieces: list[Buffer] = []
-    room = _STEP_BYTES
+    room = _SEND_BYTES
     for part in parts:
         size = len(part)
         if not skip and size < room:
@@ -322,6 +332,6 @@ def _steps(parts: Sequence[Buffer], skip: int) -> Iterator[Buffer]:
             room -= len(piece)
             if not room:
                 yield pieces[0] if len(pieces) == 1 else b"".join(pieces)
-                pieces, room = [], _STEP_BYTES
-    if room < _STEP_BYTES:
+                pieces, room = [], _SEND_BYTES
+    if room < _SEND_BYTES:
         yield pieces[0] if len(pieces) == 1 else b"".join(pieces)
