@@ -56,7 +56,6 @@ class PullProcessor:
         self._fetch = broker.pulls.fetch
         self._native = NativePulls(broker)
         self.fast_path = self._native.fast_path
-        self.take_native = self._native.take_native
 
     def handle(self, frame: Frame, conn: DirectClient) -> None:
         """Handle one pull. Raises HeaderError or RemoteProtocolError."""

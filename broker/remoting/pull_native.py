@@ -5,8 +5,8 @@ commit offset. Once a pull without a filter has been validated, its other header
 a later pull matches them, the C extension serves it without decoding or validating it.
 
 With access control, the signature differs too, and the C extension checks it (see `broker.remoting.native_access`).
-On a plaintext connection, the C extension also reads from and writes to the socket. Pulls that arrive over TLS use the
-same cache, one decrypted frame at a time.
+On a plaintext connection, the C extension also reads from and writes to the socket. Over TLS, it gets the decrypted
+requests, and returns copies of the responses to be encrypted.
 
 The cache is invalidated when topics, groups, settings, clients, users or rules change, or when offsets are reset.
 """
@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 
 from broker.remoting.log_ranges import MessagesInLog
 from broker.remoting.native_access import NativeAccess, SignatureCheck
-from broker.remoting.responses import Client, DirectClient
-from broker.storage.records import UNIT_BYTES, bytes_of_messages
+from broker.remoting.responses import DirectClient
+from broker.storage.records import bytes_of_messages
 from quorate._native import hot
 from quorate.remoting.codes import PULL_COMMIT_OFFSET, SERIALIZE_JSON
 from quorate.remoting.errors import HeaderError, RemoteProtocolError
@@ -33,15 +33,14 @@ from quorate.runtime.env import Buffer
 if TYPE_CHECKING:
     from broker.context import BrokerContext
     from broker.monitoring.stats import Item
-    from broker.remoting.send import NativeSends
     from broker.storage.queue_state import QueueState
 
 CACHED_MAX: Final = 256
 """Maximum number of cached pulls per connection. A client has one for each of its queues."""
 CACHE: Final = "cached pulls"
 """Key of the `CachedPulls` in a connection's attributes."""
-PULLED_AT_ONCE_BYTES: Final = 65_536
-"""If a client has more than this many bytes of unsent responses, its next pull waits until the socket drains."""
+WRITES_PER_READ_MAX: Final = 16
+"""Limits the time spent on one read from a TLS connection. Further pulls go to the router, which shares time fairly."""
 
 
 class CachedPull(NamedTuple):
@@ -89,12 +88,6 @@ class NativePulls:
 
         Pulls that the function does not serve go to `PullProcessor.handle`.
         """
-        is_secured = broker.access.is_on or broker.config.tls is not None
-        self.take_native: NativeSends | None = self._take if hot is not None and is_secured else None
-        """The function that the leader's router calls first for each pull that `fast_path` did not serve.
-
-        It is None on a node without TLS and access control, where a second lookup would rarely save anything.
-        """
 
     def _current_epoch(self) -> object:
         """Return a version token for the cache of validated pulls. Compare tokens by identity.
@@ -139,34 +132,27 @@ class NativePulls:
             self._queue_unsent(clients[descriptor][0], *unsent)
         return others, (descriptor, data)
 
-    def _take(self, frames: list[Frame], at: int, client: Client) -> int:
-        """Queue the responses to the cached pulls from `frames[at]` on. Return the index of the first other frame."""
-        broker, conn = self._broker, cast("DirectClient", client)
-        cached = conn.attributes.get(CACHE)
-        if cached is None or cached.epoch is not self._current_epoch() or not conn.has_time_slice:
-            return at
-        ahead, bytes_max, owner = self._queues.ahead, broker.settings.pull_max_bytes, (conn, cached)
-        served = []
-        while at < len(frames) and conn.outbox_bytes <= PULLED_AT_ONCE_BYTES:
-            found = hot.match_pull(frames[at], cached)
-            if found is None:
+    def serve_decrypted(self, conn: DirectClient, data: Buffer) -> int:
+        """Serve the cached pulls at the start of `data`, which arrived over TLS. Return the number of bytes used."""
+        broker, cached = self._broker, conn.attributes[CACHE]
+        if cached.epoch is not self._current_epoch() or not broker.group.is_ready_leader:
+            return 0
+        ahead, bytes_max = self._queues.ahead, broker.settings.pull_max_bytes
+        rest = memoryview(data)
+        for _ in range(WRITES_PER_READ_MAX):
+            if not rest or conn.outbox_bytes or not (conn.has_time_slice and conn.has_memory):
                 break
-            pull, opaque, offset, commit_offset = found
-            queue, limits = pull.queue, (pull.messages_max, bytes_max)
-            built = hot.build_pull_response(
-                queue, ahead.get(queue), offset, limits, opaque, PULL_FOUND_END, self.view_hot
+            served, responses, used = hot.copy_pulls(
+                rest, (conn, cached), ahead, bytes_max, PULL_FOUND_END, self._view_around
             )
-            if built is None:
+            if not used:
                 break
-            head, mapped, units = built
-            total = len(mapped)
-            conn.write_stored(MessagesInLog(broker.group, [(head, units)], total, mapped))
-            served.append((owner, pull, offset, commit_offset, len(units) // UNIT_BYTES, total - len(head)))
-            at += 1
-        if served:
+            for response in responses:
+                conn.write(response)
+            conn.flush()
             self._record(served)
-            conn.enable_fast_path(cached)
-        return at
+            rest = rest[used:]
+        return len(data) - len(rest)
 
     def _record(self, served: list[tuple[tuple[Any, Any], Any, int, int, int, int]]) -> None:
         """Update offsets and statistics for served pulls, which have the format that `hot.serve_pulls` returns."""
@@ -248,7 +234,7 @@ class NativePulls:
             commits = bool(header.sys_flag & PULL_COMMIT_OFFSET)
             cached[found[0]] = CachedPull(queue, messages_max, signature, queue_key, gets, commits)
             conn.attributes[CACHE] = cached
-        conn.enable_fast_path(cached)
+        conn.enable_fast_path(cached, self.serve_decrypted)
 
 
 def is_key_of(found: tuple[bytes, int, int, int], frame: Frame) -> bool:

@@ -14,7 +14,6 @@ from broker.errors import UNEXPECTED
 from broker.remoting.forward import RemotingOperation, rejection_fields
 from broker.remoting.gate import Gate
 from broker.remoting.overload import PAUSE_S, Overload, is_oneway
-from broker.remoting.pull_native import PULLED_AT_ONCE_BYTES
 from broker.remoting.responses import RESPONSE_CODES, Client, DirectClient
 from broker.remoting.routes import (
     ANY,
@@ -46,6 +45,8 @@ if TYPE_CHECKING:
 
 BAD_INPUT: Final = (HeaderError, BodyError)
 """The errors of a malformed request. The client gets SYSTEM_ERROR with the error's text."""
+PULLED_AT_ONCE_BYTES: Final = 65_536
+"""If a client has more than this many bytes of unsent responses, its next pull waits until the socket drains."""
 
 
 class _TimeSliceOver(Exception):

@@ -174,8 +174,8 @@ def _messages(send: SendProcessor, pull: PullProcessor, send_back: SendBackProce
         ),
         RequestCode.CONSUMER_SEND_MSG_BACK: Route(send_back.handle, LEADER, ASSUMED, LOG, CHANGES, needs.SEND_BACK),
         # Without the log a pull is rejected, not forwarded. The client then tries another node.
-        RequestCode.PULL_MESSAGE: HotRoute(pull.handle, ANY, ASSUMED, NO_LOG, READS, needs.PULL, pull.take_native),
-        RequestCode.LITE_PULL_MESSAGE: HotRoute(pull.handle, ANY, ASSUMED, NO_LOG, READS, needs.PULL, pull.take_native),
+        RequestCode.PULL_MESSAGE: HotRoute(pull.handle, ANY, ASSUMED, NO_LOG, READS, needs.PULL),
+        RequestCode.LITE_PULL_MESSAGE: HotRoute(pull.handle, ANY, ASSUMED, NO_LOG, READS, needs.PULL),
     }
 
 

@@ -127,10 +127,19 @@ def pull_key(serialization: int, header: bytes, /) -> tuple[bytes, int, int, int
     Returns None unless the header has the form that stock clients write.
     """
 
-def match_pull(frame: tuple[int, bytes, bytes], cache: dict[bytes, Any], /) -> tuple[Any, int, int, int] | None:
-    """Look up a pull by its `pull_key`. Return (cached pull, opaque, queue offset, commit offset).
+def copy_pulls(
+    data: bytes | bytearray | memoryview,
+    client: tuple[Any, dict[bytes, Any]],
+    ahead: dict[Any, tuple[int, bytes]],
+    bytes_max: int,
+    head_end: bytes,
+    stretch_around: Callable[[int, int], tuple[memoryview, int, int, int] | None],
+    /,
+) -> tuple[list[tuple[tuple[Any, Any], Any, int, int, int, int]], list[bytes], int]:
+    """Serve the cached pulls at the start of `data` like `serve_pulls`, but return the responses. Linux only.
 
-    Returns None if the pull is not cached, has a body, or fails the signature check of the cached pull.
+    It stops once the responses exceed 64 KiB. The result is the first result of `serve_pulls`, the responses, and the
+    number of bytes of `data` that were used.
     """
 
 def read_appends(data: bytes, append: type[Any], reply: type[Any], entry: type[Any], /) -> list[Any] | None:

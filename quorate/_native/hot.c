@@ -141,11 +141,11 @@ static PyMethodDef methods[] = {
     {"cut_frames", cut_frames, METH_VARARGS, "See _hot.pyi."},
     {"join_frame", join_frame, METH_VARARGS, "See _hot.pyi."},
     {"map_messages", map_messages, METH_VARARGS, "See _hot.pyi."},
-    {"match_pull", match_pull, METH_VARARGS, "See _hot.pyi."},
     {"pick_units", pick_units, METH_VARARGS, "See _hot.pyi."},
     {"pull_key", pull_key, METH_VARARGS, "See _hot.pyi."},
     {"read_appends", (PyCFunction)(void (*)(void))read_appends, METH_FASTCALL, "See _hot.pyi."},
 #ifdef __linux__
+    {"copy_pulls", copy_pulls, METH_VARARGS, "See _hot.pyi."},
     {"serve_pulls", serve_pulls, METH_VARARGS, "See _hot.pyi."},
 #endif
     {"take_sends", take_sends, METH_VARARGS, "See _hot.pyi."},

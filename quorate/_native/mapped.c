@@ -155,21 +155,22 @@ static PyObject *send_items(PyObject *Py_UNUSED(self), PyObject *args)
 }
 
 /* Have the kernel copy the buffers into one bytes object, which is empty if that fails. Returns NULL on error. */
-static PyObject *copy_vector(const Vector *vector)
+static PyObject *copy_vector(const struct iovec *parts, Py_ssize_t count)
 {
 #ifdef __linux__
     size_t nbytes = 0;
-    for (int number = 0; number < vector->count; number++)
-        nbytes += vector->parts[number].iov_len;
+    for (Py_ssize_t number = 0; number < count; number++)
+        nbytes += parts[number].iov_len;
     PyObject *copy = PyBytes_FromStringAndSize(NULL, nbytes);
     if (!copy)
         return NULL;
     struct iovec target = {PyBytes_AS_STRING(copy), nbytes};
-    if (process_vm_writev(getpid(), vector->parts, vector->count, &target, 1, 0) == (ssize_t)nbytes)
+    if (process_vm_writev(getpid(), parts, count, &target, 1, 0) == (ssize_t)nbytes)
         return copy;
     Py_DECREF(copy);
 #else
-    (void)vector;
+    (void)parts;
+    (void)count;
 #endif
     return PyBytes_FromStringAndSize(NULL, 0);
 }
@@ -180,9 +181,15 @@ static PyObject *copy_items(PyObject *Py_UNUSED(self), PyObject *args)
     if (!PyArg_ParseTuple(args, "O!", &PyList_Type, &items))
         return NULL;
     Vector vector;
-    PyObject *copy = fill_vector(&vector, items) < 0 ? NULL : copy_vector(&vector);
+    PyObject *copy = fill_vector(&vector, items) < 0 ? NULL : copy_vector(vector.parts, vector.count);
     release_vector(&vector);
     return copy;
+}
+
+PyObject *copy_mapped(PyObject *found)
+{
+    Mapped *mapped = (Mapped *)found;
+    return copy_vector(mapped->parts, Py_SIZE(mapped));
 }
 
 Py_ssize_t send_mapped(PyObject *found, int descriptor)

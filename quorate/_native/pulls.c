@@ -21,6 +21,7 @@
 #define READ_BYTES 16384
 #define EVENTS_MAX 16 /* clients per epoll_wait */
 #define RESPONSES_MAX 32 /* responses per call */
+#define COPIED_BYTES 65536 /* `copy_pulls` stops once its responses are larger */
 #define STRETCHES_MAX 8
 
 static PyObject *name_outbox_bytes;
@@ -210,21 +211,6 @@ static PyObject *find_cached(PyObject *cache, Key *key, long serialization, Text
     return check == Py_None || is_signed(key, check) ? known : NULL;
 }
 
-PyObject *match_pull(PyObject *Py_UNUSED(module), PyObject *args)
-{
-    Key key;
-    int serialization;
-    const uint8_t *header, *body;
-    Py_ssize_t length, body_length;
-    PyObject *cache;
-    if (!PyArg_ParseTuple(args, "(iy#y#)O!", &serialization, &header, &length, &body, &body_length, &PyDict_Type, &cache))
-        return NULL;
-    PyObject *known = body_length ? NULL : find_cached(cache, &key, serialization, (Text){header, length});
-    if (!known)
-        return PyErr_Occurred() ? NULL : Py_NewRef(Py_None);
-    return Py_BuildValue("OLLL", known, (long long)key.numbers[0], (long long)key.numbers[1], (long long)key.numbers[2]);
-}
-
 #ifdef __linux__
 
 /* A range of the log that may be sent until this call returns. */
@@ -233,13 +219,15 @@ typedef struct {
     unsigned long long base, start, end;
 } Stretch;
 
-/* The arguments and results of `serve_pulls`. */
+/* The arguments and results of `serve_pulls` and `copy_pulls`. */
 typedef struct {
     PyObject *clients, *ahead, *stretch_around;
     long long bytes_max;
     const char *head_end;
     PyObject *served, *others; /* lists */
-    PyObject *rest;              /* NULL if there is none */
+    PyObject *rest;            /* NULL if there is none */
+    PyObject *copies;          /* the list that receives the responses, or NULL to send them to the client's socket */
+    Py_ssize_t copied_bytes;
     Stretch stretches[STRETCHES_MAX];
     size_t stretches_found;
 } Service;
@@ -270,7 +258,18 @@ static const Stretch *find_stretch(Service *service, const Choice *choice)
     return oldest;
 }
 
-/* Send a response and record it in the results. Returns 0 if nothing was sent, and on error. */
+/* Append a copy of a response to `service->copies`. Returns 0 if the log cannot be read, and on error. */
+static int copy_response(Service *service, PyObject *mapped)
+{
+    PyObject *copy = copy_mapped(mapped);
+    int is_copied = copy && PyBytes_GET_SIZE(copy) && !PyList_Append(service->copies, copy);
+    if (is_copied)
+        service->copied_bytes += PyBytes_GET_SIZE(copy);
+    Py_XDECREF(copy);
+    return is_copied;
+}
+
+/* Send or copy a response and record it in the results. Returns 0 if nothing was sent, and on error. */
 static int send_response(Service *service, Client *client, PyObject *known, const Pull *pull, const Choice *choice,
     int64_t commits)
 {
@@ -282,8 +281,8 @@ static int send_response(Service *service, Client *client, PyObject *known, cons
     if (mapped && mapped != Py_None)
         note = Py_BuildValue("(OOLLLL)", client->client, known, (long long)pull->offset, (long long)commits,
             (long long)choice->count, (long long)choice->nbytes);
-    int is_noted = note && !PyList_Append(service->served, note);
-    if (is_noted) {
+    int is_noted = note && (!service->copies || copy_response(service, mapped)) && !PyList_Append(service->served, note);
+    if (is_noted && !service->copies) {
         Py_ssize_t length = PyBytes_GET_SIZE(head) + choice->nbytes, taken = send_mapped(mapped, client->descriptor);
         if (taken < 0) {
             PyErr_Clear(); /* the error recurs when Python sends the rest */
@@ -392,6 +391,16 @@ static int serve_ready(Service *service, int epoll)
     return go_on && is_any;
 }
 
+static void release_service(Service *service)
+{
+    Py_XDECREF(service->served);
+    Py_XDECREF(service->others);
+    Py_XDECREF(service->rest);
+    Py_XDECREF(service->copies);
+    for (int number = 0; number < STRETCHES_MAX; number++)
+        Py_XDECREF(service->stretches[number].view);
+}
+
 PyObject *serve_pulls(PyObject *Py_UNUSED(module), PyObject *args)
 {
     int epoll;
@@ -406,11 +415,30 @@ PyObject *serve_pulls(PyObject *Py_UNUSED(module), PyObject *args)
             ;
     PyObject *rest = service.rest ? service.rest : Py_None;
     PyObject *result = PyErr_Occurred() ? NULL : PyTuple_Pack(3, service.served, service.others, rest);
-    Py_XDECREF(service.served);
-    Py_XDECREF(service.others);
-    Py_XDECREF(service.rest);
-    for (int number = 0; number < STRETCHES_MAX; number++)
-        Py_XDECREF(service.stretches[number].view);
+    release_service(&service);
+    return result;
+}
+
+PyObject *copy_pulls(PyObject *Py_UNUSED(module), PyObject *args)
+{
+    Py_buffer data;
+    Service service = {0};
+    Client client = {.descriptor = -1};
+    if (!PyArg_ParseTuple(args, "y*O!O!LyO", &data, &PyTuple_Type, &client.client, &PyDict_Type, &service.ahead,
+                          &service.bytes_max, &service.head_end, &service.stretch_around))
+        return NULL;
+    const uint8_t *start = data.buf;
+    Input input = {start, start + data.len};
+    PyObject *connection, *result = NULL;
+    if (PyArg_ParseTuple(client.client, "OO!", &connection, &PyDict_Type, &client.known)
+        && (service.served = PyList_New(0)) && (service.copies = PyList_New(0))) {
+        while (service.copied_bytes <= COPIED_BYTES && serve_pull(&service, &client, &input))
+            ;
+        if (!PyErr_Occurred())
+            result = Py_BuildValue("OOn", service.served, service.copies, (Py_ssize_t)(input.at - start));
+    }
+    release_service(&service);
+    PyBuffer_Release(&data);
     return result;
 }
 

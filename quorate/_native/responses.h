@@ -39,6 +39,9 @@ typedef struct {
 /* Return a `Mapped` for the whole response, or None. Defined in mapped.c; see `map_messages` in _hot.pyi. */
 PyObject *map_response(PyObject *view, const Response *response, uint64_t base, uint64_t end);
 
+/* Copy a `Mapped` into a bytes object, which is empty if the log cannot be read. Returns NULL on error. */
+PyObject *copy_mapped(PyObject *mapped);
+
 /* Send a `Mapped`. Returns the number of bytes that the socket accepted, or -1 on error. */
 Py_ssize_t send_mapped(PyObject *mapped, int descriptor);
 

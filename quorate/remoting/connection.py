@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any, Final, Protocol
 
 import trio
@@ -24,7 +25,7 @@ from quorate.remoting.outbox import (
 )
 from quorate.remoting.time_slices import HARD_LIMIT_S, TimeSlices
 from quorate.runtime.env import Buffer, Env, Stream
-from quorate.runtime.net import TcpStream, TlsError, channel_binding, send_by
+from quorate.runtime.net import SocketStream, TcpStream, TlsError, channel_binding, send_by
 
 _JOIN_BELOW_BYTES: Final = 65_536
 _STEP_BYTES: Final = 262_144
@@ -137,6 +138,7 @@ class Connection:
         "peer",
         "peer_text",
         "principal",
+        "serve_decrypted",
     )
 
     is_forwarded = False
@@ -185,6 +187,8 @@ class Connection:
         self.peer_text = peer_text(stream.peer)
         self.channel_binding = channel_binding(stream)
         """A hash of the server's TLS certificate, which is equal on both ends of the connection, or b"" without TLS."""
+        self.serve_decrypted: Callable[[Any, Buffer], int] | None = None
+        """A function f(connection, data) that serves requests at the start of `data`, and returns their size."""
         self.is_authenticated = True
         """False while a server that enforces access control has seen no valid signature on this connection.
 
@@ -440,14 +444,19 @@ class Connection:
 
     # -------------------------------------------------------------------------------------------------------- requests
 
-    def enable_fast_path(self, known: Any) -> None:
+    def enable_fast_path(self, known: Any, serve_decrypted: Callable[[Any, Buffer], int]) -> None:
         """Let the C extension serve this connection's repeated pull requests, bypassing the Python handler.
 
         `known` caches the connection's earlier pull requests. The fast path ends when backpressure pauses the
-        connection.
+        connection. A TLS connection passes its received bytes to `serve_decrypted` instead.
         """
-        if isinstance(self._stream, TcpStream) and self._stream.watched_by is not None:
-            self._stream.watched_by.known[self._stream.descriptor] = self, known
+        stream = self._stream
+        if not isinstance(stream, SocketStream) or stream.watched_by is None:
+            return
+        if isinstance(stream, TcpStream):
+            stream.watched_by.known[stream.descriptor] = self, known
+        else:
+            self.serve_decrypted = serve_decrypted
 
     def pause(self, seconds: float) -> None:
         """Apply backpressure: delay the retry of this connection's postponed requests by `seconds`.

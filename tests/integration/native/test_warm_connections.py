@@ -46,7 +46,7 @@ async def test_a_wrong_key_a_withdrawn_right_and_an_old_secret_are_rejected(
     has_tls: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     checked_in_python = note_calls(monkeypatch, Gate, "admit")
-    pulled_frames = note_calls(monkeypatch, NativePulls, "_take")
+    decrypted_reads = note_calls(monkeypatch, NativePulls, "serve_decrypted")
     admin_file, certificates = tmp_path / "admin.toml", Certificates(tmp_path / "certs")
     admin_file.touch(0o600)
     admin_file.write_text(f'access_key = "{ADMIN.name}"\nsecret_key = "{ADMIN.secret}"\n')
@@ -79,10 +79,10 @@ async def test_a_wrong_key_a_withdrawn_right_and_an_old_secret_are_rejected(
                 broker.access.set_table(table_of(user))
                 for _ in range(5):
                     checked_in_python.clear()
-                    pulled_frames.clear()
+                    decrypted_reads.clear()
                     assert await send_and_pull(user) == SERVED
                 assert checked_in_python == []
-                assert len(pulled_frames) == has_tls, "without TLS, the C extension reads pulls from the socket"
+                assert bool(decrypted_reads) == has_tls, "without TLS, the C extension reads pulls from the socket"
 
             await warm_up(ALICE)
             connection = await client.connect(cluster.address("n0"))

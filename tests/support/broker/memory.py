@@ -337,9 +337,10 @@ class MemoryConnection:
         self.flushes = 0
         self.told: Any = None
         """The cache that was passed to `enable_fast_path`."""
+        self.serve_decrypted: Any = None
 
-    def enable_fast_path(self, known: Any) -> None:
-        self.told = known
+    def enable_fast_path(self, known: Any, serve_decrypted: Any) -> None:
+        self.told, self.serve_decrypted = known, serve_decrypted
 
     @property
     def peer_text(self) -> str:

@@ -100,6 +100,14 @@ class Client(RigConnection):
         return sent + self.take()
 
 
+def serve_decrypted(conn: RigConnection, frame: Frame) -> bool:
+    """Offer a request to the fast path of TLS connections. Return whether that path has served it."""
+    data = written_out(frame)
+    used = 0 if conn.serve_decrypted is None else conn.serve_decrypted(conn, data)
+    assert used in (0, len(data))
+    return used > 0
+
+
 def written_out(frame: Frame) -> bytes:
     serialization, header, body = frame
     return struct.pack(">II", 4 + len(header) + len(body), serialization << 24 | len(header)) + header + body

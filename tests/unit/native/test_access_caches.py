@@ -15,7 +15,16 @@ from quorate.access.config import AccessMode
 from quorate.access.control import LocalUsers, Principal
 from quorate.access.model import User
 from quorate.remoting.codes import RequestCode, ResponseCode
-from tests.support.broker.native_rig import ADMIN, ALICE, secured_rig, signed, table_of, user_with
+from tests.support.broker.native_rig import (
+    ADMIN,
+    ALICE,
+    secured_rig,
+    serve_decrypted,
+    signed,
+    table_of,
+    user_with,
+    written_out,
+)
 from tests.support.broker.processor_rig import ProcessorRig, RigConnection
 
 pytestmark = pytest.mark.skipif(not (native.IS_COMPILED or native.IS_LEFT_OUT), reason="the C extension is not built")
@@ -39,7 +48,11 @@ def ask(rig: ProcessorRig, kind: str, user: User, topic: str = "T", **options: A
             fields = rig.send_ext(topic) | {"i": f"UNIQ_KEY\x01K{rig.group.end_position}\x02"}
             response = rig.ask(RequestCode.SEND_MESSAGE_V2, signed(fields, user, b"body"), b"body", **options)
         else:
-            response = rig.ask(RequestCode.PULL_MESSAGE, signed(rig.pull_ext(topic, offset), user), **options)
+            fields, conn = signed(rig.pull_ext(topic, offset), user), options.get("conn", rig.conn)
+            if serve_decrypted(conn, rig.frame(RequestCode.PULL_MESSAGE, fields)):
+                (response,) = conn.received()
+            else:
+                response = rig.ask(RequestCode.PULL_MESSAGE, fields, **options)
         rig.group.commit()
         codes.add(response.code)
     (code,) = codes
@@ -122,3 +135,19 @@ async def test_a_pull_with_a_decoy_signature_is_not_cached(tmp_path: Path) -> No
     frame = rig.frame(RequestCode.PULL_MESSAGE, rig.pull_ext("T", 0) | {'x"Signature': "A" * 28})
     found = pull_native.hot.pull_key(*frame[:2])
     assert found is not None and not pull_native.is_key_of(found, frame)
+
+
+async def test_decrypted_pulls_are_served_up_to_the_first_other_bytes(tmp_path: Path) -> None:
+    rig = secured_rig(tmp_path)
+    assert ask(rig, "pull", ALICE) == ResponseCode.SUCCESS
+    first, second, forged = (
+        written_out(rig.frame(RequestCode.PULL_MESSAGE, signed(rig.pull_ext("T", offset), user)))
+        for offset, user in enumerate([ALICE, ALICE, evolve(ALICE, secret="wrong-secret")])
+    )
+    for rest in (b"", first[:3], first[:-1], forged + first):
+        assert rig.conn.serve_decrypted(rig.conn, first + second + rest) == len(first + second)
+        assert [response.code for response in rig.conn.received()] == [ResponseCode.SUCCESS] * 2
+    for name, value in (("outbox_bytes", 1), ("has_time_slice", False), ("has_memory", False)):
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(rig.conn, name, value)
+            assert rig.conn.serve_decrypted(rig.conn, first) == 0

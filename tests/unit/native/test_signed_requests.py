@@ -22,7 +22,16 @@ from quorate.remoting.codes import SERIALIZE_JSON, SERIALIZE_ROCKETMQ, RequestCo
 from quorate.remoting.errors import RemoteProtocolError
 from quorate.remoting.frames import Frame, FrameReader, decode_frame
 from quorate.remoting.message_codec import encode_batch_item
-from tests.support.broker.native_rig import ALICE, Client, secured_rig, side_effects, signed, table_of, user_with
+from tests.support.broker.native_rig import (
+    ALICE,
+    Client,
+    secured_rig,
+    serve_decrypted,
+    side_effects,
+    signed,
+    table_of,
+    user_with,
+)
 from tests.support.broker.processor_rig import ProcessorRig, RigConnection
 from tests.support.trees import TESTS
 
@@ -164,11 +173,13 @@ class Writer:
         return self.frame(RequestCode.PULL_MESSAGE, opaque, fields)
 
 
-def exchange(rig: ProcessorRig, conn: RigConnection, frame: Frame) -> bytes | None:
+def exchange(rig: ProcessorRig, conn: RigConnection, frame: Frame, *, is_decrypted: bool = False) -> bytes | None:
     """Return the response to a request, or None if the request would close the connection."""
     try:
         if isinstance(conn, Client):
             response = conn.pull(rig, [frame])
+        elif is_decrypted and serve_decrypted(conn, frame):
+            response = b""
         else:
             assert rig.router.on_frames(conn, [frame]) is None
             rig.router.on_read_done()
@@ -201,7 +212,8 @@ async def test_both_paths_agree_on_random_and_corrupt_requests(
             writers = [Writer(rng, user) for user in (ALICE, BOB)]
         writer = rng.choice(writers)
         frame = writer.send(native, opaque) if path == "sends" else writer.pull(native, opaque)
-        assert exchange(native, conns[0], frame) == exchange(python, conns[1], frame), frame
+        response = exchange(native, conns[0], frame, is_decrypted=path == "decrypted pulls")
+        assert response == exchange(python, conns[1], frame), frame
         assert native.broker.access.audit.totals == python.broker.access.audit.totals, frame
     assert side_effects(native) == side_effects(python)
     assert [bytes(entry.body) for entry in native.group.entries] == [
