@@ -66,7 +66,7 @@ def _records(data: bytes) -> Iterator[tuple[int, list[Any]]]:
 
 
 class ControlJournal:
-    """Implements `pysyncobj.journal.Journal`. All methods except the constructor run on PySyncObj's thread."""
+    """Implements `pysyncobj.journal.Journal`. Once PySyncObj has started, only its thread uses this object."""
 
     def __init__(self, files: Files, path: str, log: Logger) -> None:
         """Open or create the journal. Raises OSError or MirrorDamaged."""
@@ -110,6 +110,12 @@ class ControlJournal:
             self._file.truncate(whole)
             self._file.sync_now()
         return whole
+
+    def drop_before(self, index: int) -> None:
+        """Drop the entries before the one with this Raft index, if the journal has that entry."""
+        place = index - self._entries[0][1] if self._entries else 0
+        if 0 < place < len(self._entries):
+            self.deleteEntriesTo(place)
 
     def sync(self) -> bool:
         """Write and fsync the buffered records, blocking on the disk. Return False if that fails."""

@@ -358,9 +358,12 @@ class ReplicatedRegistry:
             self._adopt(ControlState.restore(snapshot))
         files, data_dir = self._env.files, self._config.data_dir
         dump_path, journal_path = f"{data_dir}/control.dump", f"{data_dir}/control.log"
-        if files.exists(dump_path):
-            read_dump_file(files, dump_path)  # the library would ignore a damaged one and continue with an empty state
+        # The library would ignore a damaged dump, and continue with an empty state.
+        first_index = read_dump_file(files, dump_path)[2][1] if files.exists(dump_path) else 0
         adopt_library_journal(files, f"{data_dir}/control.journal", journal_path, self._log, _loads)
+        journal = ControlJournal(files, journal_path, self._log)
+        # After a stop between writing a dump and trimming the journal, the library would discard all later entries.
+        journal.drop_before(first_index)
         self._token = trio.lowlevel.current_trio_token()
         addresses = {name: f"{host}:{port}" for name, (host, port) in self._config.peers.items()}
         own = addresses.pop(self._config.name)
@@ -369,7 +372,7 @@ class ReplicatedRegistry:
             autoTick=True,
             bindAddress=own,
             password=self._password,
-            journalFile=ControlJournal(files, journal_path, self._log),
+            journalFile=journal,
             fullDumpFile=dump_path,
             serializer=machine.write_dump,
             deserializer=machine.read_dump,

@@ -14,15 +14,18 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 
+import cbor2
 import pytest
 import trio
 
-from namesrv.registry import CommandRejected, Outcome, OutcomeUnknown, RegistryUnavailable
+from namesrv.control_journal import ControlJournal
+from namesrv.mirror import Mirror
+from namesrv.registry import CommandRejected, ControlState, Outcome, OutcomeUnknown, RegistryUnavailable
 from namesrv.registry_pysyncobj import _Transport
 from quorate.access.bodies import Export, UserInfo, encode_export
 from quorate.access.changes import DeleteUser, Import, PutRules
-from tests.support.control_plane import access_command, rule, secret_of
-from tests.support.env import HANG_S, wait_until
+from tests.support.control_plane import LOG, access_command, rule, secret_of
+from tests.support.env import HANG_S, test_env, wait_until
 from tests.support.replicated_registry import Member, Touch
 
 pytestmark = pytest.mark.filterwarnings("ignore::ResourceWarning")  # The library leaves its sockets to the collector.
@@ -216,6 +219,23 @@ async def test_a_large_access_table_is_replicated_into_private_files(tmp_path: P
         await wait_until(lambda: all(node.registry.state.version == 2 for node in nodes), what="catching up")
         assert [len(node.registry.state.access_table().users) for node in nodes] == [999] * 3
     assert {path.stat().st_mode & 0o777 for node in nodes for path in node.folder.glob("control.*")} == {0o600}
+
+
+async def test_a_stop_right_after_a_snapshot_keeps_the_later_entries(tmp_path: Path) -> None:
+    member, files = Member("ns0", three(), tmp_path), test_env().files
+    journal = ControlJournal(files, str(member.folder / "control.log"), LOG)
+    for index in range(1, 5):
+        journal.add(b"\1", index, 1)
+    dump = [ControlState().snapshot(), journal[2], journal[1]]
+    journal._destroy()
+    Mirror(files, str(member.folder / "control.dump")).save(cbor2.dumps(dump))
+    async with trio.open_nursery() as nursery:
+        await nursery.start(member.run)
+        library = member.registry._library
+        assert library is not None
+        await wait_until(lambda: library.raftLastApplied == 3, what="the snapshot")
+        await member.stop()
+    assert [index for _command, index, _term in library.journal[:]] == [2, 3, 4]
 
 
 async def test_a_peer_counts_as_older_until_it_says_otherwise(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
