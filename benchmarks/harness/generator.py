@@ -29,7 +29,6 @@ import math
 import os
 import select
 import socket
-import ssl
 import statistics
 import struct
 import sys
@@ -45,8 +44,9 @@ from types import MappingProxyType
 from attrs import asdict, define, evolve, field, frozen
 
 from benchmarks.harness import kernel, wire
-from benchmarks.harness.puller import BufferedTls, PulledQueue, Puller
+from benchmarks.harness.puller import PulledQueue, Puller
 from benchmarks.harness.ring import Ring
+from benchmarks.harness.tls import BufferedTls
 
 BATCH_MESSAGES = 32
 BATCH_FRAMES = 32
@@ -83,6 +83,10 @@ class Security:
     keys: wire.Keys | None = None
     ca: str | None = None
 
+    def wrap(self, connection: socket.socket, address: str) -> socket.socket | BufferedTls:
+        """Start TLS on a new connection to `address` if there is a CA, and otherwise return the connection."""
+        return connection if self.ca is None else BufferedTls(connection, wire.parse_address(address)[0], self.ca)
+
 
 _OPEN = Security()
 
@@ -109,7 +113,7 @@ class _Responses:
         self._fill = 0
         self.errors: Counter[str] = Counter()
 
-    def receive(self, source: socket.socket) -> int:
+    def receive(self, source: socket.socket | BufferedTls) -> int:
         """Read from the socket once and return the number of complete responses.
 
         :raises BlockingIOError: no data is available
@@ -146,11 +150,8 @@ class _Responses:
             at = following
 
 
-def _connect(address: str, ca: str | None = None) -> socket.socket:
+def _connect(address: str) -> socket.socket:
     connection = wire.connect(address, 5.0)
-    if ca is not None:
-        host, _port = wire.parse_address(address)
-        connection = ssl.create_default_context(cafile=ca).wrap_socket(connection, server_hostname=host)
     # Let the kernel enforce the timeout. With its own timeout, Python would poll before each call.
     connection.settimeout(None)
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, struct.pack("ll", int(_SILENCE_LIMIT_S), 0))
@@ -159,7 +160,7 @@ def _connect(address: str, ca: str | None = None) -> socket.socket:
 
 @define
 class _Sender:
-    connection: socket.socket
+    connection: socket.socket | BufferedTls
     ring: Ring
     window: int
     responses: _Responses = field(factory=_Responses)
@@ -178,19 +179,16 @@ class _Sender:
                 self.in_flight += (end - begin) // self.ring.length
             try:
                 begin += self.connection.send(self.ring.view[begin:end])
-            except (BlockingIOError, ssl.SSLWantWriteError):
+            except BlockingIOError:
                 self.unsent = (begin, end)
                 return False
             self.unsent = (begin, end)
 
     def collect(self) -> int:
-        count = 0
         try:
             count = self.responses.receive(self.connection)
-            while isinstance(self.connection, ssl.SSLSocket):  # each read returns only one TLS record
-                count += self.responses.receive(self.connection)
-        except (BlockingIOError, ssl.SSLWantReadError):
-            pass
+        except BlockingIOError:
+            return 0
         self.in_flight -= count
         return count
 
@@ -272,9 +270,9 @@ def run_sends(
     with contextlib.ExitStack() as opened:
         senders = {}
         for ring in rings:
-            connection = opened.enter_context(_connect(address, security.ca))
+            connection = opened.enter_context(_connect(address))
+            senders[connection.fileno()] = _Sender(security.wrap(connection, address), ring, window)
             connection.setblocking(False)
-            senders[connection.fileno()] = _Sender(connection, ring, window)
         poll = opened.enter_context(select.epoll())
         for descriptor, sender in senders.items():
             poll.register(descriptor, select.EPOLLIN if sender.fill() else select.EPOLLIN | select.EPOLLOUT)
@@ -342,7 +340,8 @@ def run_latency(
     responses = _Responses()
     times: list[float] = []
     measuring = False
-    with _connect(address, security.ca) as connection:
+    with _connect(address) as plain:
+        connection = security.wrap(plain, address)
         begin = time.perf_counter()
         own = time.process_time()
         while True:
@@ -400,8 +399,7 @@ def run_pull(
         pullers = {}
         for number in range(min(connections, len(found))):
             connection = opened.enter_context(_connect(address))
-            host, _port = wire.parse_address(address)
-            stream = connection if security.ca is None else BufferedTls(connection, host, security.ca)
+            stream = security.wrap(connection, address)
             puller = Puller(stream, topic, found[number::connections], PULL_MESSAGES, security.keys)
             pullers[connection.fileno()] = puller
             poll.register(connection, select.EPOLLIN)

@@ -3,18 +3,16 @@
 from __future__ import annotations
 
 import socket
-import ssl
 import struct
 from collections import Counter
-from contextlib import suppress
 
 import msgspec
 from attrs import define
 
 from benchmarks.harness import wire
+from benchmarks.harness.tls import BufferedTls
 
 _BUFFER_BYTES = 4 << 20
-_TLS_READ_BYTES = 256 << 10
 _MARK = 987_654_321
 _LENGTH = struct.Struct(">I")
 _PREFIX = struct.Struct(">II")
@@ -42,47 +40,6 @@ class PulledQueue:
     first: int
     end: int
     at: int
-
-
-class BufferedTls:
-    """A TLS client on a blocking socket. Like Java's client, it decrypts everything that one system call returns.
-
-    `ssl.SSLSocket` makes two system calls for each record, and returns only one record at a time.
-    """
-
-    def __init__(self, connection: socket.socket, host: str, ca: str) -> None:
-        self._connection = connection
-        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
-        self._encrypted = memoryview(bytearray(_TLS_READ_BYTES))
-        context = ssl.create_default_context(cafile=ca)
-        self._tls = context.wrap_bio(self._incoming, self._outgoing, server_hostname=host)
-        while True:
-            try:
-                self._tls.do_handshake()
-                return
-            except ssl.SSLWantReadError:
-                connection.sendall(self._outgoing.read())
-                if not self._fill():
-                    raise wire.WireError("the broker closed the connection during the TLS handshake") from None
-
-    def _fill(self) -> int:
-        return self._incoming.write(self._encrypted[: self._connection.recv_into(self._encrypted)])
-
-    def sendall(self, data: bytes) -> None:
-        self._tls.write(data)
-        self._connection.sendall(self._outgoing.read())
-
-    def recv_into(self, buffer: memoryview) -> int:
-        """Decrypt at least one record into `buffer`. Return the number of bytes, or 0 at end of stream."""
-        size = 0
-        while not size and self._fill():
-            with suppress(ssl.SSLWantReadError):
-                while self._incoming.pending:
-                    count: int = self._tls.read(_TLS_READ_BYTES, buffer[size:])  # type: ignore[arg-type, assignment]
-                    if not count:
-                        return size
-                    size += count
-        return size
 
 
 class Puller:

@@ -28,7 +28,7 @@ _STEP_BYTES: Final = 65_536
 """The most bytes that OpenSSL gets at once. Its buffers never shrink, so this bounds the memory of a connection."""
 _SEND_BYTES: Final = 2 * _STEP_BYTES
 """The most bytes that are encrypted for one system call."""
-_READ_BYTES: Final = 262_144
+_READ_BYTES: Final = 524_288
 _REPLY_BYTES_MAX: Final = 4096
 
 _send_bare = SocketStream.send_nowait
