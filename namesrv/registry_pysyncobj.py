@@ -128,10 +128,10 @@ _NEVER_LOGGED = frozenset({FAIL_REASON.QUEUE_FULL, FAIL_REASON.MISSING_LEADER, F
 
 
 class _TwoKeys:
-    """Encrypts one connection while the cluster secret is rotated. PySyncObj itself supports only one key.
+    """Encrypts one connection with either of two keys, so that the cluster secret can be rotated.
 
-    The accepting end responds with the key that the other end used. The dialling end switches keys whenever its
-    previous connection received no response.
+    PySyncObj itself supports only one key. The server side responds with the key that the client side used. The client
+    side tries the other key if its previous connection received no response.
     """
 
     def __init__(self, current: Fernet, alternate: Fernet) -> None:
@@ -148,7 +148,10 @@ class _TwoKeys:
         return self._keys[0].encrypt_at_time(data, at)
 
     def extract_timestamp(self, token: bytes) -> int:
-        """Verify a message, and select its key. PySyncObj calls this before `decrypt`. Raises InvalidToken."""
+        """Verify the encrypted message `token` with either key, and return its timestamp. Raises InvalidToken.
+
+        The key that matches is used from then on. PySyncObj calls this before `decrypt`.
+        """
         try:
             timestamp = self._keys[0].extract_timestamp(token)
         except InvalidToken:
@@ -253,8 +256,8 @@ class _Machine:
     def write_dump(self, path: str, library_data: tuple[Any, ...]) -> None:
         """Write a snapshot of the state to `path`. PySyncObj then renames the file.
 
-        `library_data` is (last Raft log entry that the snapshot covers, the entry before it, cluster members). The two
-        entries are saved with the snapshot, but the members are not.
+        `library_data` holds the last two Raft log entries that the snapshot covers, newest first, and the cluster
+        members. Only the two entries are saved with the snapshot.
         """
         last, before_last, _members = library_data
         Mirror(self._files, path).save(cbor2.dumps([self.state.snapshot(), list(last), list(before_last)]))
@@ -331,10 +334,10 @@ class ReplicatedRegistry:
         return self._library is None or not self._library.isReady() or not self._library.hasQuorum
 
     def older_peers(self) -> list[str]:
-        """Return the names of the other name servers that are not known to store the access table.
+        """Return the names of the peers that may run a version too old to store users and access rules.
 
-        An older name server would skip changes of the table, and omit the table from its snapshots. Once a table
-        exists, all name servers have been upgraded, so one that is down no longer counts.
+        Such a name server would ignore changes to that data, and omit it from snapshots. A peer of unknown version
+        counts as too old, unless access data already exists, which proves that all name servers were upgraded.
         """
         known = {} if self._library is None else self._library.stores_access_table
         return [

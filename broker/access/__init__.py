@@ -1,1 +1,1 @@
-"""Access control in the broker: authorization decisions, and the local copy of the access table."""
+"""Access control in the broker: authorizes requests, and keeps a local copy of the users and their rules."""

@@ -45,8 +45,9 @@ class Member:
 class ConsumerGroup:
     """The members of one consumer group and the subscriptions that they share.
 
-    If members subscribe differently, the whole group uses the subscription change that this node received last.
-    Subscription versions do not show which change is newer, because they are timestamps from different clients' clocks.
+    If members subscribe differently, the change that reaches this node last applies to the whole group. The
+    subscriptions' version numbers cannot be used to order the changes, because they are timestamps from different
+    clients' clocks.
     """
 
     name: str

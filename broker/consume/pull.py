@@ -465,7 +465,10 @@ class PullService:
     # ---------------------------------------------------------------------------------------------------- cold data
 
     async def run_cold_reader(self) -> None:
-        """Run the background task that reads from disk for pulls, so that other pulls need not wait. Cancel-safe."""
+        """Serve the pulls that need a disk read, one at a time. Cancel-safe.
+
+        This runs as a background task, so that pulls served from memory never wait for the disk.
+        """
         async for pull, read in self._cold_receive:
             try:
                 result = await read()
@@ -551,9 +554,9 @@ def _forbidden(scope: Scope, message: str) -> Forbidden:
 
 
 def _invalid_filter(subscription: Subscription, client_version: int) -> Failure | None:
-    """Return a failure if the group has no valid SQL92 filter that is at least as new as `client_version`.
+    """Return a failure if a consumer group's SQL92 filter is invalid or outdated, else None.
 
-    Returns None if there is such a filter, or if the subscription does not use SQL92.
+    The filter is outdated if it is older than `client_version`, the subscription version in the pull request.
     """
     if subscription.expression_type != SQL92:
         return None

@@ -22,7 +22,10 @@ if TYPE_CHECKING:
 
 
 def retry_topics_of(state: BrokerState, group: str, topic: str) -> list[str]:
-    """Return the existing retry topics for this group's pops of `topic`. The older naming scheme (V1) comes first."""
+    """Return the existing retry topics that hold POP messages of `topic` for redelivery to `group`.
+
+    `%RETRY%<group>_<topic>`, the older form of the name, comes before `%RETRY%<group>+<topic>`.
+    """
     if topic.startswith(RETRY_TOPIC_PREFIX):
         return []
     v1, v2 = pop_retry_topic(group, topic, RETRY), pop_retry_topic(group, topic, RETRY_V2)
@@ -54,7 +57,10 @@ def split_names(name: str) -> list[tuple[str, str]]:
 
 
 def pop_readers_of(state: BrokerState, name: str) -> list[str]:
-    """Return the groups that have read `name` as their POP retry topic of the form `%RETRY%<group>_<topic>`."""
+    """Return the consumer groups that use the topic `name` for POP retries.
+
+    A group counts if `name` has the form `%RETRY%<group>_<topic>` and the group has a consumer offset in that topic.
+    """
     return [group for group, _topic in split_names(name) if _has_offset(state, group, name)]
 
 

@@ -95,7 +95,7 @@ def propose_copies(
 ) -> None:
     """Append copies of `messages` to the log, so that retention can delete the segments that hold the originals.
 
-    Works like `propose_reappends`, but also reports the copied bytes to `ReappendLimiter`, which limits such copying.
+    This calls `propose_reappends`, and counts the copied bytes towards the limit on such copying (`ReappendLimiter`).
     """
     nbytes = sum(message.size(state) for message in messages)
     gap_bytes = state.group.position_for(nbytes) - state.group.position_for(0)

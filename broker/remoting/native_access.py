@@ -1,9 +1,9 @@
 """Gives the C extension what it needs to check signatures and rights on the fast paths.
 
-The C extension makes no access decision. After Python has verified a request's signature and found that the rules allow
-it, the decision is cached on the connection. The C extension then serves further requests with the same user and names,
-and checks the signature of each. All other requests go to Python, which rejects and audits them. No cache is used after
-`AccessControl.version` has changed.
+The C extension makes no access decision. Once Python has verified a request's signature and found that the rules allow
+the request, the decision is cached on the connection. The C extension then serves further requests with the same user,
+topic and consumer group, and checks the signature of each. All other requests go to Python, which does all rejecting
+and auditing. A change of `AccessControl.version` invalidates every cached decision.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ GRANTS: Final = "send grants"
 
 
 class SendGrants(dict[tuple[bytes, bytes], "SigningKey"]):
-    """Maps each (access key, topic) that may send on one connection to the user's key."""
+    """One connection's cached send permissions, as {(user name, topic): the user's signing key}."""
 
     __slots__ = ("version",)
 
@@ -37,9 +37,10 @@ class SendGrants(dict[tuple[bytes, bytes], "SigningKey"]):
 
 
 class SignatureCheck(NamedTuple):
-    """A user's key, and the text that a cached pull's signature covers, without the two offsets that vary.
+    """The data with which the C extension verifies the signature of a repeated pull request.
 
-    Do not reorder the fields: the C extension reads them by index.
+    It holds the user's signing key and the constant parts of the signed text. Only the header fields `commitOffset` and
+    `queueOffset` vary. Do not reorder the attributes: the C extension reads them by index.
     """
 
     key: SigningKey
@@ -49,7 +50,7 @@ class SignatureCheck(NamedTuple):
 
 
 class NativeAccess:
-    """Caches access decisions and the users' prepared keys for the C extension, which must be available."""
+    """Caches access decisions and the users' signing keys for the C extension. Requires that extension."""
 
     def __init__(self, access: AccessService) -> None:
         self._access = access
@@ -58,7 +59,7 @@ class NativeAccess:
         self._keys_version = self._control.version
 
     def _key_of(self, principal: Principal) -> SigningKey:
-        """Return the prepared key of a user who exists."""
+        """Return the cached key for verifying a user's request signatures. The user must exist."""
         if self._keys_version != self._control.version:
             self._keys, self._keys_version = {}, self._control.version
         key = self._keys.get(principal.user)
@@ -76,7 +77,7 @@ class NativeAccess:
         return grants
 
     def remember_send(self, conn: Client, topic: str) -> None:
-        """Cache that the sender of the current request may send to an existing topic, if the rules say so."""
+        """If the connection's user may send to `topic`, cache that permission. The topic must exist."""
         principal = conn.principal
         if principal is None or conn.is_forwarded:  # each forwarded request has a connection object of its own
             return
@@ -89,9 +90,10 @@ class NativeAccess:
     def pull_check(
         self, principal: Principal | None, group: str, topic: str, fields: Mapping[str, str]
     ) -> SignatureCheck | None:
-        """Return the signature check for repeats of a pull with these header fields, which must include both offsets.
+        """Return the data that the C extension needs to verify the signatures of later pulls like this one.
 
-        Returns None if Python must check every such pull.
+        `fields` are this pull's header fields, and must include `commitOffset` and `queueOffset`. Later pulls may
+        differ only in those two values. Returns None if the access decision cannot be cached.
         """
         if principal is None or not self._access.can_cache_consume(principal, group, topic):
             return None

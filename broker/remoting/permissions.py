@@ -1,7 +1,7 @@
-"""The permissions of the route table: for each kind of request, which names it uses and which rights these need.
+"""Defines the rights that each type of request needs, and on which topics and consumer groups.
 
-A permission reads the names with the same decoder as the request's handler, so that both see the same topic and group.
-Rights on the topic of a stored message are checked by the handler or service that reads the message.
+A permission check decodes the request in the same way as the request's handler, so that both see the same topic and
+group. If a request refers to a stored message, the code that reads the message checks the rights on its topic.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ class Attempt(NamedTuple):
         return require(self.request.ext, name, str)
 
     def given(self, *names: str) -> list[str]:
-        """Return the values of those optional header fields that are present and not empty."""
+        """Return the values of the named header fields, skipping missing and empty ones."""
         return [value for name in names if (value := self.request.ext.get(name))]
 
     def needs(self, *rights: Iterable[Right]) -> Failure | None:
@@ -62,7 +62,7 @@ class Attempt(NamedTuple):
 
 
 class Permission(NamedTuple):
-    """The rights that the requests of one code need."""
+    """The rights that one type of request needs."""
 
     text: str
     """The rule as docs/reference/protocol-support.md states it. T is a topic, and G is a consumer group."""
@@ -76,7 +76,10 @@ class Permission(NamedTuple):
     """Whether a connection that has proved the cluster secret needs no signature."""
 
     def audited(self, *fields: str) -> Permission:
-        """Return this permission for an administrative change, whose audit line shows the named header fields."""
+        """Return a copy of this permission that marks the request as an administrative change for the audit log.
+
+        The audit log shows the values of the header fields named in `fields`.
+        """
         return self._replace(
             change=lambda attempt: " ".join(f"{name}={value}" for name in fields for value in attempt.given(name))
         )
@@ -93,7 +96,11 @@ def on_topic(any_of: Action) -> Permission:
 
 
 def on_group(any_of: Action, field: str, *, with_topic: bool = False) -> Permission:
-    """Return the permission for an action on the group in the header field `field`, and optionally on `topic`."""
+    """Return a permission that requires one of the actions in `any_of` on a consumer group.
+
+    `field` is the header field that names the group. With `with_topic`, the right is also required on the request's
+    topic, if it has one.
+    """
 
     def check(a: Attempt) -> Failure | None:
         return a.needs(a.access.group_rights(any_of, a.field(field), a.given("topic") if with_topic else ()))
@@ -106,7 +113,10 @@ def _on_cluster(action: Action) -> Permission:
 
 
 def _any_user(text: str) -> Permission:
-    """Return a permission that admits every active user, because a service checks the rights that `text` states."""
+    """Return a permission that admits every active user, for requests whose rights are checked later.
+
+    `text` describes those rights for the documentation.
+    """
     return Permission(text, lambda _attempt: None)
 
 
@@ -210,7 +220,10 @@ def _create_groups(text: str, names: Callable[[Attempt], list[str]]) -> Permissi
 
 
 def _settings_text(a: Attempt) -> str:
-    """List the known properties of an UPDATE_BROKER_CONFIG. The broker ignores the others, which may hold secrets."""
+    """Format the settings in an UPDATE_BROKER_CONFIG request for the audit log.
+
+    Unknown settings are omitted, because the broker ignores them and they may hold secrets.
+    """
     known = a.broker.settings.properties()
     return " ".join(f"{key}={value}" for key, value in decode_properties_text(a.request.body).items() if key in known)
 

@@ -39,7 +39,7 @@ class TopicFences(PendingTable[str, int]):
         )
 
     def operations(self) -> dict[str, Operation]:
-        """Return the handler of the log operation ["topic_fence", topic, log position]."""
+        """Return the handler of `topic_fence`, the operation that records the log position of a topic deletion."""
         return {
             "topic_fence": Operation(
                 stage=self.stage,

@@ -107,7 +107,7 @@ class QueueTable:
     # ------------------------------------------------------------------------------------------- staging, applying
 
     def pending_queue(self, topic: bytes, queue_id: int) -> QueueState:
-        """Return the queue for a new, not yet committed record, creating the queue if necessary."""
+        """Return the queue to which a new, uncommitted message is appended. The queue is created if necessary."""
         queues = self.pending.get(topic)
         if queues is None:
             queues = self.pending[topic] = {}
@@ -135,7 +135,7 @@ class QueueTable:
         self._topics.setdefault(queue.topic, {})[queue.queue_id] = queue
 
     def operations(self) -> dict[str, Operation]:
-        """Return the handler of `topic_del`, which deletes a topic's queues."""
+        """Return the handler of the log operation `topic_del`. The handler deletes the topic's queues."""
         return {
             "topic_del": Operation(
                 stage=lambda name, _wall_ms: self._stage_delete(name.encode()),
@@ -290,10 +290,10 @@ class QueueTable:
             self.is_full = True
 
     def flush(self) -> None:
-        """Write the queues' buffered index entries to their files, without fsync.
+        """Write the queues' in-memory index entries to their files, without fsync.
 
-        If many queues have buffered entries, those with only a few are skipped. A full disk sets `is_full`. Other
-        errors raise OSError.
+        If many queues need writing, the queues with few unwritten entries are skipped. A full disk sets `is_full`.
+        Other errors raise OSError.
         """
         self.is_full = False
         if len(self._dirty) > FLUSHED_AT_ONCE:
@@ -393,10 +393,10 @@ class QueueTable:
         self.all_settled_to = settled_to
 
     def _verify_newest(self, queues: list[QueueState]) -> None:
-        """Verify the files of the most recently written queues. Mark the other queues to be verified on first use.
+        """Check the files of the most recently written queues against the checkpoint.
 
-        The files of those other queues may extend beyond the checkpoint, and are not truncated. The extra bytes are
-        never read, and replaying the log overwrites them.
+        The other queues are checked on first use. Their files may hold index entries that are newer than the
+        checkpoint. This is harmless: those entries are never read, and replaying the log overwrites them.
         """
         newest = heapq.nlargest(OPENED_AT_START, queues, key=lambda queue: queue.last_position)
         for queue in newest:
@@ -501,9 +501,9 @@ class QueueTable:
         return [(queue, queue.min_offset) for queue in shrunk]
 
     def requeue_shrunk(self, shrunk: list[tuple[QueueState, int]]) -> None:
-        """Make the next checkpoint delete the obsolete files of the queues in `shrunk`.
+        """Undo `collect_shrunk` after a failed checkpoint. `shrunk` is the result of that call.
 
-        Call this with the result of `collect_shrunk` if a checkpoint fails.
+        The next checkpoint then deletes these queues' obsolete files.
         """
         self._shrunk.update((queue, None) for queue, _ in shrunk)
 

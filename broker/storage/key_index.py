@@ -110,7 +110,7 @@ class Rows:
 
 
 def encode_segment(rows: Rows) -> bytes:
-    """Return the content of a segment file. Does no I/O."""
+    """Encode `rows` as the content of a key index file. Does no I/O."""
     columns = b"".join((rows.hashes.tobytes(), rows.positions.tobytes(), rows.seconds.tobytes()))
     positions, seconds = rows.positions, rows.seconds
     bounds = seconds[0], seconds[-1], positions[0], positions[-1]  # both columns are non-decreasing
@@ -129,9 +129,9 @@ def rows_of(hashes: bytes, hash_: int) -> Iterator[int]:
 
 
 def _search_file(file: File, count: int, hash_: int, begin_s: int, end_s: int, limit: int) -> list[int]:
-    """Search a segment file of `count` entries for a key hash within a range of store times.
+    """Search a key index file of `count` entries for a key hash, within a range of store times.
 
-    Returns up to `limit` log positions, newest first. Raises OSError, also if the file is truncated.
+    Returns up to `limit` log positions, newest first. Raises OSError if the file is unreadable or truncated.
     """
 
     def read(nbytes: int, offset: int) -> bytes:
@@ -215,7 +215,7 @@ class KeyIndex:
         return bool(self._sealed)
 
     async def persist(self, run_in_thread: Callable[..., Awaitable[Any]]) -> None:
-        """Write each full in-memory segment to its file, encoding it in a thread. Raises OSError."""
+        """Write the key index's full segments from memory to files. Encoding runs in a thread. Raises OSError."""
         while self._sealed:
             rows = self._sealed[0]
             data = await run_in_thread(encode_segment, rows)
@@ -226,7 +226,7 @@ class KeyIndex:
         return f"{self.folder}/{first_position:020d}"
 
     def _write(self, rows: Rows, data: bytes) -> None:
-        """Write a segment file without fsync. The next checkpoint syncs the file."""
+        """Write one segment of the key index to a new file. The fsync is left to the next checkpoint."""
         self._files.make_dirs(self.folder)
         segment = self._describe(self._path(rows.positions[0]), data)
         path = segment.path
@@ -268,10 +268,11 @@ class KeyIndex:
     # ------------------------------------------------------------------------------------------------------ reading
 
     def lookup(self, topic: str, key: str, max_num: int, begin_ms: int, end_ms: int) -> list[int]:
-        """Return the physical offsets of up to 64 messages with this key and a store time in [begin, end], newest
-        first.
+        """Return the log positions of the messages with this key that were stored from `begin_ms` to `end_ms`.
 
-        Blocks the event loop for about 0.3 ms per segment; see `is_long`. Raises OSError if a segment is unreadable.
+        The result is newest first, and is limited to `max_num` or 64 positions, whichever is less. Raises OSError if an
+        index file is unreadable. Each file blocks the event loop for about 0.3 ms, so use `lookup_in_steps` for a large
+        index.
         """
         found: list[int] = []
         for _ in self._search_all(found, topic, key, max_num, begin_ms, end_ms):
@@ -436,7 +437,10 @@ class KeyIndex:
             self._dropped.append(self._segments.pop(0).path)
 
     def collect_dropped(self) -> list[str]:
-        """Return the files of the segments that `trim` has dropped. Delete them once the checkpoint is saved."""
+        """Return the paths of the index files that `trim` has made obsolete since the last call.
+
+        Call this when taking a checkpoint, and delete the files once that checkpoint is saved.
+        """
         dropped, self._dropped = self._dropped, []
         return dropped
 

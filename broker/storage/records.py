@@ -328,8 +328,7 @@ class PropertyFacts:
         return self.tag_codes.of(tag) if tag is not None else 0
 
     def keyed(self, properties: bytes) -> tuple[bytes, Facts] | None:
-        """Parse encoded message properties, and return (the UNIQ_KEY value, the `Facts` derived from the other
-        properties).
+        """Parse encoded message properties. Return the UNIQ_KEY value and the `Facts`, such as tag hash and keys.
 
         Returns None if UNIQ_KEY or the final separator (0x02) is missing.
         """

@@ -119,7 +119,7 @@ class TimerService:
 
     @property
     def waiting(self) -> int:
-        """Approximate number of undelivered timer messages, not counting those dropped from memory to save space."""
+        """Approximate number of undelivered timer messages in memory. More may be waiting on disk."""
         return len(self._wheel) + len(self._taken)
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -237,7 +237,7 @@ class TimerService:
     # --------------------------------------------------------------------------------------------------- on the leader
 
     def _track_leadership(self) -> None:
-        """If the leadership of this node has changed, put the messages it was about to deliver back into the wheel."""
+        """After a leadership change, put the messages that were selected for delivery back into the timer wheel."""
         state = self._state
         term = state.term if state.is_ready_leader else 0
         if term != self._term:
@@ -259,9 +259,10 @@ class TimerService:
         )
 
     async def _act(self) -> float:
-        """Deliver a batch of due timer messages, or re-append undelivered ones so that retention can delete old data.
+        """Do the leader's next step of timer work. Return the monotonic time at which to call this again.
 
-        Runs on the leader. Returns the monotonic time at which to call this again.
+        A step either delivers a batch of due messages, or copies waiting messages to the end of the log so that
+        retention can delete the originals.
         """
         now_s = self._state.env.clock.monotonic()
         now_ms = self._due_times.now_ms() - CLOCK_MARGIN_MS
@@ -291,10 +292,10 @@ class TimerService:
         return max(self._act_at, now_s + (self._wheel.next_due_ms() - now_ms) / 1000)
 
     def _log_clock(self) -> bool:
-        """Record in the log how far the Raft group's shared clock is ahead of the wall clock, if that has changed.
+        """Write the offset between the timer clock and the wall clock to the Raft log, if the offset has changed.
 
-        This lets the shared clock survive a leader change or a restart of all nodes. Returns whether a log entry is now
-        waiting to be committed.
+        The timer clock is the clock that all nodes share for due times. Logging its offset lets it survive a leader
+        change or a restart of all nodes. Returns whether a log entry is now waiting to be committed.
         """
         state, due_times = self._state, self._due_times
         if not (self.waiting and due_times.offset_ms() != self._timers.clock[1]):
@@ -304,10 +305,10 @@ class TimerService:
         return self._timers.is_pending
 
     def _note_staged(self, now_ms: int) -> None:
-        """Advance `_complete_ms`. The leader delivers only the messages that are due by that time.
+        """Advance the time up to which the leader may deliver timer messages (`_complete_ms`).
 
-        `_complete_ms` reaches time T only after the timer wheel has loaded every message that was appended before T.
-        This ensures that no message is skipped.
+        It advances to a time T only after the timer wheel has loaded every message that was appended before T, so that
+        no message is skipped.
         """
         queue = self._state.queues.pending.get(TIMER_TOPIC.encode(), {}).get(0)
         end = queue.next_offset if queue is not None else 0

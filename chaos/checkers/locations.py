@@ -28,7 +28,7 @@ class Locations:
         return self._count
 
     def removed(self, message: int) -> None:
-        """Record that retention deleted the message, which allows it to appear at a second location.
+        """Record that retention deleted the message, so a second stored copy of it is no longer an error.
 
         After the deletion, the broker cannot detect that a retried send of this message is a duplicate.
         """

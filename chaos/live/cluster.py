@@ -76,7 +76,7 @@ class Cluster:
         return quorate.connect(namesrv or self.namesrv, env=self.env, credentials=credentials, **options)
 
     async def create_workload_user(self, topics: Sequence[str]) -> None:
-        """Create an ordinary user who may only send to `topics` and consume them, and let the workloads use it."""
+        """Create the user that the workloads connect as. This user may only send to and consume from `topics`."""
         async with self.connect() as client:
             secret = await client.admin.access.create_user(WORKLOAD_USER, produce=topics, consume=topics, groups=["*"])
         tls = cluster_credentials(self.env.files, self.config).tls

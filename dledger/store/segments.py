@@ -70,8 +70,10 @@ def row_bases(files: Files, folder: str) -> list[int]:
 
 
 def last_row_at(files: Files, folder: str, base: int) -> Row | None:
-    """Return the last valid record in the entry-index file of the segment at `base`. The segment file need not
-    exist."""
+    """Return the last valid record in a segment's entry-index file.
+
+    `base` is the log position at which the segment starts. The segment file itself need not exist.
+    """
     file = files.open(f"{folder}/{ROWS_FOLDER}/{segment_name(base)}")
     try:
         return last_row(file)
@@ -156,11 +158,10 @@ class Segment:
         return entries
 
     def _read_one(self, position: int, limit: int, error: BadFrame) -> bytes:
-        """Read the single entry at log position `position` again, after parsing it failed with `error`. Returns its
-        bytes.
+        """Reread the entry at log position `position` at its full length, and return its bytes.
 
-        The first read may just have been too short. This one reads the entry's full length, but never beyond position
-        `limit`. Raises LogDamaged if the entry is still invalid.
+        Call this when parsing failed with `error`, since the first read may have been too short. Never reads beyond
+        position `limit`. Raises LogDamaged if the entry is still invalid.
         """
         head, _ = read_around(self.file, HEADER_BYTES, position - self.base)
         length = HEADER_BYTES + int.from_bytes(head[40:44], "little") if len(head) == HEADER_BYTES else 0
@@ -236,7 +237,7 @@ class Segment:
 
     @property
     def is_shared(self) -> bool:
-        """Whether the segment uses the shared descriptor cache, which may close idle files."""
+        """Whether the segment's files are in the shared cache of file descriptors, which may close idle files."""
         return isinstance(self.file, SharingFile)
 
     def share(self, files: SharingFiles, folder: str) -> None:
@@ -307,11 +308,11 @@ def sync_names(files: Files, folder: str) -> None:
 
 
 def begin_segment(files: Files, folder: str, base: int, nbytes: int, *, warm: bool = False) -> Segment:
-    """Create a segment of `nbytes` zeros that starts at log position `base`. It is not synced, so a power loss may lose
-    the file or its length. Blocks.
+    """Create a segment of `nbytes` zeros that starts at log position `base`. Blocks.
 
-    Leaves no file behind if the disk is full. `warm` writes and syncs the zeros, so that the pages are cached and their
-    blocks allocated.
+    The new file is not durable yet: a power loss may lose it or its length. If the disk is full, no file is left
+    behind. With `warm`, the zeros are actually written to disk, so that the pages are cached and their blocks
+    allocated.
     """
     path = f"{folder}/{LOG_FOLDER}/{segment_name(base)}"
     aside = f"{path}.new"

@@ -66,7 +66,10 @@ def inflate(message: MessageExt) -> MessageExt:
 
 
 def inflate_if_whole(message: MessageExt, log: Log) -> MessageExt:
-    """Like `inflate`, but on failure log the error and leave the body compressed, so that consumption continues."""
+    """Decompress the message's body in place if it is compressed, and return the message.
+
+    On failure, log a warning and leave the body compressed, so that consumption continues.
+    """
     try:
         return inflate(message)
     except BodyError as error:

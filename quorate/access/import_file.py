@@ -31,7 +31,10 @@ _BOOLEANS: Final = {"true": True, "yes": True, "on": True, "false": False, "no":
 
 @frozen
 class WhiteList:
-    """A white list entry of `plain_acl.yml`. It is not imported, because it would skip the signature check."""
+    """A white list entry of RocketMQ's `plain_acl.yml`.
+
+    White lists are not imported, because they admit clients without a signature.
+    """
 
     user: str | None
     """The account that the entry belongs to, or None for the global white list."""
@@ -39,7 +42,10 @@ class WhiteList:
 
     @property
     def source(self) -> str | None:
-        """The equivalent source address of a rule, such as 10.1.0.0/16 for 10.1.*.*, or None if there is none."""
+        """The address pattern in CIDR form, such as 10.1.0.0/16 for 10.1.*.*, or None if it cannot be converted.
+
+        A single IP address is returned unchanged.
+        """
         found = re.fullmatch(r"([0-9]{1,3}(?:\.[0-9]{1,3}){0,3})((?:\.\*)*)", self.addresses)
         if found is None or self.addresses.count(".") != 3:
             return None
@@ -56,7 +62,7 @@ class ImportFile:
 
 
 def parse_import(data: bytes) -> ImportFile:
-    """Parse and validate a whole export or `plain_acl.yml`. Raises ValueError."""
+    """Parse and validate the output of `quorate acl export`, or RocketMQ's `plain_acl.yml`. Raises ValueError."""
     if len(data) > FILE_BYTES_MAX:
         raise ValueError(f"the file is larger than {FILE_BYTES_MAX >> 20} MiB; split it")
     text = decode_text(data)
@@ -123,7 +129,10 @@ def _is_null(node: Node) -> bool:
 
 
 def _mapping(node: Node, keys: tuple[str, ...]) -> dict[str, Node]:
-    """Return the entries of a mapping. An unknown key is an error, because a typo could drop a DENY."""
+    """Return the entries of a YAML mapping, which may have only the given `keys`.
+
+    An unknown key is an error, because ignoring a misspelled key could lose a rule that denies access.
+    """
     if not isinstance(node, MappingNode):
         raise _error(node, f"expected keys such as {keys[0]}")
     fields: dict[str, Node] = {}

@@ -35,7 +35,10 @@ class Action(Flag):
 
 
 def parse_actions(names: Iterable[str]) -> Action:
-    """Combine action names such as "Pub" or "all", in any case. Raises ValueError for an unknown name or for none."""
+    """Combine case-insensitive action names, such as "Pub" or "all", into one `Action`.
+
+    Raises ValueError if a name is unknown or `names` is empty.
+    """
     actions = Action(0)
     for name in names:
         action = Action.__members__.get(name.strip().upper())
@@ -99,7 +102,7 @@ class Resource:
 
 @lru_cache(maxsize=4_096)
 def _network(source: str) -> IPv4Network | IPv6Network:
-    """Parse a rule's source address or range. Parsing is slow, and many rules have the same sources."""
+    """Parse an IP address or CIDR range. Results are cached, because parsing is slow and rules share addresses."""
     return ip_network(source, strict=False)
 
 
@@ -184,7 +187,7 @@ class User:
 
 
 def deciding_rule(rules: Iterable[Rule], action: Action, kind: Kind, name: str, host: str) -> Rule | None:
-    """Return the one of `rules` that decides a single action, as `User.deciding_rule` describes."""
+    """Return the most specific rule that covers a single action, or None. Deny wins a tie."""
     matching = (
         rule for rule in rules if action & rule.actions and rule.resource.matches(kind, name) and rule.applies_to(host)
     )

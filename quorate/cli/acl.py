@@ -184,7 +184,7 @@ def _audit_text(reports: Mapping[str, Mapping[str, Any]], limit: int) -> str:
 
 
 def _printable(text: str) -> str:
-    """Escape control characters, because events contain names that any client can choose."""
+    """Escape control characters, so that text from an untrusted client is safe to print."""
     return "".join(character if character.isprintable() else ascii(character)[1:-1] for character in text)
 
 
@@ -224,7 +224,7 @@ def export(out: str | None, with_secrets: bool, as_json: bool, **options: Any) -
 
 
 def _export_local_copy(options: dict[str, Any]) -> bytes:
-    """Return an export with secret keys of the newest table that a broker has stored on this host. Raises Failure."""
+    """Export the users with their rules and secret keys, from the newest broker copy on this host. Raises Failure."""
     from quorate.access.bodies import Export, encode_export
     from quorate.access.table import COPY_FILE, read_copy
 

@@ -60,7 +60,10 @@ def cert() -> None:
 def _opened(
     data_path: str | None, config_path: str | None, ca_key: str | None, nodes: Sequence[str] = ()
 ) -> Iterator[tuple[CertificateFiles, list[str]]]:
-    """Yield the selected cluster's certificate files, and the full names of `nodes` or else of all nodes."""
+    """Yield (the selected cluster's certificate files, node names).
+
+    The names are those of `nodes`, as the configuration spells them. If `nodes` is empty, all nodes are listed.
+    """
     from quorate.cluster.certificate_files import CertificateFiles
 
     env = real_env()

@@ -288,7 +288,7 @@ class Sending:
         return isinstance(error, quorate.SendRefused) and error.code == ResponseCode.MESSAGE_ILLEGAL
 
     async def _failure(self, error: Exception, mq: quorate.Client, target: Target) -> Exception:
-        """Return the exception to raise for a failed send. If the input is lines, it reports the unsent ones."""
+        """Return the exception to raise for a failed send. For line-based input, its message lists the unsent lines."""
         import quorate
 
         line = self._failed[0]

@@ -40,12 +40,15 @@ _stdin_option = click.option(
 
 
 def target_of(options: dict[str, Any]) -> Target:
-    """Return the cluster that the values of `remote_options` select."""
+    """Return the command-line options that select the cluster: --namesrv, --data and --config."""
     return options["namesrv"], options["data_path"], options["config_path"]
 
 
 def administer(options: dict[str, Any], action: Callable[[AccessAdmin], Awaitable[T]]) -> T:
-    """Connect to the cluster that the values of `remote_options` select, and run `action`. Raises Failure."""
+    """Connect to the cluster, and call `action` with its access control API. Raises Failure.
+
+    `options` holds the command-line options that select the cluster.
+    """
 
     async def body() -> T:
         async with connected(target_of(options)) as mq:
@@ -126,7 +129,10 @@ def _read_secret() -> str:
 
 
 def _check_writable(out: str | None, name: str) -> None:
-    """Raise Failure unless the credentials of the user `name` can go to `out` without destroying another file."""
+    """Check that the credentials of the user `name` can be written to the file `out`. Raises Failure.
+
+    An existing file is accepted only if it holds that user's credentials.
+    """
     from quorate.access.credentials import read_document
 
     if out is None:
@@ -153,7 +159,10 @@ def write_private(path: str, data: bytes) -> None:
 def _hand_over(
     done: str, name: str, secret: str, out: str | None, options: dict[str, Any], *, is_known: bool, as_json: bool
 ) -> None:
-    """Write a new secret key to the file `out`, or else print the key, unless the user has supplied it."""
+    """Report a user's new secret key, by writing it to the file `out` or, without `out`, by printing it.
+
+    The key is not printed if `is_known` is set, which means that the operator supplied it.
+    """
     from quorate.access.credentials import Credentials, format_credentials
     from quorate.runtime.tls_config import ClientTls
 

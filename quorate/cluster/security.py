@@ -22,7 +22,7 @@ SECRET_LENGTH_MIN: Final = 16
 
 
 class SecurityWarning(NamedTuple):
-    """A weakness of a configuration that still runs."""
+    """A security weakness in a configuration. It does not prevent the cluster from starting."""
 
     kind: str
     """One of "open", "short_secret" and "no_secret"."""
@@ -31,7 +31,7 @@ class SecurityWarning(NamedTuple):
 
 
 def security_warnings(config: ClusterConfig, secrets: ClusterSecrets) -> Iterator[SecurityWarning]:
-    """Yield the weaknesses of a configuration. `secrets` are its cluster secrets, as far as they are known."""
+    """Yield a warning for each security weakness in the configuration or in the given cluster secrets."""
     exposed = [node for node in config.nodes() if not is_loopback(node.listen.host)]
     if exposed and config.access_mode != "enforce" and not config.cluster.insecure:
         yield SecurityWarning(

@@ -373,7 +373,7 @@ def encode_topic_route(route: TopicRouteData, *, standard_json: bool) -> bytes:
     """Encode a topic route as JSON.
 
     With `standard_json`, all keys are quoted and the text is ASCII. Otherwise the text is in the dialect of Java's
-    fastjson library and has no whitespace. RocketMQ clients before 4.9.4 need that format.
+    fastjson library, without whitespace. RocketMQ clients before 4.9.4 need the fastjson dialect.
     """
     if not standard_json:
         return encode_body(route, raw_keys=True)
@@ -392,9 +392,9 @@ def register_body_crc(data: bytes) -> int:
 
 
 def _all_topics(wrapper: TopicConfigSerializeWrapper) -> dict[str, Any]:
-    """Return the fields of `wrapper` that are not None, as a dict, without converting nested values.
+    """Return a shallow dict of the fields of `wrapper` that are not None.
 
-    Converting them with `to_plain` would block the broker for half a second if there are thousands of topics.
+    A recursive conversion would block the broker for half a second if there are thousands of topics.
     """
     names = zip(wrapper.__struct_encode_fields__, wrapper.__struct_fields__, strict=True)
     members = {wire: getattr(wrapper, name) for wire, name in names}

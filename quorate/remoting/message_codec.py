@@ -297,8 +297,7 @@ def decode_stored_many(buffer: bytes | memoryview, *, check_crc: bool = False) -
 
 
 def _decode_common(data: bytes, offset: int) -> MessageExt | None:
-    """Fast path of `decode_stored` for the usual record: complete, version 1, IPv4 addresses. Otherwise returns
-    None."""
+    """Fast path of `decode_stored`. Returns None unless the record is complete, version 1 and uses IPv4."""
     if len(data) < offset + FIXED_BYTES_V4:
         return None
     (

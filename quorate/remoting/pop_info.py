@@ -1,4 +1,4 @@
-"""Formats and parses the strings used in POP consumption: receipt handles, and the offset lists in responses.
+"""Formats and parses the strings used in POP consumption: receipt handles, and lists of delivered queue offsets.
 
 On the wire, a receipt handle is the header field extraInfo or the message property POP_CK.
 """

@@ -210,11 +210,10 @@ class ClusterSystem(ServerSystem):
         return self._behind_at.get(name, -1.0) >= since - POLL_SECONDS
 
     def _wrong_until(self) -> float:
-        """Return a cutoff time, or -1 if no leader's wall clock has jumped.
+        """Return the send time before which delayed messages are allowed to arrive early, or -1 if none are.
 
-        Delayed messages sent before the cutoff are allowed to arrive early. A node that was lagging when such a message
-        was sent has to compute the message's age from its own wall clock. If that clock jumps and the node becomes
-        leader, the delay can end too soon.
+        Early delivery needs a leader whose wall clock has jumped. If that node was lagging when a message was sent, it
+        computes the message's age from its own wall clock, so the delay can end too soon.
         """
         leaders = {name for name in self.oracle.leaders.values() if self._world.machines[name].clock.stepped_at >= 0}
         return max((self._behind_at.get(name, -1.0) + POLL_SECONDS for name in leaders), default=-1.0)
@@ -248,8 +247,8 @@ class ClusterSystem(ServerSystem):
     def _missing(self, leader: str) -> list[int]:
         """Return the ids of the test messages that the consumer group should have received but has not.
 
-        Messages that retention has deleted are left out. Once retention has deleted anything, so is every message that
-        a consumer retried or rejected, because its copy in the retry or dead-letter topic may be gone.
+        Messages that retention has deleted are not reported. Once retention has deleted anything, retried and rejected
+        messages are not reported either, because their copies in the retry or dead-letter topic may be gone.
         """
         oracle = self.oracle
         kept_from = _kept_from(self.nodes[leader].group)

@@ -228,7 +228,7 @@ class SmallMachine:
         return 1 << 62
 
     def reappend_before(self, position: int) -> None:
-        """Do nothing, since this state machine has no old log records that must be saved from retention."""
+        """Do nothing, since retention may delete any of this state machine's old log entries."""
 
     def store_time_ms(self, entry: EntryView) -> int | None:
         if not entry.count:

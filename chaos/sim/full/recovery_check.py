@@ -36,7 +36,7 @@ class RecoveryChecker:
         )
 
     def damaged(self, name: str, applied_index: int) -> None:
-        """Record a node's applied index just before its log is corrupted."""
+        """Record a node's applied index. Call this just before corrupting the node's log."""
         self._applied[name] = applied_index
 
     def wiped(self, name: str) -> None:
@@ -51,9 +51,9 @@ class RecoveryChecker:
         self._replaced.add(name)
 
     def is_replaced(self, name: str) -> bool:
-        """Return whether a node's directory was reformatted or replaced by an old copy, and is not yet restored.
+        """Return whether a node has yet to recover after its data directory was reformatted or rolled back.
 
-        The directory counts as restored once a leader has confirmed that the node's log is complete.
+        The node has recovered once a leader confirms that the node's log is complete.
         """
         return name in self._replaced
 
