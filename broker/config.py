@@ -20,7 +20,10 @@ MEBIBYTE: Final = 1024 * 1024
 
 @frozen(kw_only=True)
 class BrokerConfig:
-    """Configuration of one broker node. Addresses are (host, port), sizes are bytes, and times name their unit."""
+    """Configuration of one broker node.
+
+    Addresses are (host, port) and sizes are in bytes. Each duration has its unit in its name.
+    """
 
     cluster: str
     broker_name: str

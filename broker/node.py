@@ -184,7 +184,7 @@ class BrokerNode:
             ) from error
 
     def _load_users(self) -> None:
-        """Load the admin file and the saved access table, so that the first client is already checked against them."""
+        """Load users and permissions from local files, so that access control works from the first request."""
         access = self.broker.access
         if not access.is_on:
             return

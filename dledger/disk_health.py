@@ -47,10 +47,10 @@ class Usage:
 
 
 class Hysteresis:
-    """Decides whether a repeatedly checked condition, such as disk health, is stable.
+    """Debounces a repeated health check, so that its outcome, `is_stable`, does not flap.
 
     `is_stable` turns False at the first bad result, and True again after `seconds` of only good results. A result that
-    is neither good nor bad leaves `is_stable` unchanged and restarts those `seconds`.
+    is neither good nor bad leaves `is_stable` unchanged, but restarts the wait.
     """
 
     __slots__ = ("_good_since", "_seconds", "is_stable")
@@ -61,7 +61,7 @@ class Hysteresis:
         self.is_stable = is_stable
 
     def update(self, now: float, *, is_good: bool, is_bad: bool) -> bool:
-        """Record whether the monitored condition is now good, bad or neither, and return whether it is stable.
+        """Record the result of a health check: good, bad or neither. Return the updated `is_stable`.
 
         Call this often, since changes between two calls go unnoticed.
         """
@@ -99,8 +99,7 @@ class DiskMonitor:
         self._calm_share = (forced + refuse) / 2
 
     def begin(self, what: str) -> None:
-        """Record the start of the disk operation named `what`. The disk counts as stalled unless `end` is called in
-        time."""
+        """Start timing the disk operation `what`, until `end`. If it takes too long, the disk counts as stalled."""
         self._busy[what] = self._monotonic()
 
     def end(self, what: str) -> None:
@@ -135,8 +134,7 @@ class DiskMonitor:
 
     @property
     def is_under_pressure(self) -> bool:
-        """Whether the disk is full, or so nearly full that retention deletes even unexpired segments (the second
-        threshold of `disk_watermarks`)."""
+        """Whether the disk is full, or so nearly full that retention deletes even unexpired segments."""
         return self.is_full or self.usage.share > self._config.disk_watermarks[1]
 
     def is_stable(self) -> bool:

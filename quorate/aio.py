@@ -89,7 +89,8 @@ def _like(
 def _like(method: Any) -> Any:
     """Return a decorator that gives an asyncio method the signature of `method`, its counterpart in the trio client.
 
-    This is `like` with different type hints, which jedi-based editors need for code completion.
+    This wrapper only changes the type hints of the function `like`, so that code completion works in jedi-based
+    editors.
     """
     return like(method)
 
@@ -97,7 +98,7 @@ def _like(method: Any) -> Any:
 class Settled(_Settled):
     """The result of `ack` and `nak`. Awaiting it is optional.
 
-    After `nak`, awaiting it waits until the broker has accepted the message for redelivery, or is found to be
+    Await the result of `nak` to wait until the broker has accepted the message for redelivery or has proved
     unreachable.
     """
 

@@ -102,7 +102,7 @@ class Operation(Protocol):
         """The pair (timeout for finding a leader, timeout for its response). Both start when the request arrives."""
 
     def withdrawn(self) -> Failure | None:
-        """Return a failure if the sender has lost a right that the operation needs, since it arrived."""
+        """Return a failure if the client's permission for this operation was revoked after the request arrived."""
 
     def is_retryable(self, response: bytes) -> bool:
         """Return whether to retry the operation instead of passing this response to the client."""
@@ -245,11 +245,12 @@ class Forwarder:
     # --------------------------------------------------------------------------------------- confirming the leader
 
     def confirm_leader(self, operation: Operation, done: Done, *, with_offsets: bool = False) -> None:
-        """Confirm with a quorum that this node is still the leader, then call `done`.
+        """Confirm with a quorum that this node still leads (ReadIndex, Raft paper, section 8), then call `done`.
 
-        This uses ReadIndex (Raft paper, section 8). If the node has lost leadership, `operation` is forwarded to the
-        new leader and `done` is not called. Nor is it called if the operation fails because a right was withdrawn. If
-        `with_offsets` is set, buffered consumer offsets are written to the log before the check.
+        `done` is not called in two cases. If the node has lost leadership, `operation` is forwarded to the new leader.
+        If the client's permission was revoked in the meantime, `operation` fails.
+
+        If `with_offsets` is set, buffered consumer offsets are written to the log first.
         """
         state, group, arrived = self._state, self._group, self._clock.monotonic()
 
@@ -389,12 +390,12 @@ class Forwarder:
         self._work.set()
 
     def reject_withdrawn(self) -> None:
-        """Fail the requests that wait for a leader and are no longer allowed. Call this after rights have changed."""
+        """Fail the queued requests that are no longer authorized. Call this when permissions change."""
         self._held = deque([pending for pending in self._held if not self._is_rejected(pending)])
         self._held_bytes = sum(pending.nbytes for pending in self._held)
 
     def _is_rejected(self, pending: _Pending) -> bool:
-        """Fail a request if its sender has lost a right. Return whether that was the case."""
+        """Fail the request and return True if the client's permission for it has been revoked."""
         operation = pending.operation
         failure = None if operation is None else operation.withdrawn()
         if operation is None or failure is None:

@@ -59,8 +59,7 @@ class Selection:
         return self.messages[0][0]
 
     def opened(self, pop_ms: int, invisible_ms: int) -> Opened:
-        """Return the (batch key, batch, next offset) tuple with which `PopBatcher.log` logs this selection as
-        popped."""
+        """Return (batch key, batch, next offset) for the selected messages, to pass to `PopBatcher.log`."""
         bits = 0
         for offset, _position, _size in self.messages:
             bits |= 1 << offset - self.start
@@ -294,8 +293,8 @@ class OrderedSelector:
     def operation(self, selection: Selection, pop_ms: int, invisible_ms: int, attempt_id: str) -> tuple[Any, ...]:
         """Return the log operation that records an ordered pop.
 
-        The new pop replaces the queue's previous one. If `selection` leaves out later messages of the previous pop, the
-        operation includes them too, so that the group does not skip them.
+        The operation replaces the record of the queue's previous pop. It therefore also includes that pop's messages
+        with offsets after `selection.start`, so that the consumer group does not skip them.
         """
         key = selection.queue
         window: Window | None = self._order.get(key)

@@ -131,11 +131,14 @@ class Router:
     # ------------------------------------------------------------------------------------------------ FrameHandler
 
     def on_open(self, conn: Client) -> None:
-        """If access control is enforced, mark a new connection as unauthenticated, which limits its memory."""
+        """Mark a new connection as unauthenticated if access control is enforced.
+
+        The server buffers only a limited amount of request data for unauthenticated connections.
+        """
         cast("Connection", conn).is_authenticated = not self._broker.authorizer.is_enforcing
 
     def on_close(self, conn: Client) -> None:
-        """Unregister the connection's clients, and drop its requests that wait for a leader."""
+        """Unregister the producers and consumers that used a closed connection, and drop its queued requests."""
         self._broker.clients.disconnected(conn)
         self._forwarder.forget(conn)
         self._broker.state.flush_responses()

@@ -135,7 +135,7 @@ class PendingEntries:
         self._opened = staged
 
     def _drop_unused(self) -> None:
-        """Remove the most recently opened log entry if it has no messages.
+        """Forget the last log entry that the leader started to build, if that entry has no messages.
 
         An entry stays empty if creating its first message record failed.
         """

@@ -79,7 +79,7 @@ class GroupClock:
         return self._ahead_ms is not None
 
     def now_ms(self) -> int:
-        """Return the Raft group's shared time, or the wall time if that is still unknown."""
+        """Return the Raft group's shared time. Until this node knows the shared time, return its own wall time."""
         if self._ahead_ms is None:
             return self._clock.wall_ms()
         return int(self._clock.monotonic() * 1000 + self._ahead_ms)
@@ -87,11 +87,11 @@ class GroupClock:
     def lead(self, term: int, passed_ms: Callable[[], int], lag_ms: int = 0) -> None:
         """Take over the Raft group's shared clock, because this node has become the leader of `term`.
 
-        If this node does not know the shared time, it guesses its wall time minus `lag_ms`. The guess is never earlier
-        than `passed_ms()`, a time that the shared clock is known to have reached.
+        If this node does not know the shared time, it estimates that time as its wall time minus `lag_ms`. The estimate
+        is never earlier than `passed_ms()`, a time that the shared clock is known to have reached.
 
-        If this node's time was ahead of the previous leader's, it sets its time back to match. Otherwise it would
-        deliver existing timer messages early.
+        If this node's time was ahead of the previous leader's, it is set back to match, so that timer messages are not
+        delivered early.
         """
         if term <= self._term:
             return
@@ -105,7 +105,7 @@ class GroupClock:
         self._term = term
 
     def encode(self) -> bytes:
-        """Encode the Raft group's shared time as a message to another node."""
+        """Return a message that tells another node the Raft group's shared time."""
         return _MESSAGE.pack(TIME, _VERSION, self._term, self.now_ms())
 
     def from_leader(self, payload: bytes | memoryview) -> None:
@@ -122,10 +122,10 @@ class GroupClock:
         self._term, self._ahead_ms = term, self._without_latency(received_ms, self._ahead_ms)
 
     def _without_latency(self, received_ms: float, known_ms: float | None) -> float:
-        """Correct a time received from another node for network latency, which makes it slightly old.
+        """Correct `received_ms`, a time from another node, for network latency.
 
-        If this node's previous estimate (`known_ms`) or its wall clock is less than 20 ms ahead of `received_ms`,
-        return that time instead. The arguments and the result are all relative to this node's monotonic clock.
+        Return the latest of `received_ms`, this node's previous estimate `known_ms` and its wall time. A value that is
+        20 ms or more ahead of `received_ms` is ignored. All times are offsets from this node's monotonic clock.
         """
         wall_ms = self._clock.wall_ms() - self._clock.monotonic() * 1000
         return max(ms for ms in (received_ms, known_ms, wall_ms) if ms is not None and ms - received_ms < BEHIND_MS)

@@ -1,4 +1,4 @@
-"""The workloads for real clusters: all of the simulator's, plus "backlog", in which consumers start late."""
+"""The workloads for real clusters: every simulator workload, plus a "backlog" workload whose consumers start late."""
 
 from __future__ import annotations
 

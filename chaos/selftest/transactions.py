@@ -52,8 +52,7 @@ def nobody_asked(patch: Any) -> None:
 
 
 def due_by_date(patch: Any) -> None:
-    """Injected bug: The leader times delayed messages with its own wall clock instead of the Raft group's shared
-    clock."""
+    """Injected bug: The leader uses its own wall clock, not the Raft group's shared clock, for delayed messages."""
     patch.setattr(GroupClock, "now_ms", lambda self: self._clock.wall_ms())
 
 

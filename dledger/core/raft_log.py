@@ -24,7 +24,7 @@ _OTHERS_LOST = (
 class RaftLog:
     """One node's log, as the Raft core sees it.
 
-    It starts from `view`, the log recovered from stable storage, and from any `commit_index` known to be committed.
+    `view` is the log recovered from stable storage, and `commit_index` is the highest index known to be committed.
     Callers may advance `commit_index`; all other attributes are read-only.
     """
 

@@ -90,7 +90,7 @@ class Replication:
         return [self.progress[peer] for peer in peers]
 
     def is_near(self, progress: Progress) -> bool:
-        """Return whether a peer's lag is small enough for it to become a voter or the leader."""
+        """Return whether a peer is close enough to the end of the log to become a voter or the leader."""
         behind = bytes_behind(self._log.view, progress.written, self._log.position_end)
         return behind is not None and behind <= self._config.promote_lag_bytes_max
 

@@ -138,7 +138,7 @@ def unpack_slot(slot: bytes) -> tuple[Meta, bytes, int] | None:
 
 
 def _pair(sequence: int) -> tuple[int, int]:
-    """Return the file offsets of the two redundant copies that save number `sequence` writes.
+    """Return the two file offsets at which to write copies of the metadata. `sequence` counts the saves.
 
     Consecutive saves alternate between two pairs of offsets, so a torn write cannot damage the previous save.
     """
@@ -249,8 +249,8 @@ class MetaFile:
 
         The arguments set the `Meta` fields of the same names; `recovering=None` keeps the saved value.
 
-        Sync the log before calling this. The call erases the evidence that the previous process may have left unsynced
-        entries.
+        Sync the log before calling this. Afterwards, the metadata no longer shows whether the previous process may have
+        left unsynced entries.
         """
         if recovering is None:
             recovering = self._wanted.recovering

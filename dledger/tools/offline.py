@@ -146,10 +146,12 @@ def find_log_folder(files: Files, folder: str) -> str:
 def open_offline(
     env: Env, folder: str, *, every_frame: bool = True, on_read: Callable[[int], None] | None = None
 ) -> Iterator[OfflineLog]:
-    """Open a stopped node's log for inspection. With `every_frame`, verify all entries, including those in closed
-    segments, which a normal start skips. `on_read` is called with the size of each read.
+    """Open a stopped node's log for inspection. This call blocks.
 
-    Blocks. Raises FormatError, MetaDamaged, LogDamaged or OSError, and Locked while the node is running.
+    With `every_frame`, verify all entries, even those in closed segments, which a normal start does not verify.
+    `on_read` is called with the size of each read.
+
+    Raises Locked if the node is running, and FormatError, MetaDamaged, LogDamaged or OSError if its files are unusable.
     """
     folder = find_log_folder(env.files, folder)
     with env.files.lock(f"{folder}/lock"):

@@ -393,9 +393,9 @@ class Peers:
     def _proven_secret(
         self, proof_of: Callable[[bytes | None, bytes], bytes], role: bytes, shown: Sequence[object]
     ) -> bytes | None:
-        """Return the secret of this node that one of the peer's proofs `shown` matches. Raises Refused if none does.
+        """Find which of this node's secrets the peer has proved that it knows. Raises Refused if there is none.
 
-        `proof_of` computes this connection's proof for a secret and a role.
+        `shown` holds the peer's proofs. `proof_of` computes the expected proof for a secret and a role.
         """
         for secret in self._secrets:
             if any(is_proof(proof_of(secret, role), proof) for proof in shown):
@@ -553,7 +553,10 @@ def _reason(refused: Received) -> str:
 
 
 async def _receive_one(stream: Stream, reader: MessageReader) -> Received:
-    """Receive the next handshake message. Raises the errors of `_receive`, and WireError if several arrive at once."""
+    """Receive exactly one handshake message.
+
+    Raises WireError if it is invalid or several arrive at once, and trio.BrokenResourceError if the stream ends.
+    """
     first, *others = await _receive(stream, reader)
     if others:
         raise WireError("more than one message at once in a handshake")

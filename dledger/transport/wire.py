@@ -284,10 +284,9 @@ def reply_header(
 
 
 def read_append_header(buffer: Buffer, at: int) -> tuple[int, ...] | None:
-    """Decode the fixed-length Append header at offset `at` into (term, prev_index, prev_term, prev_crc, commit, seq),
-    the fields of `Append`.
+    """Decode the fixed-length Append header at offset `at` into (term, prev_index, prev_term, prev_crc, commit, seq).
 
-    Returns None if the bytes have another form or a field is negative.
+    Returns None if the header does not use the fixed-length encoding, or if a field is negative.
     """
     array, a, term, b, prev_index, c, prev_term, d, prev_crc, e, commit, f, seq = _APPEND.unpack_from(buffer, at)
     fields = term, prev_index, prev_term, prev_crc, commit, seq
@@ -297,10 +296,9 @@ def read_append_header(buffer: Buffer, at: int) -> tuple[int, ...] | None:
 
 
 def read_reply_header(buffer: Buffer, at: int) -> tuple[int, ...] | None:
-    """Decode the fixed-length AppendReply header at offset `at`, and return its fields in the order of the parameters
-    of `reply_header`.
+    """Decode the fixed-length AppendReply header at offset `at`. This is the inverse of `reply_header`.
 
-    Returns None if the bytes have another form or a field is negative.
+    Returns None if the header does not use the fixed-length encoding, or if a field is negative.
     """
     array, a, term, b, seq, ok, c, written, d, durable, e, hint_index, f, hint_term, disk_ok = _REPLY.unpack_from(
         buffer, at

@@ -185,9 +185,10 @@ class GroupAdmin(TopicAdmin):
         await self._on_each_group(RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, None, body, cluster=cluster)
 
     async def delete_group(self, group: str, *, clean_offsets: bool = True) -> None:
-        """Delete a consumer group on all brokers, with its offsets and pending retries. Its dead letters are kept.
+        """Delete a consumer group on all brokers. Its dead letters are kept.
 
-        `clean_offsets=False` also keeps the offsets and retries, for a later group of the same name.
+        Its offsets and pending retries are deleted too. Pass `clean_offsets=False` to keep them for a later group of
+        the same name.
         """
         fields = {"groupName": group, "cleanOffset": clean_offsets, "removeOffset": clean_offsets}
         await self._on_each_group(RequestCode.DELETE_SUBSCRIPTIONGROUP, fields)

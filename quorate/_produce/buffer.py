@@ -159,7 +159,7 @@ class SendBuffer:
         self.accept(pending)
 
     def accept(self, pending: BufferedMessage) -> None:
-        """Add a message to the FIFO for its destination. A background task sends it from there."""
+        """Buffer a message for a background task to send. Messages with the same destination are queued together."""
         current = self._flush_group
         if not current.open:
             self._flush_groups[current] = None
@@ -435,7 +435,7 @@ class SendBuffer:
             raise error
 
     def hurry(self) -> None:
-        """Make the client wait at most `LEAVE_S` seconds for its buffered messages when it closes.
+        """Make the client wait only a few seconds (`LEAVE_S`) for its buffered messages when it closes.
 
         The asyncio and blocking clients call this when the body of their `connect` block raises an exception.
         """
@@ -449,8 +449,7 @@ class SendBuffer:
             await self._all_settled()
 
     async def _leave_soon(self) -> None:
-        """Close the buffer, and wait up to `LEAVE_S` seconds for its messages to be sent. Shielded from
-        cancellation."""
+        """Close the buffer, and give its messages a few seconds (`LEAVE_S`) to be sent. Shielded from cancellation."""
         self._close()
         with trio.CancelScope(shield=True), self._clock.move_on_after(LEAVE_S):
             await self._all_settled()

@@ -1,4 +1,6 @@
-"""The admin file: a credentials file that names the first administrator, who exists even without name servers.
+"""The admin file: a node's local credentials file, which defines the first administrator.
+
+Users normally come from the name servers. The users in this file work even if no name server is reachable.
 
 ```toml
 access_key = "admin"
@@ -39,7 +41,10 @@ def _read(files: Files, path: str) -> bytes:
 
 
 def load_admin_file(files: Files, path: str) -> LocalUsers:
-    """Read an admin file. Raises ValueError, which names the file, also if other users can access that file."""
+    """Read the administrator and any other users from a node's local credentials file.
+
+    Raises ValueError if the file is unreadable, invalid, or accessible to all users of the machine.
+    """
     _read(files, path)
     document = read_document(files, path)
     parse_credentials(document, path)
@@ -74,7 +79,10 @@ def _user(table: dict[str, Any]) -> User:
 
 
 def _tables(value: object, name: str, keys: tuple[str, ...]) -> list[dict[str, Any]]:
-    """Validate a list of tables. An unknown key is an error, because a misspelt restriction would not apply."""
+    """Validate a list of TOML tables.
+
+    A key that is not in `keys` is an error, because a misspelt restriction would otherwise be silently ignored.
+    """
     if not isinstance(value, list) or not all(isinstance(table, dict) for table in value):
         raise ValueError(f"{name} must be a list of tables")
     for key in (key for table in value for key in table if key not in keys):
@@ -83,7 +91,7 @@ def _tables(value: object, name: str, keys: tuple[str, ...]) -> list[dict[str, A
 
 
 class AdminFile:
-    """Gives a node's `AccessControl` the users of its admin file. Raises ValueError if the file cannot be used."""
+    """Loads the users from a node's local credentials file into `access`. Raises ValueError if the file is unusable."""
 
     def __init__(self, env: Env, path: str | None, access: AccessControl, log: Logger) -> None:
         if path is None:

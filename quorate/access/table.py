@@ -84,13 +84,13 @@ def _load(data: bytes, shape: Any) -> Any:
 
 
 def write_copy(files: Files, path: str, table: AccessTable) -> None:
-    """Replace a broker's copy of the table atomically. Raises OSError."""
+    """Atomically save a broker's copy of the cluster's users and rules to `path`. Raises OSError."""
     data = table.encode()
     files.write_atomic(path, _COPY_MAGIC + crc32(data).to_bytes(4, "big") + data)
 
 
 def read_copy(files: Files, path: str) -> AccessTable:
-    """Read a broker's copy of the table, including the secret keys. Raises ValueError, which names the file."""
+    """Read a broker's saved copy of the cluster's users, including their rules and secret keys. Raises ValueError."""
     try:
         data = files.read_bytes(path)
         if data[:8] != _COPY_MAGIC + crc32(data[8:]).to_bytes(4, "big"):
@@ -135,8 +135,10 @@ def _strings(plain: Mapping[str, Any], key: str) -> tuple[str, ...]:
 
 
 def parse_choice(value: object, key: str, if_true: str, if_false: str) -> bool:
-    """Return whether `value`, the value of the field `key`, is the first of two words, in any case. Raises
-    ValueError."""
+    """Return True if `value` equals `if_true`, and False if it equals `if_false`, ignoring case.
+
+    Any other value raises a ValueError that names the field `key`.
+    """
     if not isinstance(value, str) or value.lower() not in (if_true.lower(), if_false.lower()):
         raise ValueError(f'"{key}" must be "{if_true}" or "{if_false}"')
     return value.lower() == if_true.lower()

@@ -107,7 +107,7 @@ def _nodes_of(config: ClusterConfig) -> tuple[RunningNode, ...]:
 async def _read(
     env: Env, namesrv: str, nodes: Sequence[RunningNode], config: ClusterConfig
 ) -> tuple[list[NodeStatus], dict[str, SecurityStatus]]:
-    """Query all nodes concurrently. Return their status in the given order, and their security settings by name."""
+    """Query all nodes concurrently. Return (statuses in the order of `nodes`, security settings by node name)."""
     credentials = credentials_for(env.files, config)
     found: dict[str, NodeStatus] = {}
 

@@ -70,7 +70,8 @@ def hosts_of(config: ClusterConfig, name: str) -> list[str]:
 class CertificateFiles:
     """Creates, renews and inspects a cluster's certificates. All methods raise CertificateError.
 
-    Methods that write files return their paths. The authority's key is `ca_key`, by default `ca.key` next to `ca`.
+    Methods that write files return their paths. `ca_key` is the path of the certificate authority's private key. It
+    defaults to `ca.key` in the directory of the CA certificate.
     """
 
     def __init__(self, env: Env, config: ClusterConfig, ca_key: str | None = None) -> None:
@@ -86,7 +87,7 @@ class CertificateFiles:
         self._ca_key = ca_key or f"{self._folder}/ca.key"
 
     def create(self, nodes: Sequence[str], hosts: Sequence[str] = (), days: int = CERTIFICATE_DAYS) -> list[str]:
-        """Create the authority and the certificates of `nodes`, where they are missing. No file is overwritten."""
+        """Create the CA certificate and the certificates of `nodes`, skipping any that already exist."""
         written = []
         if not self._files.exists(self._tls.ca):
             for path in (self._ca_key, *(self._paths(node.name)[0] for node in self._config.nodes())):
@@ -103,7 +104,10 @@ class CertificateFiles:
     def renew(
         self, nodes: Sequence[str], hosts: Sequence[str] = (), days: int = CERTIFICATE_DAYS, *, rekey: bool = False
     ) -> list[str]:
-        """Replace the certificates of `nodes`. Each keeps its hosts, and its key unless `rekey` is set."""
+        """Reissue the certificates of `nodes`, adding `hosts` to the host names that they already cover.
+
+        The private keys are replaced only if `rekey` is set.
+        """
         wanted = {}
         for node in nodes:
             path = self._paths(node)[0]
@@ -112,14 +116,17 @@ class CertificateFiles:
         return [path for node in nodes for path in self._issue(node, *self._paths(node), wanted[node], days, rekey)]
 
     def create_client(self, name: str, days: int = CERTIFICATE_DAYS, *, renew: bool = False) -> list[str]:
-        """Create a client certificate in the directory `clients` next to the authority's certificate."""
+        """Create a client certificate in the `clients` directory, which is next to the CA certificate."""
         cert, key = f"{self._folder}/clients/{name}.crt", f"{self._folder}/clients/{name}.key"
         if self._files.exists(cert) and not renew:
             raise CertificateError(f"{cert} exists; add --renew to replace it")
         return self._issue(name, cert, key, [], days)
 
     def add_authority(self) -> list[str]:
-        """Create a new authority, which signs from now on. The previous one stays trusted, and its key is set aside."""
+        """Create a new certificate authority (CA), which signs all future certificates.
+
+        The previous CA stays trusted, and its private key is saved with the suffix `.old`.
+        """
         trusted = self._read(self._tls.ca)
         if len(trusted) > 1:
             raise CertificateError(
@@ -134,7 +141,7 @@ class CertificateFiles:
         return written + self._add_authority(trusted)
 
     def retire_authorities(self) -> list[str]:
-        """Stop trusting every authority but the one that signs. All node certificates must be from that one."""
+        """Stop trusting old certificate authorities. Fails unless the current one signed all node certificates."""
         current = self._authority().certificate
         for node in self._config.nodes():
             path = self._paths(node.name)[0]
@@ -145,7 +152,7 @@ class CertificateFiles:
         return [self._write(self._tls.ca, certificates_pem(current))]
 
     def describe(self, nodes: Sequence[str]) -> list[CertificateInfo]:
-        """Return a summary of each trusted authority, and of the certificates of `nodes`."""
+        """Return a summary of each trusted CA certificate, and of the certificates of `nodes`."""
         trusted = self._read(self._tls.ca)
         found = [self._summary("ca", self._tls.ca, each, None) for each in trusted]
         for node in nodes:
@@ -175,7 +182,10 @@ class CertificateFiles:
         return path_for(self._tls.cert, node), path_for(self._tls.key, node)
 
     def _hosts(self, node: str, extra: Sequence[str]) -> list[str]:
-        """Return the hosts that a node's certificate needs. Nodes that share a file share their hosts."""
+        """Return the host names and IP addresses that a node's certificate must cover.
+
+        If several nodes use the same certificate file, the result covers all of them.
+        """
         sharing = [each.name for each in self._config.nodes() if self._paths(each.name)[0] == self._paths(node)[0]]
         hosts = [*(host for name in sharing for host in hosts_of(self._config, name)), *extra]
         if not hosts:
@@ -207,7 +217,11 @@ class CertificateFiles:
     def _issue(
         self, name: str, cert: str, key_path: str, hosts: Sequence[str], days: int, rekey: bool = False
     ) -> list[str]:
-        """Write a certificate. An existing key is kept if possible, so that a running node sees one file change."""
+        """Issue a certificate and write it to the path `cert`.
+
+        An existing private key is reused unless `rekey` is set, so that a running node has only one changed file to
+        reload.
+        """
         if len({cert, key_path, self._tls.ca, self._ca_key}) < 4:
             raise CertificateError(f"the files of {name} would overwrite others; use distinct paths in [tls]")
         authority = self._authority()

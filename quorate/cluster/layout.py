@@ -114,7 +114,7 @@ class ClusterIdentity:
         return identity
 
     def formatted_group(self, name: str) -> ClusterIdentity:
-        """Return a copy in which `is_formatted` is True for the named Raft group."""
+        """Return a copy in which the named Raft group is marked as created (`is_formatted`)."""
         return attrs.evolve(self, groups={**self.groups, name: attrs.evolve(self.groups[name], is_formatted=True)})
 
 
@@ -321,7 +321,7 @@ def prepare(env: Env, layout: Layout, config: ClusterConfig) -> ClusterIdentity:
 
 
 class _Protection(NamedTuple):
-    """The state of access control or TLS in one configuration."""
+    """Whether a security feature, either access control or TLS, is configured and turned on."""
 
     name: str
     mark: str
@@ -340,7 +340,7 @@ def _protections(config: ClusterConfig) -> tuple[_Protection, ...]:
 
 
 def _refuse_dropping(folder: str, config: ClusterConfig, were_on: Collection[str], remedy: str) -> None:
-    """Raise UpRefused if `config` has no table for a protection whose name is in `were_on`."""
+    """Raise UpRefused if a security feature in `were_on` ("access control" or "TLS") has no section in `config`."""
     dropped = [one for one in _protections(config) if one.name in were_on and not one.has_table]
     if dropped:
         what, how = " and ".join(one.name for one in dropped), " and ".join(one.how_to_turn_off for one in dropped)
@@ -351,7 +351,7 @@ def _refuse_dropping(folder: str, config: ClusterConfig, were_on: Collection[str
 
 
 def refuse_opening(layout: Layout, former: ClusterConfig, config: ClusterConfig) -> None:
-    """Raise UpRefused if `config` would turn off access control or TLS merely by lacking the table for it.
+    """Raise UpRefused if a missing [access] or [tls] section in `config` would turn off access control or TLS.
 
     `former` is the configuration with which the data directory was last used.
     """
@@ -360,7 +360,10 @@ def refuse_opening(layout: Layout, former: ClusterConfig, config: ClusterConfig)
 
 
 def refuse_opening_node(files: Files, folder: str, config: ClusterConfig) -> None:
-    """Raise UpRefused if the node in `folder` last ran with access control or TLS, and `config` has no table for it."""
+    """Raise UpRefused if a missing [access] or [tls] section in `config` would turn off a node's access control or TLS.
+
+    Marker files in `folder`, the node's directory, show which of the two the node last used.
+    """
     were_on = [one.name for one in _protections(config) if files.exists(f"{folder}/{one.mark}")]
     _refuse_dropping(folder, config, were_on, "the configuration that has these settings")
 

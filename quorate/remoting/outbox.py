@@ -27,13 +27,16 @@ class Mapped(Protocol):
     """Memory-mapped bytes that the kernel can send without a copy in this process."""
 
     def send(self, descriptor: int, items: list[Any], /) -> int:
-        """Write `items`, the queued parts of responses, to the socket `descriptor`. Return the number of bytes sent.
+        """Write the response parts in `items` to the socket `descriptor`, and return the number of bytes sent.
 
-        Sending stops at the first item that is neither a byte buffer nor memory-mapped. Raises OSError.
+        Sending stops at the first part whose data must still be read from a file. Raises OSError.
         """
 
     def copy(self, items: list[Any], /) -> bytes:
-        """Return the bytes that `send` would write, or b"" if they cannot be read safely in one step."""
+        """Return a copy of the bytes that `send` would write.
+
+        Returns b"" if the kernel cannot copy them all, or if the platform is not Linux.
+        """
 
 
 class Stored(Protocol):
@@ -106,9 +109,9 @@ def without_sent(outbox: Sequence[Buffer | Stored], taken: int) -> Outbox:
 
 
 def read_all(outbox: Outbox) -> Outbox:
-    """Return a copy of the send buffer `outbox` in which each reference to commit log data is replaced by that data.
+    """Return a copy of the send buffer `outbox`, with the commit log data that it refers to loaded into memory.
 
-    Data that is not in the page cache stays a reference, because reading it would block.
+    Data that is not in the page cache is not loaded, because reading it would block.
     """
     found: Outbox = []
     for part in outbox:

@@ -388,8 +388,7 @@ def _copy(source: int, target: int, start: int, end: int) -> None:
 
 
 class _Inode:
-    """A file whose unsynced writes are lost on exit. Its current content is in memory, and its synced content on
-    disk."""
+    """A file that keeps its unsynced writes in process memory, so that they are lost when the process exits."""
 
     def __init__(self, folder: _Directory, path: str, *, is_new: bool) -> None:
         self.folder = folder

@@ -12,7 +12,7 @@ from dledger.core.types import Entry
 
 @define
 class Clients:
-    """Tracks proposals by number, and checks that none is acknowledged twice."""
+    """Tracks the simulated clients' Raft proposals, and checks that no proposal is acknowledged twice."""
 
     sent: int = 0
     refused: set[int] = field(factory=set)

@@ -1,4 +1,4 @@
-"""The settings of a simulation that runs the real servers: programs, hardware and faults. A seed determines them."""
+"""The settings of a simulation that runs the real servers: cluster, hardware and faults. A seed determines them."""
 
 from __future__ import annotations
 
