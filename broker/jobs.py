@@ -16,7 +16,10 @@ TOO_MANY_READS: Final = Failure(ErrorCode.OVERLOADED, "[OVERLOAD]too many querie
 
 
 class Jobs:
-    """Runs at most `limit` jobs concurrently. `flush` is called after each job, to send its responses."""
+    """Runs slow request handlers as background jobs, at most `limit` at a time.
+
+    `flush` is called after each job, to send the responses that the job has queued.
+    """
 
     def __init__(self, failures: FailureLog, flush: Callable[[], None], limit: int = JOBS_MAX) -> None:
         self._failures = failures

@@ -58,8 +58,10 @@ class StateMachine(Protocol):
         requests that wait for it. `staged` is the entry's result from `stage`. Called in index order."""
 
     def discard(self, staged: Any) -> None:
-        """Undo the uncommitted changes `staged` of an entry that was truncated or rejected. Requests that wait for the
-        entry fail as "not stored". Called for the newest entry first."""
+        """Undo the uncommitted changes of a truncated or rejected entry, and fail its waiting requests as "not stored".
+
+        `staged` holds those changes. If several entries are discarded, the newest comes first.
+        """
 
     def orphan(self, staged: Any) -> None:
         """Complete an entry's waiting requests with "outcome unknown", after a loss of leadership or a commit timeout.
@@ -79,11 +81,11 @@ class StateMachine(Protocol):
         """Load the snapshot `checkpoint`, and return the index after which log replay should start (0 for the whole
         log).
 
-        The machine may return a lower index than the snapshot's. It then receives entries that the snapshot already
+        The returned index may be lower than the snapshot's. Replay then repeats entries that the snapshot already
         includes.
 
         `checkpoint` is None if there is no usable snapshot. `first_index` and `first_position` locate the first entry
-        that retention has not deleted. If the machine was already running in this process, it must first drop all its
+        that retention has not deleted. A state machine that was already running in this process must first drop all its
         state, including the files that it built from the log.
         """
 

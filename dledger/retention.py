@@ -250,9 +250,9 @@ class Retention:
         self.counters = {"trims": 0, "trimmed_bytes": 0, "lost_to_trim": 0, "trimmed_alone": 0}
 
     def restored(self, trimmed_position: int) -> None:
-        """Initialize after log replay. The group has decided to delete the log before `trimmed_position`.
+        """Initialize after log replay. The Raft group has agreed to delete the log before `trimmed_position`.
 
-        If this node has deleted more than that on its own, it is marked as unfit to lead.
+        If this node has deleted its own log beyond that position, it is marked as ineligible for leadership.
         """
         self._applied_trims = ((0, trimmed_position),)
         self.trimmed_position = trimmed_position
@@ -452,8 +452,10 @@ class Retention:
         )
 
     def _ask_for_trim(self, now_ms: int) -> None:
-        """Ask the leader to delete old segments if this node's disk is nearly full. The leader checks only its own
-        disk."""
+        """If this follower's disk is nearly full, ask the leader to delete old segments.
+
+        The leader would not notice otherwise, because it monitors only its own disk.
+        """
         if not self._disk.is_under_pressure or self._leaderless_since is not None:
             return
         segments = [
@@ -498,9 +500,11 @@ class Retention:
     async def _remove(self) -> None:
         """Delete the files of the segments that are marked for deletion.
 
-        A file is deleted only after the decision is on stable storage, and only if no peer or backup is reading the
-        file. The last two checkpoints must also cover the segment, because a restart may replay the log from either
-        one.
+        A file is deleted only when all of these hold:
+
+        - The decision to delete it is on stable storage.
+        - No peer or backup is reading it.
+        - The last two checkpoints both cover it, because a restart may replay the log from either one.
         """
         store = self._store
         position = max(self.trimmed_at(store.durable_index), self._local_trim or 0)
@@ -587,21 +591,21 @@ class Retention:
 
 
 def write_lone_trim(files: Files, folder: str, position: int) -> None:
-    """Record on disk that this node, without the leader, has decided to delete its log before `position`. Blocks.
-    Raises OSError.
+    """Record on disk that this node is deleting its log before `position`, without the leader's approval.
 
-    The record is little endian: magic u32 | version u32 | position u64 | crc u32. It is replaced atomically.
+    Blocks. Raises OSError. The file is replaced atomically, and is little endian: magic u32 | version u32 | position
+    u64 | crc u32.
     """
     covered = _RECORD.pack(_MAGIC, _VERSION, position, 0)[:-4]
     files.write_atomic(f"{folder}/{LONE_TRIM_FILE}", covered + crc32(covered).to_bytes(4, "little"))
 
 
 def read_lone_trim(files: Files, folder: str, first_position: int) -> int | None:
-    """Return the position up to which this node trimmed its log on its own, without the leader. Returns None if no such
-    trim is recorded on disk.
+    """Return the position up to which this node trimmed its log without the leader's approval, or None if no such trim
+    is recorded on disk.
 
-    `first_position` is the current start of the log. It caps the result, and is also returned if the saved position is
-    unreadable.
+    The result is at most `first_position`, the current start of the log. If the file is unreadable, the result is
+    `first_position`.
     """
     path = f"{folder}/{LONE_TRIM_FILE}"
     if not files.exists(path):

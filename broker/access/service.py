@@ -58,17 +58,18 @@ class AccessService:
     # --------------------------------------------------------------------------------------------------- principals
 
     def is_user(self, principal: Principal | None) -> bool:
-        """Return whether the principal is a user who exists, is neither disabled nor blocked, and has the same key."""
+        """Return whether the principal's user exists, is active, and still has the key that the principal signed
+        with."""
         return principal is not None and self.control.revocation(principal) is None
 
     def check_user(self, principal: Principal | None) -> Failure | None:
-        """Check that the principal is an active user. No rule is needed."""
+        """Check only that the principal is an active user, whatever rights that user has."""
         principal = principal or _NOBODY
         reason = self.control.revocation(principal) if self.is_on else None
         return None if reason is None else self._reject(principal, reason)
 
     def check_super(self, principal: Principal | None, what: str, *, also_in_audit: bool = False) -> Failure | None:
-        """Check that the principal is an administrator. `what` completes the phrase "has no permission to"."""
+        """Check that the principal is an administrator. The error message says "has no permission to <what>"."""
         return _failure(self.control.check_super(principal or _NOBODY, what, also_in_audit=also_in_audit))
 
     def _reject(self, principal: Principal, reason: str) -> Failure | None:
@@ -87,7 +88,7 @@ class AccessService:
         return None if reason is None else self._reject(principal, reason)
 
     def allows(self, principal: Principal | None, rights: Iterable[Right]) -> bool:
-        """Return whether the rules give the principal all of the rights. The mode is ignored, and nothing is logged."""
+        """Return whether the principal has all of the rights. This logs nothing, and works the same in audit mode."""
         return self._denial(principal or _NOBODY, rights) is None
 
     def _denial(self, principal: Principal, rights: Iterable[Right]) -> str | None:
@@ -100,7 +101,8 @@ class AccessService:
         return None
 
     def _prefix_denial(self, principal: Principal, right: Right) -> str | None:
-        """Return a reason unless the principal is an administrator, or has the right by a rule with the exact name."""
+        """Return an error message if only a prefix rule grants `right`, and otherwise None. Administrators are
+        exempt."""
         any_of, kind, name = right
         user = self.control.user(principal.user)
         rules = [] if user is None else [user.deciding_rule(one, kind, name, principal.host) for one in any_of]
@@ -109,10 +111,10 @@ class AccessService:
         return f"User:{principal.user} needs a rule for exactly Topic:{name}, which holds other topics' messages."
 
     def topic_rights(self, any_of: Action, topic: str, group: str = "") -> Iterator[Right]:
-        """Yield the rights needed for an action on a topic. `group` is the consumer group that acts, if any.
+        """Yield the rights needed for an action on a topic. `group` is the requester's consumer group, if any.
 
-        A retry topic belongs to the group in its name, whose consumers also send to it. If the name is ambiguous (see
-        `broker.pop.retry_topics`), rights on every group that uses the topic are needed.
+        A retry topic needs rights on the group that owns it. If several groups share the topic because their names
+        collide (see `broker.pop.retry_topics`), it needs rights on all of them.
         """
         if not topic.startswith(RETRY_TOPIC_PREFIX):
             yield any_of, Kind.TOPIC, topic
@@ -144,7 +146,10 @@ class AccessService:
     # ---------------------------------------------------------------------------------------- sending and consuming
 
     def check_send(self, principal: Principal | None, topic: str, template: str = "") -> Failure | None:
-        """Check a send to `topic`. If the send creates the topic, it copies the configuration of `template`."""
+        """Check that the principal may send to `topic`.
+
+        `template` is the topic whose configuration is copied if this send creates `topic`.
+        """
         if topic == TRACE_TOPIC:
             return self.check_user(principal)
         return self.check(principal, self._send_rights(topic, template))
@@ -161,9 +166,10 @@ class AccessService:
                     yield Action.SUB, Kind.GROUP, group
 
     def check_reply(self, principal: Principal | None, topic: str) -> Failure | None:
-        """Check a reply that is to be stored in `topic`.
+        """Check that the principal may send a reply message (request-reply messaging) to `topic`.
 
-        A reply can be pushed to any client whichever topic it names, so it always needs the cluster's reply topic too.
+        This also needs the right to send to `<cluster>_REPLY_TOPIC`, because a reply can reach any client regardless of
+        its topic.
         """
         names = f"{self._state.config.cluster}_REPLY_TOPIC", topic
         return self.check(principal, (right for name in names for right in self._send_rights(name, "")))
@@ -173,23 +179,35 @@ class AccessService:
         return self.check(principal, self.group_rights(Action.SUB, group, topics))
 
     def can_cache_send(self, principal: Principal, topic: str) -> bool:
-        """Return whether the rules allow sends to an existing topic for as long as `AccessControl.version` stays."""
+        """Return whether the principal may send to an existing topic, and that permission may be cached.
+
+        A cached permission is valid until `AccessControl.version` changes.
+        """
         if topic.startswith(RETRY_TOPIC_PREFIX) or not self.is_user(principal):
             return False
         return topic == TRACE_TOPIC or self.allows(principal, self.topic_rights(Action.PUB, topic))
 
     def can_cache_consume(self, principal: Principal, group: str, topic: str) -> bool:
-        """Return whether the rules allow consuming a topic as `group` for as long as `AccessControl.version` stays."""
+        """Return whether the principal may consume `topic` as a member of `group`, and that permission may be cached.
+
+        A cached permission is valid until `AccessControl.version` changes.
+        """
         # The rights on a retry topic also depend on the groups and offsets that exist.
         is_stable = not topic.startswith(RETRY_TOPIC_PREFIX)
         return is_stable and self.allows(principal, self.group_rights(Action.SUB, group, [topic]))
 
     def recheck_consume(self, principal: Principal | None, group: str, topics: Iterable[str]) -> Failure | None:
-        """Repeat `check_consume` for a request that has waited. Audit mode does not count the request a second time."""
+        """Repeat `check_consume` for a request that has waited, such as a long poll.
+
+        In audit mode this does nothing, so that the request is not audited twice.
+        """
         return self.check_consume(principal, group, topics) if self.is_enforcing else None
 
     def check_offset(self, principal: Principal | None, action: Action, group: str, topic: str) -> Failure | None:
-        """Check reading (GET) or writing (UPDATE) a group's offset, which the group's consumers may also do."""
+        """Check that the principal may read (GET) or write (UPDATE) a group's offset.
+
+        The right to consume `topic` as a member of `group` is also enough.
+        """
         if self.is_on and self.allows(principal, self.group_rights(action, group, [topic])):
             return None
         return self.check_consume(principal, group, [topic])
@@ -197,7 +215,10 @@ class AccessService:
     def check_stored(
         self, principal: Principal | None, any_of: Action, message: Record, group: str = ""
     ) -> Failure | None:
-        """Check an action on the topic of a stored message, or on its real topic if the message is still waiting."""
+        """Check that the principal may perform an action on a stored message's topic.
+
+        For a delayed message or a half message, the destination topic is checked.
+        """
         if not self.is_on:
             return None
         topic = message.topic.decode(errors="replace")
@@ -210,16 +231,16 @@ class AccessService:
         return self.check(principal, self.topic_rights(any_of, topic, group))
 
     def may_receive_check_back(self, principal: Principal | None, half: Record) -> bool:
-        """Return whether the rules allow asking a producer about a transaction, which shows it the half message."""
+        """Return whether the principal may receive a transaction check-back, which reveals the half message `half`."""
         return self.allows(principal, self.topic_rights(Action.PUB, real_topic(half)))
 
     # --------------------------------------------------------------------------------------------------- client ids
 
     def claim_client_id(self, principal: Principal | None, client_id: str) -> Failure | None:
-        """Reserve a client id for the principal's user, and fail if another user has it.
+        """Reserve a client id for the principal's user. Fail if another user has reserved it.
 
-        Replies and queue locks are addressed by client id. A reservation holds on this node only, and ends when the id
-        has been unused for as long as a registration lasts without a heartbeat.
+        This protects a client's reply messages and queue locks, which are tied to its id. The reservation is local to
+        this node, and expires unless it is renewed within `config.client_expiry_s` seconds.
         """
         if principal is None or not principal.user:
             return None
@@ -238,7 +259,7 @@ class AccessService:
         return None
 
     def may_receive_reply(self, principal: Principal | None, client_id: str) -> bool:
-        """Return whether a reply that is addressed to `client_id` may be pushed to the principal."""
+        """Return whether the principal may receive a reply message (request-reply messaging) sent to `client_id`."""
         if not self.is_enforcing:
             return True
         return self.is_user(principal) and not self._is_taken(principal or _NOBODY, client_id[:CLIENT_ID_LENGTH])

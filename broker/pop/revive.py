@@ -155,7 +155,8 @@ class PopReviver:
         return _Redelivery(key, bit, message._replace(properties=properties, extra_reconsumes=int(is_attempt)))
 
     def _log(self, redeliveries: list[_Redelivery]) -> None:
-        """Propose one log entry that stores the retry copies and marks the original messages as finished."""
+        """Propose one log entry that copies messages to their retry or dead-letter topics, and marks the originals as
+        finished."""
         state = self._state
         # During the disk reads, messages may have been acknowledged, or their topic or group deleted.
         redeliveries = [
@@ -194,9 +195,9 @@ class RetryMigration:
         """For each POP retry queue with unread messages: (the group's offset, the time of the last observed pop)."""
 
     async def run(self) -> None:
-        """Periodically move messages to a group's pull retry topic if the group has stopped popping its retries.
+        """Periodically move unread messages out of POP retry topics that are no longer consumed. Runs until cancelled.
 
-        Runs until cancelled.
+        The messages go to their consumer group's pull retry topic, `%RETRY%<group>`.
         """
         clock = self._broker.env.clock
         while True:
@@ -218,7 +219,7 @@ class RetryMigration:
     def _backlogs(self) -> Iterator[tuple[QueueKey, bool]]:
         """Yield (queue, whether its group is in POP mode) for each POP retry queue that has unread messages.
 
-        Only groups that subscribe to `%RETRY%<group>` are included, because `_move` moves the messages to that topic.
+        Only groups that subscribe to `%RETRY%<group>` are included, because the messages will be moved there.
         """
         state = self._state
         for group in self._broker.clients.consumer_groups():
@@ -276,9 +277,10 @@ class RetryMigration:
         return True
 
     def _copy_of(self, group: str, topic: str, data: bytes) -> Reappend | None:
-        """Return a copy of the message `data` from the POP retry topic `topic`, for the group's pull retry topic.
+        """Return a copy of the message `data`, addressed to `%RETRY%<group>`. `topic` is the POP retry topic that holds
+        the original.
 
-        Returns None if the message is another group's retry. That is possible because retry topic names can collide.
+        Returns None if the message belongs to another group, which is possible because retry topic names can collide.
         """
         record = decode_record(data)
         pairs = properties_dict(record.properties)

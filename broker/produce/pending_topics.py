@@ -91,7 +91,7 @@ class ParkedSends:
         return topics.get(name) is not None and not topics.is_pending(name)
 
     def _created_by_send(self, request: SendRequest) -> TopicConfig | None:
-        """Return the configuration for auto-creating the topic of `request`, or None if it may not be created."""
+        """Return the configuration for the topic that `request` would auto-create, or None if that is not allowed."""
         name, unit_mode = request.topic, request.unit_mode
         config = self._state.topics.from_template(name, request.template, request.template_queues, unit_mode=unit_mode)
         if config is None and name.startswith(RETRY_TOPIC_PREFIX):
@@ -101,9 +101,10 @@ class ParkedSends:
         return config
 
     def _release(self, name: str, since_s: float, failure: Failure | None) -> None:
-        """Process the sends that wait for topic `name` in batches, each after the previous batch has committed.
+        """Process the sends that are waiting for topic `name`, or fail them all if `failure` is set.
 
-        If `failure` is set, fail all of the sends instead. `since_s` is the monotonic time at which they began to wait.
+        The sends are processed in batches, each after the previous batch has committed. `since_s` is the monotonic time
+        at which they began to wait.
         """
         state = self._state
         parked = self._parked[name]

@@ -27,10 +27,10 @@ STEPS_AT_ONCE: Final = 500
 def respond_in_steps(
     broker: BrokerContext, request: Command, conn: Client, body: Any, steps: Iterator[None]
 ) -> bytes | None:
-    """Run the generator `steps`, which fills the response `body`, and then respond.
+    """Build a response incrementally. Each iteration of the generator `steps` adds a part to `body`.
 
-    If the generator finishes within a few steps, return the response. Otherwise return None: a background job then runs
-    the remaining steps and sends the response.
+    If the generator finishes within a few iterations, return the response. Otherwise return None: a background job then
+    finishes the body and sends the response.
     """
     if _take(steps) < STEPS_AT_ONCE:
         return encode_response(request, ResponseCode.SUCCESS, body=encode_body(body))

@@ -1,4 +1,4 @@
-"""Maps service failures to response codes, and sends deferred responses."""
+"""Maps the broker's failures to RocketMQ response codes, and sends deferred responses."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ def failure_response(request: Command, failure: Failure, fields: Mapping[str, ob
 
 
 def service_failure_response(request: Command, failure: Failure, fields: Mapping[str, object] | None = None) -> bytes:
-    """Encode the error response to a request that a service has failed.
+    """Encode the error response for a `failure` that one of the broker's services reported.
 
     `fields` holds optional header fields (extFields). They are omitted for Raft log failures and internal errors.
     """
@@ -101,7 +101,7 @@ def respond_later(state: BrokerState, request: Command, conn: Client, response: 
 
 
 def respond_when_done(state: BrokerState, request: Command, conn: Client) -> Done:
-    """Return a `done` callback for a service call that has no result value.
+    """Return a completion callback for an operation that has no result value.
 
     The callback responds to `request` with success, or with the failure that it receives.
     """
@@ -122,10 +122,10 @@ def respond_with(
     encode: Callable[[_Result], bytes],
     rejection_fields: Mapping[str, object] | None = None,
 ) -> Callback[_Result]:
-    """Return a `done` callback for a service call, which responds to `request` with `encode(result)`.
+    """Return a completion callback that responds to `request` with `encode(result)`.
 
-    After a failure, the callback sends an error response instead. `rejection_fields` are the header fields for that
-    response (see `service_failure_response`).
+    If the callback receives a failure, it sends an error response instead. `rejection_fields` are the header fields for
+    that response (see `service_failure_response`).
     """
 
     def done(result: _Result | Failure) -> None:
@@ -138,7 +138,7 @@ def respond_with(
 
 
 def respond_when_logged(state: BrokerState, request: Command, conn: Client) -> Done:
-    """Return a `done` callback for a Raft proposal.
+    """Return a completion callback for a Raft proposal.
 
     The callback responds to `request` with success once the entry is committed, or with the failure that it receives.
     """

@@ -1,7 +1,8 @@
-"""Handlers of the requests that manage users and rules: RocketMQ's ACL 2.0 and 1.0 commands, export and import.
+"""Handles the requests that manage users and access rules: RocketMQ's ACL 2.0 and 1.0 commands, export and import.
 
-Any broker serves them. It reads from its copy of the access table, and passes changes on to the name servers. The route
-table admits only Super users. No response contains a secret key.
+Any broker serves these requests: it reads from its own copy of the users and rules, and forwards changes to the name
+servers. Only administrators (Super users) may send them, which is checked before dispatch. No response contains a
+secret key.
 """
 
 from __future__ import annotations
@@ -79,7 +80,10 @@ def _entries(text: str | None) -> list[str] | None:
 
 
 def _import_of(body: bytes, known: Mapping[str, User]) -> Import:
-    """Parse an ACCESS_IMPORT, and take missing secret keys from the `known` users. Raises ValueError."""
+    """Parse the body of a request to import users (ACCESS_IMPORT). Raises ValueError.
+
+    A user who is imported without a secret key keeps the key that it has in `known`.
+    """
     export = bodies.decode_export(body)
     secrets = {name: user.secret for name, user in known.items()}
     users = (evolve(user, secret=user.secret or secrets.get(user.name)) for user in export.users)
@@ -101,7 +105,7 @@ class UserProcessor:
         return self.access.table
 
     def _users(self) -> dict[str, User]:
-        """Return the users of the table and of the admin file, sorted by name."""
+        """Return all users, sorted by name. They come from the name servers and from a local credentials file."""
         return dict(sorted({**self._table().users, **self.access.local.users}.items()))
 
     def _info(self, user: User) -> UserInfo:
@@ -240,7 +244,8 @@ class UserProcessor:
         return await self._change(request, conn, change, by)
 
     def _submit(self, request: Command, conn: Client, change: Change) -> bytes | None:
-        """Validate a change, and respond to the request once the name servers have made that change."""
+        """Validate a change to users or access rules, and send it to the name servers. Respond once they have applied
+        it."""
         self._validate(change)
         return self._start(self._change, request, conn, change, conn.principal)
 

@@ -118,14 +118,17 @@ class ReplicatedTables:
     # ------------------------------------------------------------------------------------------------------ operations
 
     def to_log(self, op: tuple[Any, ...]) -> list[Any]:
-        """Convert a proposed operation to the plain values that are stored in the log."""
+        """Convert a table update, given as (operation name, *arguments), to the plain values that the log stores."""
         plain = [_to_plain(part) if isinstance(part, msgspec.Struct) else part for part in op]
         if op[0] in self._timestamped:
             plain.append(self._wall_ms())
         return plain
 
     def stage(self, staged: Staged, ops: list[list[Any]]) -> None:
-        """Record operations as pending (uncommitted) changes. Raises InvariantBroken on an unknown operation."""
+        """Record table updates as pending (uncommitted). Each is a list of an operation name and its arguments.
+
+        Raises InvariantBroken if a name is unknown.
+        """
         for op in ops:
             operations = self._operations.get(op[0])
             if operations is None:
@@ -224,9 +227,9 @@ class ReplicatedTables:
 
 
 def _to_plain(config: msgspec.Struct) -> Any:
-    """Convert a configuration to a dict for the log.
+    """Convert a struct, such as a topic's configuration, to a dict that can be stored in the log.
 
-    The dict is also converted back as a check, so that a configuration that cannot be decoded never enters the log.
+    The dict is also converted back as a check, so that a value that cannot be decoded never enters the log.
     """
     plain = msgspec.to_builtins(config)
     msgspec.convert(plain, type(config))

@@ -60,7 +60,10 @@ class Undo:
 
     @classmethod
     def read(cls, files: Files, layout: Layout) -> Undo:
-        """Load the undo log, which is empty if there is no file. Raises ClusterError if the file is malformed."""
+        """Load the changes that an earlier chaos run has yet to revert. A missing file means that there are none.
+
+        Raises ClusterError if the file is malformed.
+        """
         path = undo_file(layout)
         if not files.exists(path):
             return cls(files, layout)

@@ -60,7 +60,7 @@ _decoder: Final = msgspec.json.Decoder(Ready | SentLine | ReceivedLine)
 
 
 def validate_java_client(files: Files, jars: str) -> None:
-    """Raise ClusterError if Apache's client cannot be started from the directory `jars`."""
+    """Raise ClusterError if RocketMQ's Java client cannot be started from the directory `jars`."""
     if not (has_program("java") and has_program("javac")):
         raise ClusterError("Apache's client needs a JDK from version 11 on: put its java and javac on the search path")
     if not files.exists(jars) or not any(_CLIENT.fullmatch(name) for name in files.listdir(jars)):

@@ -69,7 +69,7 @@ class Ballot:
         return all(voter in self._granted for voter in self._voters if voter in nodes)
 
     def is_lost(self, unreachable: Set[str]) -> bool:
-        """Return whether the round can no longer be won, assuming that the `unreachable` nodes will not reply."""
+        """Return whether the candidate can no longer win, assuming that the `unreachable` nodes will not reply."""
         sure = len(self._granted) - len(self._recovering)
         silent = [voter for voter in self._voters if voter not in self._granted and voter not in self._refused]
         hoped = sum(1 for voter in silent if voter not in unreachable)

@@ -32,7 +32,7 @@ cached."""
 
 
 class LogFlusher:
-    """Writes, syncs and truncates the log for a driver, and runs the related background tasks."""
+    """Writes, syncs and truncates one node's Raft log, and runs the related background tasks."""
 
     def __init__(
         self,

@@ -68,8 +68,11 @@ class LogFeed:
         return self._store.position_end
 
     def entries(self, from_index: int, max_bytes: int) -> Sequence[Entry]:
-        """Like `LogStore.entries`, but on a leader return () and start a background read if the entries are not in
-        memory."""
+        """Return up to about `max_bytes` of entries, starting at `from_index`.
+
+        A leader does not wait for the disk. If the entries are not in memory, it starts a background read and returns
+        an empty tuple.
+        """
         store = self._store
         if (
             not self.is_leading

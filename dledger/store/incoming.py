@@ -241,11 +241,11 @@ def _chunks(info: SegmentInfo) -> int:
 
 
 def complete_install(files: Files, folder: str) -> bool:
-    """Replace the log with the segments in `incoming/` if they are marked as complete, and return whether the log was
-    replaced.
+    """Replace the log with the segments in `incoming/` if they are marked as complete. Return whether it was replaced.
 
-    Blocks. Call this before every recovery, while the log is closed. If the new log ends before the durable index in
-    the metadata file, the caller must lower that index. Otherwise recovery reports the missing entries as damage.
+    Blocks. Call this every time before the log is opened. The metadata file records the last index known to be on
+    stable storage. If the new log ends earlier, the caller must lower that index, or the missing entries are reported
+    as damage.
     """
     if not files.exists(f"{folder}/{INSTALL_MARK}"):
         return False

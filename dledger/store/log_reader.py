@@ -503,7 +503,7 @@ class LogReader:
                 raise
 
     def _record_damage(self, error: EntryDamaged, segment: Segment) -> EntryDamaged:
-        """Mark the segment for full verification at the next recovery. Returns `error`."""
+        """Mark the segment to be fully verified the next time that the log is opened. Returns `error`."""
         try:
             add_suspects(self._env.files, self._folder, [segment.base])
         except OSError:

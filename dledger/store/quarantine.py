@@ -1,4 +1,4 @@
-"""Saves copies of damaged bytes before they are overwritten, for later investigation."""
+"""Saves copies of damaged parts of the log before they are overwritten, for later investigation."""
 
 from __future__ import annotations
 
@@ -15,10 +15,11 @@ _NUMBER_DIGITS = 8
 
 
 def quarantine_ranges(files: Files, folder: str, base: int, source: File, ranges: Iterable[tuple[int, int]]) -> None:
-    """Copy the [start, stop) byte ranges of the segment file `source` into `quarantine/`. `base` is the segment's start
-    position. The oldest copies are deleted to stay within the size limit.
+    """Save damaged [start, stop) byte ranges of the segment file `source` in `quarantine/`, for later investigation.
 
-    On a full disk the copy is skipped, because the repair matters more. Blocks. Raises OSError for other errors.
+    `base` is the segment's start position. The oldest copies are deleted to keep the directory within
+    `QUARANTINE_BYTES_MAX` bytes. On a full disk the copy is skipped, so that the log can still be repaired. Blocks.
+    Raises OSError for other errors.
     """
     where = f"{folder}/{QUARANTINE_FOLDER}"
     files.make_dirs(where)

@@ -49,10 +49,10 @@ class MessageLookup(AdminRequests):
         return matches[0] if matches else None
 
     async def _view_elsewhere(self, topic: str, stored_by: str, offset: int) -> MessageExt | None:
-        """Fetch a message from another replica, because the node that stored it is down.
+        """Fetch a message from another replica, because the node named in the message id is down. Returns None if the
+        message is not found.
 
-        `stored_by` is that node's address and `offset` is the message's log position, which is the same on all
-        replicas. Both come from the message id. Returns None if the message is not found.
+        `stored_by` is that node's address. `offset` is the message's log position, which is the same on all replicas.
         """
         route = await self.route(topic)
         for name in sorted(route.members):

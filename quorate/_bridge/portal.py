@@ -74,7 +74,7 @@ class Call(ABC):
         context.run(portal.start_soon, self.serve_call, portal)
 
     async def serve_call(self, portal: Portal[Any]) -> None:
-        """Run the function and store its result or exception for the caller."""
+        """Run this call's async function in the trio thread, and store its result or exception for the caller."""
         assert self._scope is not None
         with self._scope:
             try:
@@ -265,9 +265,9 @@ class Portal(ABC, Generic[T]):
 
     @abstractmethod
     def post_back(self, function: Callable[..., object], *args: Any) -> None:
-        """Pass the callback `function(*args)` from the trio thread back to the user's side. Never blocks.
+        """Deliver the callback `function(*args)` from the trio thread. Callbacks run in FIFO order. Never blocks.
 
-        Callbacks run in FIFO order.
+        The callback runs in the program's asyncio loop if there is one, and otherwise at once in the trio thread.
         """
 
     @abstractmethod
@@ -398,16 +398,16 @@ class PrefetchBuffer(ABC, Generic[T]):
         return self._items.popleft()
 
     def effective_timeout(self, timeout: float) -> float:
-        """Return `timeout`, extended if necessary to leave time for a fetch from the trio thread.
+        """Return `timeout`, extended if necessary so that the background thread has time to refill this buffer.
 
         Otherwise, a very short wait could time out even though that thread has a message ready.
         """
         return timeout if self._is_fetching else max(timeout, MIN_WAIT_S)
 
     def request(self, waiting: int) -> None:
-        """Start fetching items from the trio thread, unless a fetch is already in flight.
+        """Ask the background thread to refill this buffer, unless it is already doing so.
 
-        `waiting` is the number of waiting receivers. The fetch asks for at least that many items.
+        `waiting` is the number of callers that are waiting for an item. At least that many items are requested.
         """
         if not self._is_fetching and not self.is_closed:
             self._portal.post(self._begin, max(self._limit, waiting))
@@ -424,7 +424,7 @@ class PrefetchBuffer(ABC, Generic[T]):
 
     @abstractmethod
     def notify(self, count: int | None) -> None:
-        """Wake `count` waiters, or all of them if `count` is None."""
+        """Wake `count` of the callers that are waiting for an item, or all of them if `count` is None."""
 
     def _begin(self, limit: int) -> None:
         if self._scope is None:
@@ -450,8 +450,8 @@ def now() -> float:
 def _both_clocks() -> tuple[float, float]:
     """Return (monotonic time, wall-clock time) in seconds.
 
-    Neither is enough to measure age: the monotonic clock stops while the machine is suspended, and the wall clock may
-    jump.
+    Neither alone measures elapsed time reliably: the monotonic clock stops while the machine is suspended, and the wall
+    clock may jump.
     """
     return time.monotonic(), time.time()
 

@@ -232,9 +232,9 @@ class Member(ABC):
                 nursery.start_soon(send_to, *each)
 
     def _lock_bodies(self, queues: list[MessageQueue]) -> list[tuple[str, str, bytes]]:
-        """Build one lock or unlock request body for each broker group that hosts some of `queues`.
+        """Build one lock or unlock request body for each Raft group that hosts some of `queues`.
 
-        Returns (broker name, topic, encoded body) tuples. The topic is used to look up the broker group's addresses.
+        Returns (broker name, topic, encoded body) tuples. The topic's route gives the Raft group's addresses.
         """
         by_group: dict[str, list[MessageQueue]] = {}
         for queue in sorted(queues):

@@ -93,7 +93,7 @@ class QueuePuller:
         """Consecutive pulls that were rejected or had an unreadable response."""
 
     def acknowledge(self, offset: int) -> None:
-        """Mark the message at `offset` as finished. If the cache was full and now has space, resume pulling."""
+        """Mark the message at `offset` as finished. Resume pulling if this frees space in a full prefetch buffer."""
         self.state.acknowledge(offset)
         if self._is_full and self.state.has_room:
             self._capacity_freed.set()
@@ -109,7 +109,7 @@ class QueuePuller:
         self._scope.cancel()
 
     async def run(self) -> None:
-        """Pull whenever the cache has capacity, until stopped."""
+        """Keep pulling messages until stopped. Pause while the queue's prefetch buffer is full."""
         with self._scope:
             while not self.state.dropped:
                 with trio.CancelScope() as self._pull_scope:

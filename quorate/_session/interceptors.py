@@ -59,7 +59,7 @@ class Interceptor(Generic[T]):
             self._guarded(self._entered.pop().__exit__, kind, error, traceback)
 
     def begin(self) -> Self:
-        """Enter the hooks' context managers in the caller's thread."""
+        """Enter the context managers of the user's hooks. Call `end` when the operation has finished."""
         self._inside = copy_context()
         self._inside.run(self.__enter__)
         return self

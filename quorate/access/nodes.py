@@ -5,7 +5,7 @@
    if one of them is right, so a stranger obtains nothing with which to test guesses.
 
 Each HMAC covers both nonces, the kind of server, and the server's TLS certificate if there is one. Each purpose and
-direction has its own derived key. The proof also yields the keys of a `Session`, which encrypts the access table.
+direction has its own derived key. The proof also yields the keys of a `Session`, which encrypts users and rules.
 
 Without TLS, someone who can intercept a connection can take it over after the proof, but cannot use its `Session`.
 """
@@ -42,7 +42,7 @@ _SESSION: Final = "node_session"
 
 
 class NodeConnection(Protocol):
-    """The part of a connection's interface that tells whether its other end is a node."""
+    """The connection attributes needed to tell whether the other end is an authenticated cluster node."""
 
     @property
     def peer(self) -> tuple[str, int]: ...
@@ -117,17 +117,20 @@ def _request(code: int, body: bytes = b"", **ext: str) -> Command:
 
 
 def session_of(connection: NodeConnection) -> Session | None:
-    """Return the connection's session, or None if the other end has not proved the cluster secret."""
+    """Return the connection's encrypted session, or None if the other end has not authenticated as a node."""
     return connection.attributes.get(_SESSION)
 
 
 def node_principal(connection: NodeConnection) -> Principal | None:
-    """Return the principal of the node at the other end, or None if that end has not proved the cluster secret."""
+    """Return the principal of the other end, or None if that end has not authenticated as a cluster node."""
     return None if session_of(connection) is None else Principal("", connection.peer[0], is_node=True)
 
 
 class NodeProofs:
-    """Makes and verifies the proofs of one node. `kind` is what that node is."""
+    """Authenticates nodes to each other: each side of a connection proves that it knows the cluster secret.
+
+    `kind` says whether this node is a broker or a name server.
+    """
 
     def __init__(
         self, env: Env, kind: ServerKind, secrets: ClusterSecrets, tls: NodeTls | None, audit: AuditLog
@@ -143,7 +146,7 @@ class NodeProofs:
     # --------------------------------------------------------------------------------------------------- as the server
 
     def challenge(self, request: Command, connection: Connection) -> bytes:
-        """Handle NODE_CHALLENGE."""
+        """Handle NODE_CHALLENGE, the first step of authentication between nodes, by exchanging nonces."""
         theirs = bytes(request.body)
         if not self._secrets:
             return self._reject(request, connection, "this node has no cluster secret")
@@ -156,7 +159,8 @@ class NodeProofs:
         return encode_response(request, ResponseCode.SUCCESS, body=ours)
 
     def verify(self, request: Command, connection: Connection) -> bytes:
-        """Handle NODE_PROOF. A challenge allows one attempt."""
+        """Handle NODE_PROOF: verify that the caller knows the cluster secret. Each attempt needs a new
+        NODE_CHALLENGE."""
         nonces = connection.attributes.pop(_NONCES, None)
         if nonces is None:
             return self._reject(request, connection, "there was no challenge")
@@ -178,9 +182,10 @@ class NodeProofs:
     # --------------------------------------------------------------------------------------------------- as the caller
 
     async def prove(self, connection: Connection, kind: ServerKind) -> bool:
-        """Exchange proofs with the server of a new connection. Return False if that server does not support proofs.
+        """Authenticate a new connection: this node and the server each prove that they know the cluster secret.
 
-        Raises ResponseError if either proof is rejected, and other RemotingErrors if the connection fails.
+        Returns False if the server does not support this exchange. Raises ResponseError if either proof is rejected,
+        and other RemotingErrors if the connection fails.
         """
         if self._needs_tls and not connection.channel_binding:
             raise ResponseError(ResponseCode.NO_PERMISSION, "TLS is required between nodes", connection.peer_text)
@@ -208,8 +213,8 @@ class NodeProofs:
     async def _send_challenge(self, connection: Connection, nonce: bytes) -> Command | None:
         """Send NODE_CHALLENGE and return the response, or None if the server ignores the request.
 
-        A server may send nothing for an unknown code. Quorate's nodes respond to a challenge at once, so a server that
-        responds to a later request first has ignored the challenge.
+        Some servers never respond to an unknown request code. After a short silence, this therefore sends a route query
+        too. If only that query gets a response, the server has ignored the challenge.
         """
         asked = connection.ask(_request(RequestCode.NODE_CHALLENGE, nonce), trio.Event())
         try:

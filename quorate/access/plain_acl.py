@@ -1,4 +1,4 @@
-"""Converts the permissions of a RocketMQ ACL 1.0 account (`plain_acl.yml`, `mqadmin updateAclConfig`) to rules."""
+"""Builds Quorate's access rules from a RocketMQ ACL 1.0 account (`plain_acl.yml`, `mqadmin updateAclConfig`)."""
 
 from __future__ import annotations
 

@@ -1,9 +1,9 @@
-"""The interface to cluster.toml, the configuration file that all nodes of a cluster share, and its JSON form.
+"""The interface to cluster.toml, the configuration file that all nodes of a cluster share.
 
 The settings are defined in `sections`, read by `parsing`, checked by `validation` and adjusted by `overrides`.
 
-The parsing library, cattrs, is slow to import. Nodes started by `quorate up` avoid it by receiving an already
-validated configuration as JSON (see `to_plain`).
+The parsing library, cattrs, is slow to import. Nodes started by `quorate up` avoid it by receiving an already validated
+configuration as JSON (see `to_plain`).
 """
 
 from __future__ import annotations

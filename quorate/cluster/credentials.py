@@ -13,7 +13,10 @@ from quorate.runtime.tls_config import ClientTls
 
 
 def cluster_credentials(files: Files, config: ClusterConfig) -> Credentials:
-    """Return the keys in the cluster's admin file and the cluster's CA. What this user cannot read is left out."""
+    """Return an administrator's keys and the TLS settings, read from the files that `config` names.
+
+    Files that this process cannot read are skipped.
+    """
     nodes = [node.name for node in config.nodes()]
     admin = Credentials()
     if config.access is not None and config.access.admin_file and config.access_mode != "off":
@@ -32,7 +35,10 @@ def cluster_credentials(files: Files, config: ClusterConfig) -> Credentials:
 
 
 def _first_with_file(files: Files, path: str, nodes: list[str]) -> str | None:
-    """Return the first node for which `path`, which may contain `{node}`, is a readable file on this host."""
+    """Return the first node whose file is readable on this host, or None.
+
+    A node's file is `path` with `{node}` replaced by the node's name.
+    """
     for node in nodes:
         with suppress(OSError):
             files.read_bytes(path_for(path, node))

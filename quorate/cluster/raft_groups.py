@@ -35,7 +35,7 @@ class NodeView:
 
 @frozen
 class GroupView:
-    """The reports of all known nodes of one Raft group."""
+    """The state of one Raft group, as reported by each of its known nodes."""
 
     name: str
     nodes: tuple[NodeView, ...]

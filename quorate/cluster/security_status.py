@@ -71,7 +71,7 @@ def _from_report(report: Mapping[str, Any]) -> SecurityStatus:
 
 
 async def read_security(env: Env, client: quorate.Client, addresses: Mapping[str, str]) -> dict[str, SecurityStatus]:
-    """Query the nodes at `addresses` concurrently, and return their settings by name.
+    """Query the nodes at `addresses` concurrently, and return their security settings, keyed by node name.
 
     A node is left out if it does not respond, runs an earlier release, or does not know the caller as an administrator.
     """
@@ -92,7 +92,7 @@ async def read_security(env: Env, client: quorate.Client, addresses: Mapping[str
 
 
 def nodes_by(values: Mapping[str, object]) -> dict[str, str]:
-    """Invert a mapping from node names to values. Return, for the text of each value, the names that have it."""
+    """Group node names by value: {"n0": 1, "n1": 1} becomes {"1": "n0 n1"}."""
     texts = {name: str(value) for name, value in values.items()}
     return {text: " ".join(name for name in texts if texts[name] == text) for text in texts.values()}
 
@@ -100,7 +100,10 @@ def nodes_by(values: Mapping[str, object]) -> dict[str, str]:
 def check_security(
     nodes: Mapping[str, SecurityStatus], silent: list[str], config: ClusterConfig | None, now_ms: int
 ) -> Iterator[Finding]:
-    """Report the settings in force and their problems. `silent` names the running nodes that reported nothing."""
+    """Yield findings that describe the nodes' access control and TLS settings, and any problems with them.
+
+    `silent` names the running nodes that did not report their settings.
+    """
     expected = _expected(config)
     if not any(status.is_on for status in nodes.values()) and (expected is None or not expected.is_on):
         return
@@ -159,7 +162,7 @@ def _check_certificate(name: str, status: SecurityStatus, now_ms: int) -> Iterat
 
 
 def _check_tables(nodes: Mapping[str, SecurityStatus]) -> Iterator[Finding]:
-    """Compare each node's user table with the newest version of the table that most nodes have."""
+    """Yield a finding for each node whose table of users is missing, faulty, outdated or from another cluster."""
     ids = Counter(status.table_id for status in nodes.values() if status.table_id)
     common = max(ids, key=ids.__getitem__, default="")
     newest = max((status.table_version or 0 for status in nodes.values() if status.table_id == common), default=0)

@@ -262,8 +262,8 @@ class SharingFiles:
         return self.share(path, self._open.open(lambda: self._files.open(path, create=create)))
 
     def share(self, path: str, file: File) -> File:
-        """Take ownership of `file`, which is open at `path`. Return a wrapper that counts towards the descriptor
-        limit."""
+        """Take ownership of `file`, which is open at `path`. Return a wrapper whose descriptor this cache may close and
+        reopen."""
         return SharingFile(self._files, self._open, path, file)
 
     def close(self) -> None:

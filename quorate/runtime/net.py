@@ -116,7 +116,7 @@ class SocketStream:
         return self._socket.fileno()
 
     async def negotiate(self) -> SocketStream:
-        """Return the stream on which to serve this incoming connection. Only a port with TLS returns another one."""
+        """Return this stream unchanged. A port with TLS overrides this method to perform the handshake."""
         return self
 
     def send_nowait(self, parts: Sequence[Buffer]) -> int:
@@ -344,14 +344,14 @@ class TcpStream(SocketStream):
 async def negotiate(stream: Stream) -> Stream:
     """Return the stream on which to serve a connection that a listener has just accepted.
 
-    On a port with TLS, this waits for the first byte and performs the handshake, if any. On other ports, it returns
-    `stream` at once. Raises trio.BrokenResourceError, after which the caller must close `stream`.
+    On a port with TLS, this waits for the first byte, and performs the handshake if the client starts one. On other
+    ports, it returns `stream` at once. Raises trio.BrokenResourceError, after which the caller must close `stream`.
     """
     return await stream.negotiate() if isinstance(stream, SocketStream) else stream
 
 
 def channel_binding(stream: Stream) -> bytes:
-    """Return a hash of the server's TLS certificate, which is equal on both ends of a stream, or b"" without TLS."""
+    """Return a hash of the server's TLS certificate, or b"" without TLS. Both ends of a stream get the same value."""
     return stream.channel_binding if isinstance(stream, SocketStream) else b""
 
 

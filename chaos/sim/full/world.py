@@ -70,7 +70,7 @@ class SystemUnderTest(RaftNodes, Protocol):
         """Return the directory of a node's log segments."""
 
     def may_damage_victim(self, *, with_power_cut: bool) -> bool:
-        """Return whether a fault may corrupt the Raft log of node `self.victim` now, which requires a healthy group.
+        """Return whether a fault may corrupt the Raft log of node `self.victim` now. The Raft group must be healthy.
 
         Before returning True, record the node's applied index, so that a later check can detect silently lost entries.
         Set `with_power_cut` if the node will also lose power: only its durable entries are then expected to survive.
@@ -243,9 +243,9 @@ class World:
             self.end()
 
     async def watch(self, part: Callable[..., Awaitable[None]], *arguments: Any) -> None:
-        """Run the async function `part` as a task of the simulator, and fail the run if it raises an exception.
+        """Run the async function `part` as a task of the simulator.
 
-        The exception counts as a violation, because a bug in the code under test may have caused it.
+        Any exception fails the run, because a bug in the code under test may have caused it.
         """
         try:
             await part(*arguments)
@@ -306,7 +306,7 @@ class World:
     async def _wait_for_restart(self, machine: Machine) -> None:
         """Wait until it is time to restart the machine's process.
 
-        This polls instead of sleeping once, because ending all faults can bring the restart forward.
+        This polls instead of sleeping once, because the restart time can move forward when fault injection ends.
         """
         while machine.is_spare or machine.restart_at > self.time.now:
             left = POLL_SECONDS if machine.is_spare else machine.restart_at - self.time.now
