@@ -111,7 +111,7 @@ class BrokerContext:
             self.access.on_changed.append(self._rights_changed)
 
     def _rights_changed(self) -> None:
-        """Apply changed users and rules to registered clients and to waiting requests, which are checked again."""
+        """Check registered clients and waiting requests again, after users or access rules have changed."""
         self.consumers.drop_unauthorized()
         self.long_poll.wake_all()
         self.pop_waits.end_all()

@@ -75,8 +75,7 @@ def _bounds(state: BrokerState, group: str, topic: str, queue_id: int) -> tuple[
 def _in_flight(state: BrokerState, group: str, topic: str) -> Counter[int]:
     """Count the group's popped but unacknowledged messages in each queue of the topic.
 
-    Messages that retention has removed are left out. So are messages at or after the group's offset, because the lag
-    already includes them.
+    Only retained messages before the group's consumer offset count. Later messages are already included in the lag.
     """
     counts: Counter[int] = Counter()
     bounds: dict[int, tuple[int, int, int]] = {}

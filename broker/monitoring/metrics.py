@@ -60,7 +60,7 @@ def metrics_page(broker: BrokerContext, lags: Iterable[Lag] | None = None) -> by
 async def metrics_page_in_steps(broker: BrokerContext) -> bytes:
     """Render all metrics without blocking the event loop for long.
 
-    Computing the lag of thousands of groups takes seconds, so other tasks are allowed to run in between.
+    Computing the lag of thousands of consumer groups takes seconds, so this pauses regularly to let other tasks run.
     """
     lags: list[Lag] = []
     queues = 0
@@ -136,7 +136,10 @@ def _broker_families(broker: BrokerContext, labels: Mapping[str, str]) -> Iterat
 
 
 def _access_families(access: AccessControl, labels: Mapping[str, str]) -> Iterator[Any]:
-    """Yield the access control metrics. They name no user or address, which ACCESS_DESCRIBE reports instead."""
+    """Yield the access control metrics.
+
+    They contain no user names or addresses. To get those, send an ACCESS_DESCRIBE request.
+    """
     modes = list(AccessMode.__members__)
     yield from _one_of("quorate_access_mode", "Access control mode in force.", labels, "mode", modes, access.mode.name)
     if not access.is_on:

@@ -99,7 +99,7 @@ class PopWaits:
                 self._schedule(key)
 
     def wake_at(self, opens_at: float, group: str, topic: str, queue_id: int) -> None:
-        """Set a timer that retries the group's waiting pops for this queue. `opens_at` is its monotonic due time."""
+        """Schedule a retry, at the monotonic time `opens_at`, of the group's pops that wait for this queue."""
         key = group, topic, queue_id
         self._timers[key] = min(opens_at, self._timers.get(key, opens_at))
 
@@ -145,7 +145,7 @@ class PopWaits:
             waiting.expire()
 
     def end_all(self) -> None:
-        """End all waiting requests, after this node has lost leadership or access rights have changed."""
+        """End all waiting requests. Called when this node loses leadership, and when access rights change."""
         for key, waiters in list(self._by_key.items()):
             self._remove(key)
             for waiting in waiters.waiting:

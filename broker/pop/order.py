@@ -59,7 +59,8 @@ class Window:
 
 
 class PopOrder:
-    """Tracks the latest ordered pop of each (group, topic, queue id) while it has unacknowledged messages."""
+    """Tracks the latest ordered pop of each (group, topic, queue id), until all of that pop's messages are
+    acknowledged."""
 
     def __init__(self, offsets: OffsetTable, monotonic: Callable[[], float]) -> None:
         self._offsets = offsets

@@ -110,7 +110,7 @@ class Destinations:
         return request.reconsume_times > limit
 
     def dead_letters(self, send: IncomingSend) -> Target:
-        """Return the `Target` that puts the message in its group's dead-letter topic, which may not exist yet."""
+        """Return where to store the message as a dead letter. The dead-letter topic may not exist yet."""
         topic = dlq_topic(send.request.topic[len(RETRY_TOPIC_PREFIX) :])
         _properties, unique, _rest = self._completer.complete(send.request.properties)
         pairs = {**send.pairs, b"UNIQ_KEY": unique, b"DELAY": b"0"}

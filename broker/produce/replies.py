@@ -109,7 +109,7 @@ class _Kept:
 
 
 class _Requester(NamedTuple):
-    """A connection, and the user who gave a client id on that connection."""
+    """The connection and the authenticated user of a client that may be waiting for a reply."""
 
     caller: Caller
     principal: Principal | None
@@ -118,8 +118,8 @@ class _Requester(NamedTuple):
 class Requesters:
     """Finds the connection of a client that waits for a reply (request-reply messaging).
 
-    Heartbeats tell which client id belongs to which connection. A new leader may get no heartbeat for 30 s, so the
-    client id in each request message is used as well.
+    Client ids are learned from heartbeats, and also from messages that expect a reply. Heartbeats alone are not enough,
+    because a new leader may wait 30 s for a client's next one.
     """
 
     def __init__(self, clients: ClientTable, clock: Clock, access: AccessService) -> None:

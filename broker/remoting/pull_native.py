@@ -61,7 +61,10 @@ class CachedPull(NamedTuple):
 
 
 class CachedPulls(dict[bytes, CachedPull]):
-    """A dict of one connection's validated pulls, keyed by the header minus request id, offsets and signature."""
+    """A dict of one connection's validated pulls.
+
+    The key is the request header without the fields that change between pulls: request id, offsets and signature.
+    """
 
     __slots__ = ("epoch",)
 
@@ -133,7 +136,10 @@ class NativePulls:
         return others, (descriptor, data)
 
     def serve_decrypted(self, conn: DirectClient, data: Buffer) -> int:
-        """Serve the cached pulls at the start of `data`, which arrived over TLS. Return the number of bytes used."""
+        """Serve the pull requests at the start of `data`, as long as they repeat a pull that was already validated.
+
+        `data` is the decrypted input of a TLS connection. Returns the number of bytes consumed.
+        """
         broker, cached = self._broker, conn.attributes[CACHE]
         if cached.epoch is not self._current_epoch() or not broker.group.is_ready_leader:
             return 0
@@ -155,7 +161,10 @@ class NativePulls:
         return len(data) - len(rest)
 
     def _record(self, served: list[tuple[tuple[Any, Any], Any, int, int, int, int]]) -> None:
-        """Update offsets and statistics for served pulls, which have the format that `hot.serve_pulls` returns."""
+        """Update consumer offsets and statistics for the pulls that the C extension has served.
+
+        `served` has the format that `hot.serve_pulls` returns.
+        """
         broker = self._broker
         now = self._now()
         offsets = broker.offsets
@@ -180,8 +189,9 @@ class NativePulls:
     def _view_around(self, start: int, end: int) -> tuple[memoryview, int, int, int] | None:
         """Return a memory-mapped view that covers the log positions [start, end), or None if unavailable.
 
-        The result is (view, log position of its first byte, first readable position, end of the readable range). If
-        possible, the whole committed part of the segment is readable, so that later responses can reuse the view.
+        The result is (view, log position of the view's first byte, low, high). The caller may read only the log
+        positions [low, high). If possible, that range is the whole committed part of the segment, so that later
+        responses can reuse the view.
         """
         group, segment_bytes = self._broker.group, self._broker.config.group.segment_bytes
         first = start - start % segment_bytes
@@ -193,9 +203,10 @@ class NativePulls:
         return None if found is None else (*found, start, end)
 
     def _queue_unsent(self, conn: DirectClient, head: bytes, units: bytes, left: int) -> None:
-        """Queue the last `left` bytes of a pull response, which did not fit into the socket buffer.
+        """Buffer the last `left` bytes of a pull response for later sending, because the socket did not accept them.
 
-        The response consists of the header `head` and the messages that the ConsumeQueue entries `units` point to.
+        The response consists of the header `head`, followed by messages. `units` holds the ConsumeQueue entries of
+        those messages.
         """
         whole = len(head) + bytes_of_messages(units)
         stored = MessagesInLog(self._broker.group, [(head, units)], whole)

@@ -160,7 +160,8 @@ class QueryProcessor:
     def query_consumer_offset(self, request: Command, conn: Client) -> None:
         """Handle QUERY_CONSUMER_OFFSET.
 
-        The only error that this returns is "not found", because clients mistake any error for "no offset is stored".
+        Clients mistake any error for "no offset is stored". So if the lookup fails for another reason, they get a
+        possibly stale offset or no response.
         """
         ext = request.ext
         group = require(ext, "consumerGroup", str)

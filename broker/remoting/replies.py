@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 
 class ReplyCommand:
-    """Implements `ReplyPush` with a PUSH_REPLY_MESSAGE_TO_CLIENT request."""
+    """A consumer's reply, wrapped in the PUSH_REPLY_MESSAGE_TO_CLIENT command that delivers it to the requester."""
 
     def __init__(self, command: Command) -> None:
         self._command = command

@@ -50,7 +50,7 @@ It decodes the frame itself, and writes the response to the connection.
 
 
 class Node(Enum):
-    """Says which nodes may serve a request. A node that may not serve it forwards it to the leader."""
+    """Says which nodes may serve a request. Other nodes forward the request to the leader."""
 
     LEADER = "leader"
     """Only the leader serves the request, and only after it has applied the first log entry of its term."""
@@ -117,8 +117,8 @@ class Route(NamedTuple):
 class HotRoute(NamedTuple):
     """The handler of a send or pull request code, and the conditions under which it runs.
 
-    Unlike with `Route`, the handler gets undecoded frames. It also does its own checks of leadership (`lead`) and of
-    whether the replicated state is available (`log`), so those two fields are only documentation.
+    Unlike a `Route` handler, this handler gets undecoded frames. The fields `lead` and `log` are only documentation,
+    because the handler checks those conditions itself.
     """
 
     handler: HotHandler

@@ -22,7 +22,10 @@ if TYPE_CHECKING:
 
 
 def stale_offset_response(state: BrokerState, request: Command) -> bytes | None:
-    """Build a QUERY_CONSUMER_OFFSET response from this node's possibly stale offset, or return None if it has none."""
+    """Build a QUERY_CONSUMER_OFFSET response from this node's copy of the consumer offset, which may be stale.
+
+    Returns None if this node has no copy.
+    """
     ext = request.ext
     try:
         group, topic = require(ext, "consumerGroup", str), require(ext, "topic", str)
@@ -40,8 +43,8 @@ def stale_offset_response(state: BrokerState, request: Command) -> bytes | None:
 def respond_with_stale_offset(broker: BrokerContext, request: Command, conn: Client) -> None:
     """Respond to a consumer offset query with this node's copy of the offset, which may be stale.
 
-    If this node has no copy, it does not respond to the client. If a follower forwarded the query, this node tells the
-    follower to try another leader.
+    If this node has no copy, the client gets no response from it. A forwarded query is then handed back to the follower
+    that forwarded it, so that the follower can retry.
     """
     response = stale_offset_response(broker.state, request)
     if response is not None:

@@ -3,8 +3,8 @@
 A lock expires unless its owner renews it within the lease time. The owner is replicated through the log. The expiry
 time exists only in the leader's memory, so a renewal needs no log entry.
 
-A new leader does not know the expiry times, so it renews every lock itself. A failover therefore never lets two clients
-hold one lock. This renewal lasts at most 35 s (`CLIENT_LEASE_S`), so that the locks of dead clients expire soon.
+A new leader does not know the expiry times, so it gives every lock a new lease. A failover therefore never lets two
+clients hold one lock. These leases last at most 35 s (`CLIENT_LEASE_S`), so that the locks of dead clients expire soon.
 """
 
 from __future__ import annotations

@@ -1,11 +1,11 @@
 """Consumer offsets: the replicated table, and the leader's buffer of updates that are not in the log yet.
 
 The leader buffers one-way updates, for which clients expect no response. It proposes the buffer (the "delta") as one
-log entry every 200 ms, so a failover loses at most that much progress. Queries return only committed offsets, so a
+log entry every 200 ms, so a failover loses at most 200 ms of progress. Queries return only committed offsets, so a
 failover never takes back an offset that a client has seen.
 
-Deleting a topic deletes its offsets. The table remembers which groups had offsets there, because their consumers may
-still use the old offsets after the topic is recreated.
+Deleting a topic deletes its offsets. The table remembers which groups had offsets in that topic, because their
+consumers may still use the old offsets after the topic is recreated.
 """
 
 from __future__ import annotations
@@ -100,10 +100,10 @@ class OffsetTable:
         return offset if offset >= 0 else None
 
     def has_begun(self, group: str, topic: str, queue_id: int) -> bool:
-        """Return whether the group has started on this queue, according to the committed state.
+        """Return whether the consumer group has started on this queue, according to the committed state.
 
-        A group has started if it has an offset. In a recreated topic, it is enough that the group has asked for its
-        starting offset (see `begin`).
+        A group has started if it has an offset. If the topic was deleted and created again, asking for a starting
+        offset also counts (see `begin`).
         """
         return queue_id in self._committed.get((group, topic), ())
 
@@ -162,7 +162,7 @@ class OffsetTable:
         return {f"{topic}@{group}": dict(sorted(queues.items())) for (group, topic), queues in sorted(self.rows())}
 
     def rows(self) -> list[tuple[tuple[str, str], dict[int, int]]]:
-        """Return the committed offsets as a list of ((group, topic), {queue id: offset}), without empty items."""
+        """Return the committed offsets as a list of ((group, topic), {queue id: offset}). No dict in it is empty."""
         rows = [(key, _offsets_in(queues)) for key, queues in self._committed.items()]
         return [(key, queues) for key, queues in rows if queues]
 
@@ -292,7 +292,8 @@ class OffsetTable:
         return list(self.lazy_snapshot().rows)
 
     def lazy_snapshot(self) -> LazyRows:
-        """Return a snapshot of the offsets for a checkpoint. Its items are built only during encoding."""
+        """Return a snapshot of the offsets for a checkpoint. The rows are built lazily, as the checkpoint is
+        encoded."""
         copies = {key: queues.copy() for key, queues in self._committed.items()}
         return LazyRows(len(copies), ([*key, sorted(copies.pop(key).items())] for key in sorted(copies)))
 

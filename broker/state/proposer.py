@@ -1,4 +1,4 @@
-"""Turns messages and table operations into log entries on the leader."""
+"""Turns messages and metadata changes (topics, offsets, locks and so on) into log entries on the leader."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class Proposer:
 
     The constructor takes two functions:
 
-    - `discard` undoes the pending changes of an entry that the Raft group rejects.
+    - `discard` is called if the Raft group rejects an entry. It drops the changes that were prepared for the entry.
     - `when_registered(callback)` calls `callback` once the name servers know all current topics.
     """
 
@@ -54,9 +54,9 @@ class Proposer:
         self._topic_waiters: dict[str, list[Done]] = {}
 
     def open_staged(self, physical_offset: int) -> Staged:
-        """Return the uncommitted changes of the log entry that the leader is filling with messages.
+        """Return the `Staged` of the log entry that the leader is filling. It collects the changes to apply at commit.
 
-        For the entry's first message, create an empty `Staged` that starts at log position `physical_offset`. Call this
+        For the entry's first message, this creates a `Staged` that starts at log position `physical_offset`. Call this
         after `RaftGroup.reserve`.
         """
         staged: Staged | None = self._group.staged_of_open_batch()
@@ -84,8 +84,8 @@ class Proposer:
     ) -> tuple[Staged, int, int]:
         """Append one message to the log entry that the leader is filling.
 
-        Returns (the entry's uncommitted changes, the message's log position, its queue offset). Raises NotLeader,
-        Overloaded or TooLarge without appending.
+        Returns (staged, log position, queue offset). `staged` holds the changes to apply when the entry commits. Raises
+        NotLeader, Overloaded or TooLarge without appending.
 
         The send fast paths inline this method for speed, so keep them consistent with it.
         """
@@ -118,10 +118,10 @@ class Proposer:
         self.propose_ops([op], done)
 
     def propose_ops(self, ops: Sequence[tuple[Any, ...]], done: Done) -> None:
-        """Log table operations as one entry. `done` is called exactly once, immediately if the entry is rejected.
+        """Propose one log entry that changes the replicated tables, such as topics or offsets.
 
-        An operation is a tuple of its name and its arguments, such as `("topic_del", name)`. Each table lists its
-        operations in its `operations` method.
+        Each of `ops` is a tuple of an operation's name and arguments, such as `("topic_del", name)`. Each table lists
+        its operations in its `operations` method. `done` is called exactly once, immediately if the entry is rejected.
         """
         try:
             self._log_ops(ops, done)
@@ -148,10 +148,10 @@ class Proposer:
         ops: Sequence[tuple[Any, ...]],
         done: Done | None = None,
     ) -> None:
-        """Propose one log entry that holds both message records and the table operations `ops`.
+        """Propose one log entry that holds both messages and the metadata changes `ops` (see `propose_ops`).
 
-        `make_records(start, staged)` is called to build the records, which begin at log position `start`. It must use
-        `Staging.make_record`, produce `total_bytes` in all, and not fail.
+        `make_records(start, staged)` must encode the messages with `Staging.make_record`, produce `total_bytes` in all,
+        and not fail. `start` is the first message's log position, and `staged` collects the changes to apply at commit.
 
         Raises NotLeader, Overloaded or TooLarge without appending.
         """

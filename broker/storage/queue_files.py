@@ -117,7 +117,10 @@ class QueueFiles:
         return found
 
     def read(self, queue: QueueState, start: int, end: int) -> bytes:
-        """Read the ConsumeQueue entries for the queue offsets [start, end) from disk. Raises UnitsLost or OSError."""
+        """Read the ConsumeQueue entries for the queue offsets [start, end) from disk.
+
+        Raises UnitsLost if a file is damaged, or another OSError.
+        """
         if queue.is_unread:
             self._verify_last(queue)
         at = start * UNIT_BYTES
@@ -145,9 +148,9 @@ class QueueFiles:
             return b""
 
     def _verify_last(self, queue: QueueState) -> None:
-        """Check that the last entry in a queue's files matches the checkpoint. Raises UnitsLost or OSError.
+        """Check that the last entry in a queue's files matches the checkpoint, and raise UnitsLost if it does not.
 
-        Startup verifies only some queues. Each of the remaining queues gets this check when it is first used.
+        Startup verifies only some queues. The others get this check when they are first used. May raise OSError.
         """
         at = (queue.tail_offset - 1) * UNIT_BYTES
         first = at - at % self._file_bytes
@@ -170,7 +173,10 @@ class QueueFiles:
         return self.lost.lose(queue, first_byte, path)
 
     def write_tail(self, queue: QueueState) -> None:
-        """Write a queue's buffered index entries to its files, without fsync. Raises UnitsLost or OSError."""
+        """Write a queue's buffered index entries to its files, without fsync.
+
+        Raises UnitsLost if a file is damaged, or another OSError.
+        """
         if queue.is_unread:
             self._verify_last(queue)
         tail = queue.tail
@@ -238,9 +244,10 @@ class QueueFiles:
             )
 
     def _truncate(self, queue: QueueState) -> bool:
-        """Truncate a queue's files, removing the entries from queue offset `queue.tail_offset` on.
+        """Truncate a queue's files, removing the entries at and after queue offset `queue.tail_offset`.
 
-        Returns whether the queue has an obsolete file, which holds only offsets below the queue's minimum offset.
+        Files that lie entirely below the queue's minimum offset are left for the caller to delete. Returns whether
+        there are any.
         """
         has_trimmed = False
         end = queue.tail_offset * UNIT_BYTES

@@ -4,9 +4,9 @@ A delayed message is stored in SCHEDULE_TOPIC_XXXX, in queue `level - 1`. Its Co
 place of a tag hash. That time comes from the leader's wall clock, and `DelayTimes` converts it to this node's monotonic
 clock.
 
-To deliver messages, the leader appends copies of them to their real topics. The same log entry records the level's
-progress, so a crash neither duplicates nor loses a delivery. Each level has at most one such entry uncommitted at a
-time.
+To deliver messages, the leader appends copies of them to their real topics. The same log entry records how far the
+level's queue has been delivered, so a crash neither duplicates nor loses a delivery. Each level has at most one such
+entry uncommitted at a time.
 """
 
 from __future__ import annotations
@@ -60,9 +60,9 @@ class Arrivals:
     """
 
     def waited_s(self, store_ms: int) -> float:
-        """Return the minimum number of seconds that a message had already waited before this node first saw it.
+        """Return how many seconds old a message was when this node first saw it, given its store time `store_ms`.
 
-        `store_ms` is the message's store time.
+        Returns 0 if the store time is implausible, so that a wrong clock does not shorten the message's delay.
         """
         waited = (self.wall_ms - store_ms - 1) / 1000  # both times are rounded down to milliseconds
         if self.within_s is None:
@@ -81,9 +81,9 @@ class _Level:
 class DelayTimes:
     """Computes when delayed messages are due on this node's monotonic clock.
 
-    A message's store time comes from a leader's wall clock, which may be wrong. So every node records when messages
-    arrive, and counts their delay from then. Store times are trusted only for messages that were in the log at startup,
-    or that arrived while the node was catching up with the leader.
+    A message's store time comes from a leader's wall clock, which may be wrong. So every node counts the delay from
+    when it first saw the message. Store times are trusted only for messages that were in the log at startup, or that
+    the node received while catching up with the leader.
     """
 
     def __init__(self, delays_ms: tuple[int, ...]) -> None:
@@ -154,7 +154,7 @@ class DelayTimes:
     def due_s(self, level: int, offset: int, store_ms: int) -> float | None:
         """Return when the message at `offset` of a delay level's queue is due, in monotonic seconds.
 
-        Returns None if the message's arrival has not been recorded yet.
+        Returns None if `record` has not yet noted when the message reached this node.
         """
         found = self._levels[level - 1]
         for row in found.rows:
@@ -208,9 +208,9 @@ class DelayService:
                 await self._wake.wait()
 
     def _role_changed(self, _role: Role, _term: int, _leader: str | None, is_ready: bool) -> None:
-        """When this node becomes the leader, record the arrival of the delayed messages that earlier leaders stored.
+        """When this node becomes the leader, scan the delay queues for messages that earlier leaders stored.
 
-        Any message that arrives afterwards was stored by this node, so its age is known.
+        Later scans then find only messages that this node stored itself, whose age it knows.
         """
         if is_ready and self._led_term is None:
             self._scan()

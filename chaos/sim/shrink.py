@@ -93,10 +93,10 @@ class Shrinker:
         return True
 
     def _cut_time(self, wanted: str) -> None:
-        """Try to shorten the failing run by ending its fault-injection phase earlier.
+        """Try to reproduce the failure `wanted` with a shorter fault-injection phase.
 
         If the failure came during that phase, end the phase just after the failure. Otherwise, try 25, 50 and 75 % of
-        the phase's length. `wanted` identifies the failure that the shorter run must reproduce.
+        the phase's length.
         """
         assert self._best is not None
         at, end = self._best.at_seconds, self._plan.fault_seconds

@@ -92,10 +92,11 @@ class PeerUp(msgspec.Struct, frozen=True):
 class DiskState(msgspec.Struct, frozen=True):
     """Reports a change in the health of this node's disk.
 
-    `ok` is False if the disk has failed or stalled. The node then neither leads nor campaigns.
+    `ok` is False if the disk has failed or stalled. The node then neither leads nor starts elections.
 
-    `has_space` is False if the disk is nearly full or was recently unhealthy. A leader then transfers leadership to a
-    node with free space, if there is one. The caller must not toggle `has_space` often, or leadership would flap.
+    `has_space` is False if the disk is nearly full or was recently unhealthy. If this node is the leader, it then
+    transfers leadership to a node with free space, if there is one. The caller must not toggle `has_space` often, or
+    leadership would flap.
     """
 
     now: float
@@ -104,10 +105,10 @@ class DiskState(msgspec.Struct, frozen=True):
 
 
 class ReadIndex(msgspec.Struct, frozen=True):
-    """Start a linearizable read, identified by `token` (ReadIndex, dissertation 6.4).
+    """Start a linearizable read, identified by `token` (Raft dissertation 6.4).
 
-    Results in exactly one `ReadReady` or `ReadRefused`. The next `IterationEnd` sends the heartbeats that confirm
-    leadership.
+    The core responds with exactly one `ReadReady` or `ReadRefused`. To confirm its leadership, it sends heartbeats when
+    it handles the next `IterationEnd` event.
     """
 
     now: float

@@ -63,11 +63,11 @@ class Applier:
         staged: Iterable[InFlight],
         trims: Iterable[Entry],
     ) -> None:
-        """Continue from a state machine that has applied the log up to `applied_index`.
+        """Create an applier for a state machine that has already applied the log up to `applied_index`.
 
-        `staged` and `trims` are the later, unapplied entries, oldest first: `staged` has the DATA entries, and `trims`
-        the TRIM entries, which delete old segments. The callback `trim` applies one committed TRIM entry, and raises
-        ValueError if the entry is malformed.
+        The unapplied entries are passed oldest first: DATA entries in `staged`, and TRIM entries (deletions of old
+        segments) in `trims`. The callback `trim` applies one committed TRIM entry, and raises ValueError if the entry
+        is malformed.
         """
         self._machine = machine
         self._store = store
@@ -145,7 +145,7 @@ class Applier:
     def _apply_staged(self, target: int, started: float) -> int:
         """Apply the pending entries up to index `target`, and return the index reached.
 
-        Stops early after about APPLY_BYTES_MAX bytes, or about APPLY_SECONDS_MAX after the monotonic time `started`.
+        Stops early after about 2 MiB of entries, or about 20 ms after the monotonic time `started`.
         """
         staged = self._staged
         apply = self._machine.apply
@@ -199,8 +199,10 @@ class Applier:
             self._orphan(each)
 
     def orphan_before(self, since: float) -> None:
-        """Time out the requests whose entries are still unapplied and were appended at or before the monotonic time
-        `since`. The requests fail with "outcome unknown"."""
+        """Fail the requests that have waited too long for their log entries to be applied, with "outcome unknown".
+
+        This affects the entries that were appended at or before the monotonic time `since`.
+        """
         for each in self._staged:
             if each.since > since:
                 break

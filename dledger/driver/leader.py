@@ -157,7 +157,7 @@ class Leadership:
     def propose_noop(self, now: float) -> bool:
         """Propose the no-op entry with which a new leader starts its term.
 
-        Returns False if a log truncation is now pending. The caller must then wait for the truncation to finish.
+        Returns False if the caller must wait for a pending log truncation before it continues, and True otherwise.
         """
         term, self.noop_term = self.noop_term, 0
         core = self._core
@@ -170,8 +170,8 @@ class Leadership:
     def propose(self, now: float, *, is_sampled: bool) -> None:
         """Append the pending proposals to the log, and start a leadership transfer if one was requested.
 
-        Client records go first, then queued membership changes and log trims. On a follower, queued requests are
-        rejected instead. If `is_sampled`, write times are recorded in the metrics.
+        Client data goes first, then membership changes and log trims. A follower rejects these changes, trims and
+        transfers instead. If `is_sampled`, write times are recorded in the metrics.
         """
         batch = self._batch
         if batch.leading:
@@ -204,7 +204,8 @@ class Leadership:
     def send_rest(self, now: float, *, is_read_asked: bool, is_sampled: bool) -> None:
         """Send the followers any pending entries and heartbeats. Called after the leader has responded to producers.
 
-        A new commit index alone is sent only after a short delay, because under load the next entry carries it anyway.
+        If only the commit index has changed, sending is delayed briefly, because under load the next entry carries the
+        commit index anyway.
 
         `is_read_asked` means that a linearizable read needs heartbeats now. `is_sampled` turns on the measurement of
         round-trip times.
@@ -262,8 +263,8 @@ class Leadership:
     async def send_commit_updates(self) -> None:
         """Background task that sends followers the commit index when no new entry has been sent for a few milliseconds.
 
-        Followers need the commit index to serve reads, and normally receive it with the next entry. This task also
-        sends any entries that the leader held back from slower followers.
+        Followers need the commit index to serve reads, and normally receive it with the next entry. The leader may also
+        postpone sending entries to a follower that the quorum does not need. This task sends those entries too.
         """
         while True:
             await self._commit_update_wake_up.wait()
@@ -299,8 +300,8 @@ class Leadership:
     def check_capacity(self) -> Overloaded | None:
         """Return an error if the leader must reject new proposals (backpressure), or else None.
 
-        Proposals are rejected if the disk is too full, or if too many bytes or records are uncommitted. The limits on
-        uncommitted data are lower while commits are slow.
+        Proposals are rejected if the disk is too full, or if too many bytes or client messages are uncommitted. The
+        limits on uncommitted data are lower while commits are slow.
         """
         applier, config = self._applier, self._config
         nbytes, records = self._batch.log_end - applier.committed_position, applier.waiting_records
@@ -428,11 +429,11 @@ class ControlEntries:
             self.asked.append((entry_type, make_body, done))
 
     def log(self, oldest_version: int, propose: Callable[[Entry], str | None]) -> None:
-        """Append each queued membership change or log trim by calling `propose`, which returns None on success or the
-        reason for a rejection.
+        """Append each queued membership change or log trim by calling `propose`.
 
-        `oldest_version` is the lowest protocol version among the connected members. These entries need version 2, so
-        they are all rejected if a member is older.
+        `propose` returns None on success, or the reason for a rejection. `oldest_version` is the lowest protocol
+        version among the connected members. If it is below 2, every request is rejected, because older members do not
+        support these entry types.
         """
         while self.asked:
             entry_type, make_body, done = self.asked.popleft()

@@ -1,8 +1,8 @@
-"""Backups of a group's committed log, from which a new group can be started.
+"""Backups of a Raft group's committed log, from which a new group can be started.
 
-A backup is a directory with `backup.json` (its description), `manifest` (the list of segments), `log/` (their bytes,
+A backup is a directory with `backup.json` (its description), `manifest` (the list of segments), `log/` (the segments,
 without trailing zeros) and `checkpoint` (the state machine's tables). `backup.json` is written last, so it marks the
-backup as complete. A restore verifies every frame, the checksum chain and the checkpoint before it installs anything.
+backup as complete. A restore verifies the checkpoint and the checksums of all log entries before it installs anything.
 """
 
 from __future__ import annotations
@@ -53,11 +53,10 @@ class Backup:
 
 
 def describe_tail(files: Files, folder: str, base: int, used_bytes: int, before: SegmentInfo | None) -> SegmentInfo:
-    """Verify the last segment of a backup, and return its index range, end position and last checksum. Blocks.
+    """Verify the last segment of a backup, and return its index range, end position and last checksum.
 
-    The segment starts at log position `base`. It was still being written, so the backup holds only its first
-    `used_bytes`. `before` is the preceding segment, if any. Raises LogDamaged unless the bytes are complete,
-    consecutive entries.
+    The segment starts at log position `base`, and the backup holds the first `used_bytes` bytes of it. `before` is the
+    preceding segment, if any. Raises LogDamaged unless the bytes are complete, consecutive entries. Blocks on disk I/O.
     """
     file = files.open(f"{folder}/{LOG_FOLDER}/{segment_name(base)}")
     try:
@@ -75,8 +74,10 @@ def describe_tail(files: Files, folder: str, base: int, used_bytes: int, before:
 
 
 def finish_backup(files: Files, folder: str, backup: Backup, manifest: Manifest) -> None:
-    """Complete a backup by writing its manifest and description. The segments and the checkpoint must already be there.
-    Blocks. Raises OSError."""
+    """Complete a backup by writing its manifest and `backup.json`. Blocks on disk I/O, and raises OSError.
+
+    `folder` must already contain the segments and the checkpoint.
+    """
     files.write_atomic(f"{folder}/{_MANIFEST_FILE}", encode_manifest(manifest))
     files.write_atomic(f"{folder}/{BACKUP_FILE}", (json.dumps(asdict(backup), indent=2) + "\n").encode())
 
@@ -126,8 +127,9 @@ def restore_folder(env: Env, source: str, folder: str, identity: Format) -> None
     """Restore the backup in `source` into the empty data directory `folder`. Blocks for a long time, and may be retried
     after a failure.
 
-    The directory is formatted with `identity`, except that the segment size comes from the backup. Raises
-    BackupUnusable if the backup is damaged, FormatError if the directory has a log, and OSError if the disk is full.
+    `identity` names the cluster, group and node that will own the directory. The segment size comes from the backup.
+    Raises BackupUnusable if the backup is damaged, FormatError if the directory has a log, and OSError if the disk is
+    full.
     """
     files = env.files
     backup, manifest = read_backup(files, source)

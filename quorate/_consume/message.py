@@ -26,7 +26,8 @@ DEAD_LETTER = -1
 class Settled:
     """The awaitable that `ack` and `nak` return. Awaiting it is optional.
 
-    For `nak`, it completes once the broker has accepted the message for redelivery, or has proved unreachable.
+    For `ack`, it completes immediately. For `nak`, it completes once the broker has accepted the message for
+    redelivery, or has proved unreachable.
     """
 
     __slots__ = ("_done",)
@@ -161,7 +162,7 @@ class ReceivedMessage:
         return self._assignment.state.is_passed(self.raw.queue_offset)
 
     def ack(self) -> Settled:
-        """Acknowledge the message. Raises ValueError if it was already acknowledged or sent back."""
+        """Acknowledge the message. Raises ValueError if it was already acknowledged or returned for redelivery."""
         self._owner.acknowledge(self)
         return _ACKNOWLEDGED
 
@@ -195,7 +196,7 @@ class ReceivedMessage:
         return self._inbox
 
     def retry(self, delay_level: int = 0) -> None:
-        """Mark the message to be redelivered, instead of acknowledged, when its loop iteration or handler ends.
+        """Mark the message for redelivery. This takes effect when your handler or the body of your `for` loop ends.
 
         With `delay_level` 0, the broker chooses the delay (by default 10 s at first, and longer each time). Any other
         level selects a delay from the broker's `delay_levels` setting. If you subscribed with `orderly=True`, the queue

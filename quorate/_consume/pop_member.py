@@ -251,9 +251,9 @@ class PopMember(Member):
         return all(outcomes)
 
     async def _update_pollers(self, topic: str, wanted: set[tuple[str, str]]) -> bool:
-        """Start a `PopPoller` for each broker group that hosts `topic`. Return False if some queue is not ready yet.
+        """Start a `PopPoller` for each broker group that hosts `topic`. Return False if this has to be retried.
 
-        `wanted` is an output: it collects the (topic, broker name) of each poller that should keep running.
+        The (topic, broker name) of each poller that should keep running is added to `wanted`.
         """
         try:
             route = await self._client.routes.get(topic)
@@ -306,8 +306,8 @@ class PopMember(Member):
     async def _begin(self, queues: list[MessageQueue]) -> bool:
         """Store the consumer group's start offset in each of `queues` that has no committed offset yet.
 
-        Returns False if this has to be retried. The queues are locked on the broker meanwhile. Without the lock, a
-        member that joins at the same time could overwrite an offset that is already in use.
+        Each queue is locked on the broker while its offset is stored. Otherwise, a member that joins at the same time
+        could overwrite an offset that is already in use. Returns False if the call has to be retried.
         """
         if self._start == "first" or (queues and queues[0].topic == self.retry_topic):
             self._begun.update(queues)

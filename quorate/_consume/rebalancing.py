@@ -116,9 +116,10 @@ class PullMember(Member):
         self.rebalance_soon()
 
     def connection_lost(self, address: str) -> None:
-        """Handle a closed connection to the broker at `address`: mark the queues that it leads as possibly reassigned.
+        """Handle a closed connection to the broker at `address`, by marking that broker's queues as possibly
+        reassigned.
 
-        When a consumer's connection closes, the broker removes the consumer from its group.
+        A broker removes a consumer from its consumer group when the connection closes.
         """
         for queue, assignment in self._assignments.items():
             route = self._client.routes.known(queue.topic)
@@ -126,7 +127,7 @@ class PullMember(Member):
                 assignment.state.is_doubtful = True
 
     async def _check_stored_offset(self, assignment: QueuePuller, timeout: float) -> None:
-        """Fetch a queue's committed offset, and continue from there if another member has changed it.
+        """Fetch a queue's committed offset. If another member has changed it, continue consuming at the new offset.
 
         Raises RequestRefused or Unavailable.
         """
@@ -157,8 +158,8 @@ class PullMember(Member):
     async def _rebalance_topic(self, topic: str, pauses: int) -> bool:
         """Rebalance the queues of one topic. Return False if this has to be retried.
 
-        The rebalance is aborted if this process is suspended meanwhile (by SIGSTOP, for example), because the computed
-        assignment may be stale. To detect that, `pauses` holds the value of `_pauses` when the rebalance began.
+        `pauses` is how often this process had been suspended (by SIGSTOP, for example) when the rebalance began.
+        Another suspension aborts the rebalance, because the computed assignment may be stale.
         """
         try:
             route = await self._client.routes.get(topic)
@@ -229,9 +230,9 @@ class PullMember(Member):
     async def _hold(self, queues: list[MessageQueue], pauses: int) -> None:
         """Start or resume consuming `queues`, which are all in one broker group.
 
-        A queue is skipped if its offset cannot be fetched. If this process is suspended meanwhile (by SIGSTOP, for
-        example), the remaining queues are skipped, because they may have been reassigned. To detect that, `pauses`
-        holds the value of `_pauses` when the caller began.
+        A queue is skipped if its offset cannot be fetched. `pauses` is how often this process had been suspended (by
+        SIGSTOP, for example) before the call. After another suspension, the remaining queues are skipped, because they
+        may have been reassigned.
         """
         log = self._client.log.bind(group=self.group, topic=queues[0].topic)
         granted_until = await self._lock(queues) if self.orderly else {}

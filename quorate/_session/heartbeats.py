@@ -24,8 +24,9 @@ HEARTBEAT_S = 30.0
 class Heartbeats:
     """Sends a client's heartbeats to the brokers.
 
-    They are sent every 30 s, and also right after the client's first send, a new subscription or the discovery of a
-    broker. A heartbeat registers the client's consumers with the broker, so the consumers rebalance afterwards.
+    Heartbeats are sent every 30 s, and also right after the client's first send, a new subscription or the discovery of
+    a broker. A heartbeat registers the client's consumers with the broker. This may change the membership of their
+    groups, so the consumers rebalance afterwards.
     """
 
     def __init__(self, client: ClientInstance, producer: Producer, inboxes: Mapping[str, Inbox]) -> None:
@@ -54,7 +55,7 @@ class Heartbeats:
     async def send(self) -> list[str]:
         """Send a heartbeat to each broker, and return the addresses that were unreachable.
 
-        A client without consumers or transaction listeners contacts only the leaders.
+        A client without consumers or transaction listeners contacts only the leader of each Raft group.
         """
         client = self._client
         consuming = bool(self._inboxes or self._producer.transaction_groups)

@@ -179,7 +179,8 @@ class RouteCache:
     def at_hand(self, topic: str) -> TopicRoute | None:
         """Return the topic's cached route without querying a name server, or None if there is none.
 
-        If the topic does not exist yet, its cached route is only a prediction and expires after 0.2 s.
+        For a topic that does not exist yet, the cached route lists the queues that the first send is expected to
+        create. Such a route expires after 0.2 s.
         """
         route = self._routes.get(topic)
         if route is not None and route.provisional and self._clock.monotonic() - route.fetched_at > PROVISIONAL_S:
@@ -336,7 +337,7 @@ class RouteCache:
         raise NoRoute(f"no name server responds: {'; '.join(problems)}")
 
     def check_certificates(self, addresses: Sequence[str]) -> None:
-        """Raise CertificateError if the client has just failed to agree on TLS with every node in `addresses`."""
+        """Raise CertificateError if every one of `addresses` was recently unreachable because of a TLS error."""
         oldest = self._clock.monotonic() - CERTIFICATE_FAILURE_VALID_S
         failures = map(self._remoting.failure, addresses)
         reasons = [each.reason for each in failures if each is not None and each.is_certificate and each.at >= oldest]

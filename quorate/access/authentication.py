@@ -12,7 +12,7 @@ NO_KEY: Final = "username cannot be null."
 
 
 def identify(access: AccessControl, request: Command, host: str) -> Principal | str:
-    """Return the user who signed a request from `host`, or the reason why there is none. Nothing is recorded."""
+    """Return the user who signed a request from `host`, or an error message. Does not write to the audit log."""
     name = request.ext.get(ACCESS_KEY)
     if not name:
         return NO_KEY
@@ -24,9 +24,10 @@ def identify(access: AccessControl, request: Command, host: str) -> Principal | 
 
 
 def authenticate(access: AccessControl, request: Command, host: str) -> Principal | str:
-    """Return the principal of a request, or the message with which to reject it.
+    """Return the principal who sent a request, or an error message if authentication fails.
 
-    A failure is written to the audit log. In audit mode, the request then gets a principal without a user.
+    Failures are written to the audit log. Audit mode only logs failures, so in that mode an anonymous principal is
+    returned instead of the error.
     """
     found = identify(access, request, host)
     if isinstance(found, Principal):

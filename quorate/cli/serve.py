@@ -267,7 +267,8 @@ async def _run_all(env: Env, assignment: Assignment, service: Service) -> None:
 def _record_protections(env: Env, assignment: Assignment) -> None:
     """Record whether the node uses access control and TLS, so that an outdated configuration cannot turn them off.
 
-    This follows the start, so that a failed attempt to secure a node does not block its previous configuration.
+    Call this only after the node has started. If enabling them makes startup fail, the operator can then still go back
+    to the previous configuration.
     """
     folder = assignment.layout.node(assignment.node.name)
     try:

@@ -65,8 +65,8 @@ class Authority:
     def issue(self, name: str, key: PrivateKey, hosts: Sequence[str], now_ms: int, days: int) -> x509.Certificate:
         """Sign a certificate for `key`. Raises ValueError for an invalid host.
 
-        With `hosts`, the names and IP addresses of a node, it is valid for servers and clients. Without, it is valid
-        only for clients.
+        `hosts` lists a node's host names and IP addresses. If it is empty, the certificate is valid only for a client.
+        Otherwise, the certificate is valid for both a server and a client.
         """
         usages = [ExtendedKeyUsageOID.CLIENT_AUTH, *([ExtendedKeyUsageOID.SERVER_AUTH] if hosts else [])]
         builder = (
@@ -98,7 +98,7 @@ def hosts_in(certificate: x509.Certificate) -> list[str]:
 
 
 def normal_host(host: str) -> str:
-    """Return a host name or IP address as `hosts_in` would return it. Raises ValueError if it is invalid."""
+    """Normalize a host name or IP address for comparison with those in a certificate. Raises ValueError if invalid."""
     if not is_host(host.removeprefix("*.")):
         raise ValueError(f"{host!r} is not a host name or IP address")
     return str(_general_name(host).value)

@@ -287,8 +287,8 @@ class Supervisor:
     async def _wait_ready(self) -> None:
         """Wait for startup to finish. Raises NotReadyInTime if startup stalls.
 
-        It is not an error if the only cause is that nodes are repairing their logs. An explanation for the operator is
-        then stored in `self.notice`.
+        If startup stalls only because nodes are repairing their logs, this returns normally, and stores an explanation
+        for the operator in `self.notice`.
         """
         if not await self._is_ready_in_time():
             self.notice = await self._why_not_ready()

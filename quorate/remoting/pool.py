@@ -72,7 +72,7 @@ class Client:
     the address and each new connection, before anyone else may use that connection. If it raises RemotingError, the
     dial fails.
 
-    `silence_hint` suggests a cause in the error for a connection that the server closes without ever responding.
+    If a server closes a connection without ever responding, the text `silence_hint` is added to the error message.
     """
 
     def __init__(

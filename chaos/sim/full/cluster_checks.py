@@ -47,7 +47,7 @@ def wrong_route(routes: RouteManager, names: Mapping[str, str], leaders: Mapping
 def check_connections(network: Network, nodes: Collection[str], ports: Mapping[int, str]) -> None:
     """Raise Broken if a node leaves old connections open after reconnecting.
 
-    `ports` maps each destination port to check to its name in error messages.
+    Only connections to `ports` are checked. Its values are the ports' names, for use in error messages.
     """
     opened = Counter((stream.process.machine.name, *stream.peer) for stream in network.unclosed)
     for (name, host, port), count in opened.items():

@@ -130,9 +130,9 @@ class Sending:
         return None
 
     def _leader_connection(self, client: Client) -> object:
-        """Return (current term, the client's connection to the leader).
+        """Return the current Raft term and the client's connection to the leader.
 
-        Return None if the client has no such connection, or if its cached route does not name the current leader.
+        Returns None if the client is not connected to the leader, or if its cached route does not name that leader.
         """
         address = self._leader_address()
         route = client.routes.known(self._names.topic)
@@ -220,7 +220,7 @@ class Senders:
 
 
 class Readers:
-    """The consumer tasks: a consumer group with one member, and a pull consumer that commits offsets manually."""
+    """Runs the simulation's two consumers. One subscribes to messages, and the other commits offsets manually."""
 
     def __init__(self, world: World, oracle: Oracle, names: Names, sending: Sending, sender: Senders) -> None:
         self._world = world

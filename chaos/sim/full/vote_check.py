@@ -76,7 +76,7 @@ class VoteChecker:
         return saved
 
     def wiped(self, name: str) -> None:
-        """Forget the term and votes of a node whose directory was wiped, since it restarts blank."""
+        """Forget a node's term and votes, because its data directory was erased."""
         self._terms.pop(name, None)
         self._given = {key: candidate for key, candidate in self._given.items() if key[1] != name}
 

@@ -308,7 +308,7 @@ class SimStream:
             self._leave()
 
     def reset(self) -> None:
-        """Simulate a TCP reset of this end of the connection, and discard the bytes that it has not read yet."""
+        """Simulate a TCP reset of this end of the connection. Bytes that were received but not read are discarded."""
         if not self.is_closed and not self._is_reset:
             self._is_reset = True
             self._in = bytearray()
