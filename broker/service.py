@@ -137,9 +137,8 @@ def failure_of(error: LedgerError) -> Failure:
 
 
 def failure_before_logging(failure: Failure) -> Failure:
-    """Return the failure to report for a request whose topic could not be auto-created.
+    """Return the error to send to a client after auto-creating its topic has failed with `failure`.
 
-    `failure` is why the creation failed. The result is never "outcome unknown", because the request itself was not
-    appended to the log.
+    The error is never "outcome unknown", because the client's own request was not appended to the log.
     """
     return failure if failure in (BUSY, DISK_FULL) else NOT_LEADER

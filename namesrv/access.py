@@ -33,7 +33,10 @@ _TABLE_ID_BYTES: Final = 8
 
 
 class Permission(Enum):
-    """Who may send a request to a name server. A Super user may send all requests except those for NODE."""
+    """The permission that a name server requires for a request.
+
+    A superuser has every permission except NODE, which only the cluster's own nodes have.
+    """
 
     ANYONE = auto()
     ROUTES = auto()
@@ -49,7 +52,7 @@ class Permission(Enum):
 
 
 class NamesrvAccess:
-    """Checks a name server's requests, and handles those with which brokers fetch and change the access table."""
+    """Enforces access control on a name server, and lets brokers fetch and change the access table."""
 
     def __init__(self, env: Env, config: NamesrvConfig, log: Logger, tls: NodeSecurity | None = None) -> None:
         self._env = env
@@ -112,20 +115,27 @@ class NamesrvAccess:
                 return control.check_super(principal, "read the audit log", also_in_audit=True)
 
     def auditor(self, connection: Connection, detail: str) -> Callable[[], None]:
-        """Return a function that records a change in the audit log, by the sender of the request being handled."""
+        """Return a callback that writes the change `detail` to the audit log.
+
+        The change is attributed to the user who sent the current request on `connection`.
+        """
         principal = connection.principal
         if principal is None:  # access control is off
             return lambda: None
         return partial(self.control.audit.record, "changed", principal.user, principal.host, detail)
 
     def describe(self, request: Command, connection: Connection) -> bytes:
-        """Handle ACCESS_DESCRIBE."""
+        """Handle ACCESS_DESCRIBE: return this name server's access control status and recent audit events."""
         return encode_response(request, ResponseCode.SUCCESS, body=describe_access(self.control, self._tls))
 
     # ------------------------------------------------------------------------------------------------------- the table
 
     def fetch_table(self, request: Command, connection: Connection) -> bytes | None:
-        """Handle ACCESS_FETCH_TABLE, a long poll. Its body is the id and version that the broker last saw here."""
+        """Handle ACCESS_FETCH_TABLE, a broker's long poll for the access table.
+
+        The request names the table version that the broker last got from this name server. If that version is still
+        current, the response is deferred and this method returns None.
+        """
         session = _session(connection)
         seen = session.open(request)
         if not self._table.id and (self._registry is None or self._registry.stale):
@@ -146,13 +156,16 @@ class NamesrvAccess:
             connection.flush()
 
     async def run(self) -> None:
-        """Periodically end the waiting fetches with an empty body, so that brokers notice a dead connection."""
+        """Periodically end the brokers' long polls with empty responses, so that brokers detect dead connections."""
         while True:
             await self._env.clock.sleep(FETCH_HOLD_S)
             self._release(b"")
 
     def change_table(self, request: Command, connection: Connection) -> bytes | Change:
-        """Handle ACCESS_CHANGE_TABLE. The broker has checked the author's permission. The response is the new table."""
+        """Handle ACCESS_CHANGE_TABLE: change the access table, and respond with the new table.
+
+        The broker that sends this request has already checked that the user may make the change.
+        """
         session = _session(connection)
         try:
             proposal = Proposal.decode(session.open(request))

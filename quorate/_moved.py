@@ -160,7 +160,7 @@ class _Aliases:
         return ModuleSpec(name, self) if name in MOVED else None  # type: ignore[arg-type]
 
     def create_module(self, spec: ModuleSpec) -> None:
-        """Return None, so that Python creates a default module object, which `exec_module` then replaces."""
+        """Return None to let Python create a placeholder module. `exec_module` replaces it with the real one."""
 
     def exec_module(self, module: ModuleType) -> None:
         target = sys.modules[module.__name__] = import_module(MOVED[module.__name__])

@@ -250,8 +250,8 @@ class Inbox:
     async def _return_later(self, raw: MessageExt, assignment: MessageSource, due_at: float) -> None:
         """Keep trying to send the message `raw` back to the broker, for redelivery at the monotonic time `due_at`.
 
-        If no attempt has succeeded by then, redeliver the message from this consumer's own buffer. `assignment` is the
-        source that the message came from.
+        If no attempt has succeeded by then, redeliver the message locally by returning it to `assignment`, the pulled
+        queue or POP batch that it came from.
         """
         while True:
             await self._clock.sleep(max(0.0, min(REDELIVER_S, due_at - self._now())))
@@ -371,8 +371,7 @@ class Inbox:
             self._client.hooks.handling(self.group, [message]).begin()
 
     def _begin_slice(self) -> None:
-        """Start a period of up to 1 ms in which this inbox delivers buffered messages without yielding to other
-        tasks."""
+        """Start a time slice of up to 1 ms, in which this inbox delivers messages without letting other tasks run."""
         self._membership.detect_pause()
         self._slice_ms = self._clock.wall_ms()
 
@@ -514,10 +513,11 @@ class Inbox:
 
         `failure` is the exception that ended the `subscribe` block, or None.
 
-        Every unacknowledged message will be redelivered. Such a message is first sent back to the broker in two cases:
+        Every unacknowledged message will be redelivered. Before leaving, this method sends two kinds back to the
+        broker:
 
-        - User code was handling it, and there is a `failure`.
-        - A later message in its queue was acknowledged. Sending it back lets the committed offset advance past both.
+        - Messages that user code was handling when `failure` was raised.
+        - Messages that keep the committed offset from advancing past a later, acknowledged message.
         """
         self.stop()
         self._leaving = True
@@ -601,7 +601,7 @@ class _Iterator:
     async def __anext__(self) -> ReceivedMessage:
         """Acknowledge the previous message, then wait for the next one. Cancel-safe.
 
-        If the user called `retry` or `reject` on the previous message, it is sent back to the broker instead.
+        A message on which the user called `retry` or `reject` is sent back to the broker instead of being acknowledged.
         """
         current, self._current = self._current, None
         if current is not None:

@@ -160,7 +160,7 @@ class PullConsumer:
         self.group = group
 
     async def queues(self, topic: str) -> list[MessageQueue]:
-        """Return the topic's readable queues from a fresh route. Raises NoRoute. Cancel-safe."""
+        """Ask a name server for the topic's readable queues. Raises NoRoute. Cancel-safe."""
         return list((await self._client.routes.refresh(topic)).readable)
 
     async def pull(
@@ -261,8 +261,8 @@ async def query_offset(
 ) -> int | None:
     """Return a consumer group's committed offset in `queue`, or None if there is none.
 
-    By default, the broker assumes that the caller will continue from the returned offset. Set `is_held` if the caller
-    is already consuming the queue and may keep its own position instead.
+    Set `is_held` if the caller is already consuming the queue and may ignore the result. If the topic was recreated,
+    the broker then knows that the caller's own offset still needs correcting.
     """
     # If the topic was recreated, the caller's position is stale, so the broker must not assume that it was reset.
     held = {"isHeld": True} if is_held else {}

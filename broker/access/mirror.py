@@ -1,8 +1,8 @@
-"""The broker's copy of the access table: stored in a file, and kept up to date from the name servers.
+"""The broker's copy of the access table (users and their rules), saved in a file and updated from the name servers.
 
-The broker checks requests against its copy, however old, so checks continue while the name servers are down. A copy is
-replaced only by a successor (`AccessTable.includes`), so a name server that is behind or has lost its data can neither
-restore a deleted user nor remove an existing one.
+The broker checks requests against its copy, however old, so checks continue while the name servers are down. Only a
+later version of the table can replace the copy (`AccessTable.includes`). A name server that is behind or has lost its
+data can therefore neither restore a deleted user nor remove an existing one.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ class _Unsupported(RemotingError):
 
 
 class AccessMirror:
-    """Gives a broker's `AccessControl` its table, and passes changes on to the name servers."""
+    """Keeps a broker's access table up to date, and forwards requests to change the table to the name servers."""
 
     def __init__(self, env: Env, config: BrokerConfig, access: AccessControl, proofs: NodeProofs, log: Logger) -> None:
         self._env = env
@@ -60,7 +60,7 @@ class AccessMirror:
         """The last logged failure of each name server, and of the file."""
 
     def load(self) -> None:
-        """Load the saved copy, if there is one. A damaged copy is reported, and fetched again."""
+        """Load the access table from this broker's disk. A missing or damaged table is fetched later, by `run`."""
         import_module("cryptography.hazmat.primitives.ciphers.aead")  # later, the import would delay Raft's heartbeats
         if self._env.files.exists(self._path):
             try:
@@ -70,13 +70,16 @@ class AccessMirror:
         self._use_admin_file_if_alone()
 
     def _use_admin_file_if_alone(self) -> None:
-        """If no name server can hold a table, stop waiting for one. Only the admin file's users then exist."""
+        """Use an empty access table if none has been loaded and no name server supports access control.
+
+        The only users are then those in the admin file, a local file of user credentials.
+        """
         if self._access.table is None and self._unsupported.issuperset(self._addresses):
             self._log.warning("no name server stores users, so only those in the admin file exist")
             self._access.set_table(AccessTable())
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Follow every name server's table until cancelled."""
+        """Long-poll every name server for updates to the access table, until cancelled."""
         async with trio.open_nursery() as nursery:
             await nursery.start(self._client.run)
             for address in self._addresses:
@@ -122,7 +125,10 @@ class AccessMirror:
             self._log.warning(event, source=subject, reason=reason)
 
     async def _take(self, address: str, body: bytes) -> None:
-        """Adopt the table in a name server's response if it succeeds the copy. An empty body means no change."""
+        """Adopt the access table in a name server's response, if it is a later version of this broker's table.
+
+        An empty `body` means that the name server's table has not changed.
+        """
         async with self._lock:
             if body:
                 try:
@@ -154,7 +160,11 @@ class AccessMirror:
             self._failures.pop(self._path, None)
 
     def _update_problem(self) -> None:
-        """Report if a name server has an unrelated table, or if all of them are behind this broker."""
+        """Log an error if the name servers seem to have lost this broker's access table.
+
+        That is the case if one of them has a table with a different history, or if all reachable ones have older
+        versions.
+        """
         own, problem = self._access.table, None
         if own is not None:
             others = [table for table in self._seen.values() if (table.id, table.version) != (own.id, own.version)]
@@ -167,7 +177,10 @@ class AccessMirror:
         self._access.table_problem = problem
 
     async def change(self, change: Change, by: Principal) -> Failure | None:
-        """Make a change through the name servers. Return None once this broker has the new table."""
+        """Ask a name server to apply `change` to the access table, on behalf of the user `by`.
+
+        Returns None once this broker has the updated table, or a Failure if no name server confirms the change.
+        """
         own = self._access.table or AccessTable()
         body = Proposal(change, by.user, by.host, own.id, own.version).encode()
         reasons = []

@@ -102,11 +102,11 @@ class ClusterTopics:
             del self._deleted[oldest]
 
     def is_outdated(self, name: str, age_ms: int) -> bool:
-        """Return whether another Raft group's request to create the topic `name` would undo a deletion in this group.
+        """Return whether to ignore another Raft group's request to create the topic `name`.
 
-        The other group created the topic `age_ms` ago. The result is True if this group deleted it since then. It is
-        also True if this group deleted it in the last few seconds, because an operator may be deleting it from each
-        group in turn.
+        The other group created the topic `age_ms` ago. The request is outdated if this group has deleted the topic
+        since then. A deletion in the last few seconds also counts, because an operator may be deleting the topic from
+        each group in turn.
         """
         deleted_s = self._deleted.get(name)
         return deleted_s is not None and deleted_s > self._clock.monotonic() - max(JUST_DELETED_S, age_ms / 1000)

@@ -111,7 +111,7 @@ class PropertyScan:
         return first, end - first
 
     def run(self, read: Callable[[int, int], bytes | None]) -> bool:
-        """Apply the filter to the remaining messages, calling `read(position, size)` to read them from the log.
+        """Filter the messages that have not been scanned yet, reading them from the log with `read(position, size)`.
 
         Return True when finished, or False as soon as `read` returns None.
         """

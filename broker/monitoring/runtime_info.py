@@ -175,7 +175,7 @@ def _raft(broker: BrokerContext) -> dict[str, str]:
 
 
 def _security(broker: BrokerContext) -> dict[str, str]:
-    """Return the security modes that are in force. A value is empty if there is no access table or no certificate."""
+    """Return the runtime information about access control and TLS. Values that do not apply are empty strings."""
     table, tls = broker.access.table, {} if broker.tls is None else broker.tls.describe()
     return {
         "accessMode": broker.access.mode.value,

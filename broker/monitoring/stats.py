@@ -53,7 +53,7 @@ def _samples() -> array[float]:
 
 @define(eq=False)
 class Item:
-    """The counters of one topic or other statistics key, and periodic samples of those counters.
+    """The counters for one key, such as a topic, and periodic samples of those counters.
 
     A sample is four consecutive numbers in a flat array: a timestamp, `value`, `times` (the number of operations) and
     `nbytes`. With thousands of topics, one Python object per sample would take most of a broker's memory.
@@ -178,7 +178,10 @@ class BrokerStats:
         self.count_found(1, messages)
 
     def gets_of(self, topic: str, group: str) -> Item:
-        """Return the pull counters of a topic and group. Callers may cache them until the topic or group is deleted."""
+        """Return the pull counters of a topic and group.
+
+        The caller may keep the returned object until the topic or group is deleted.
+        """
         key = f"{topic}@{group}"
         return self._group_get_nums.get(key) or self._new_item(self._group_get_nums, key)
 
@@ -270,7 +273,10 @@ class BrokerStats:
         return _summarize(item.minute, total_at).tps if item is not None else 0.0
 
     def _find(self, name: str, key: str) -> tuple[Item | None, int]:
-        """Return the `Item` that holds the statistic `name` for `key`, and the statistic's index within each sample."""
+        """Look up the statistic `name` for `key`, such as a topic. Return (its `Item` or None, field index).
+
+        An `Item` stores samples of several fields, and the index says which field holds this statistic.
+        """
         counted_with = COUNTED_WITH.get(name)
         return self._items.get(counted_with or name, {}).get(key), 3 if counted_with else 1
 

@@ -77,8 +77,7 @@ class PopBatcher:
         return Failure(ErrorCode.UNAVAILABLE, message)
 
     def next_offset(self, group: str, topic: str, queue_id: int) -> int | None:
-        """Return the first offset that has not been delivered to the group, or None if it has no offset in this
-        queue."""
+        """Return the first offset not yet delivered to the group, or None if the group has no offset in this queue."""
         where = group, topic, queue_id
         offsets = self._state.offsets
         for found in (self._next.get(where), self._table.next_offset(where), offsets.unlogged(*where)):
@@ -92,17 +91,17 @@ class PopBatcher:
         return max(0, self._state.queues.max_offset(topic, queue_id) - next_offset)
 
     def in_flight(self, key: BatchKey) -> int:
-        """Return the bitmap of the messages in a popped batch that are still unacknowledged.
+        """Return a bitmap of the unacknowledged messages in the popped batch `key`.
 
-        A message is left out even if its acknowledgement is not committed yet.
+        A message counts as acknowledged even before its acknowledgement is committed.
         """
         return self._table.in_flight_bits(key) & ~self._closing.get(key, 0)
 
     def renewed_pop_ms(self, key: BatchKey, offset: int) -> int | None:
-        """Return the message's new pop time if its invisible time was changed in the last few seconds, else None.
+        """Return the pop time that a message got when its invisible time was changed in the last few seconds, or None.
 
-        Each change gives the message a new receipt with a new pop time. A client that retries the change with its old
-        receipt (`key` and `offset`) must get the same new receipt.
+        `key` and `offset` identify the message before the change. A client that retries the change must get the same
+        pop time again, because the pop time is part of the receipt that it uses to acknowledge the message.
         """
         where = *key[:3], offset
         staged_soon = (own for own, count in self._opening.items() if count == 1 and own[:4] == where)
@@ -121,9 +120,10 @@ class PopBatcher:
         )
 
     def pop_ms(self, queues: Sequence[tuple[QueueKey, int]]) -> int:
-        """Return the wall time in milliseconds for a new pop, increased if needed to keep each `BatchKey` unique.
+        """Return the timestamp for a new pop, in Unix milliseconds.
 
-        `queues` holds (queue, first offset) for each queue that the pop takes messages from.
+        `queues` holds (queue, first offset) for each queue that the pop takes messages from. A popped batch is
+        identified by its queue, first offset and timestamp, so the timestamp is increased if needed to be unique.
         """
         now = self._state.env.clock.wall_ms()
         while any(self._is_known(BatchKey(*queue, start, now)) for queue, start in queues):

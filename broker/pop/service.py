@@ -373,7 +373,7 @@ class PopService:
         pop.done(self._withdrawn(pop) or Popped(self._clock.wall_ms()))
 
     def _withdrawn(self, pop: _Pop) -> Failure | None:
-        """Return a failure if the pop's user has lost a right while the pop was waiting."""
+        """Return a failure if the user lost the permission to consume while `pop` was waiting."""
         return self._access.recheck_consume(pop.principal, pop.request.group, [pop.request.topic])
 
     def _park(

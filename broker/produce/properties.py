@@ -1,4 +1,4 @@
-"""Adds the broker's properties to those that a client sends."""
+"""Adds message properties, such as the message id and the cluster name, to the messages that clients send."""
 
 from __future__ import annotations
 
@@ -12,7 +12,10 @@ if TYPE_CHECKING:
 
 
 class PropertyCompleter:
-    """Generates a missing UNIQ_KEY, and provides the properties that the broker appends to every message."""
+    """Adds a message id (UNIQ_KEY) to messages that have none.
+
+    Also provides `suffix`, the properties that the broker appends to every message.
+    """
 
     def __init__(self, state: BrokerState) -> None:
         config = state.config

@@ -135,7 +135,7 @@ class SendBack:
 
 
 class SendBackService:
-    """Copies messages that a consumer failed to process to the consumer group's retry or dead-letter topic."""
+    """Handles messages that a consumer failed to process, by copying them to its group's retry or dead-letter topic."""
 
     def __init__(
         self, state: BrokerState, clients: ClientTable, stats: BrokerStats, jobs: Jobs, access: AccessService

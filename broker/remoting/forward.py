@@ -1,4 +1,4 @@
-"""Adapts remoting requests to the `Operation` interface of `broker.cluster.forwarding`."""
+"""Wraps remoting requests so that `broker.cluster.forwarding` can forward them to the leader."""
 
 from __future__ import annotations
 
@@ -54,7 +54,8 @@ def rejection_fields(code: int) -> dict[str, str] | None:
 class RemotingOperation:
     """Wraps a remoting request so that it can be forwarded to the leader. Implements `Operation`.
 
-    `recheck` implements `withdrawn`. It is None unless this node enforces access control.
+    The callback `recheck` returns a failure if the sender has lost a permission that the request needs. It is None
+    unless this node enforces access control.
     """
 
     __slots__ = (

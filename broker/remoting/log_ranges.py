@@ -35,7 +35,7 @@ def map_messages(group: RaftGroup, units: bytes, *, is_hot: bool) -> Mapped | No
 
 
 class MessagesInLog:
-    """Unsent pull responses that hold their messages' log positions instead of copies of the messages.
+    """Pull responses that are waiting to be sent. Their messages stay in the log instead of being copied to memory.
 
     Implements `quorate.remoting.outbox.Stored`.
     """
@@ -106,7 +106,7 @@ class MessagesInLog:
         return self._pieces
 
     def _first(self, nbytes: int) -> Ranges:
-        """Return the log ranges to send next, up to `nbytes` bytes or the next response header."""
+        """Return the log ranges to send next: at most `nbytes` bytes, all from the current response's body."""
         found: Ranges = []
         for piece in self._left():
             if isinstance(piece, bytes):

@@ -39,7 +39,7 @@ REPORTED_AT_ONCE: Final = 256
 
 
 class CheckBackSender:
-    """Sends check-backs to the producers connected to this node, and asks other nodes to reach the other producers."""
+    """Sends transaction check-backs to producers, either directly or through the node that they are connected to."""
 
     def __init__(self, broker: BrokerContext, push: PushCheckBack) -> None:
         self._push = push

@@ -91,9 +91,9 @@ class TransactionResolver:
         return state.transactions.copy_of(transaction) < state.queues.min_offset(HALF_TOPIC, 0)
 
     async def read(self, transaction: int) -> Record | None:
-        """Return the newest copy of a transaction's half message, or None if it cannot be read right now.
+        """Return a transaction's half message, or None if it cannot be read right now.
 
-        Other tasks run only if a disk read is needed.
+        Yields to the event loop only if the message must be read from disk.
         """
         state = self._state
         physical = self.position_of(transaction)

@@ -66,16 +66,17 @@ class TransactionTable:
         return self.checks.get(transaction, 0)
 
     def copy_of(self, transaction: int) -> int:
-        """Return the queue offset of a transaction's half message.
+        """Return the offset of a transaction's message in the half-message queue.
 
-        If the message was copied to the end of the log to escape retention, this is the offset of the newest copy.
+        The message may have been copied to the end of the log so that retention would not delete it. The result is then
+        the offset of the newest copy.
         """
         return self.moved.get(transaction, transaction)
 
     def transaction_of(self, copy: int) -> int:
-        """Return the id of the transaction whose half message is at queue offset `copy`.
+        """Return the id of the transaction whose message is at offset `copy` in the half-message queue.
 
-        The id is the half message's original offset. It differs from `copy` if the message has been re-appended.
+        A transaction's id is its message's original offset, so the id equals `copy` unless the message was moved.
         """
         return next((transaction for transaction, newest in self.moved.items() if newest == copy), copy)
 
@@ -102,10 +103,7 @@ class TransactionTable:
         return len(self.checks) + max(0, end - self.frontier)
 
     def oldest_copy(self) -> int:
-        """Return the lowest queue offset that holds the half message of an open transaction.
-
-        If a half message was copied to the end of the log, only its newest copy counts.
-        """
+        """Return the lowest offset in the half-message queue that an open transaction still needs."""
         first = next((transaction for transaction in self.checks if transaction not in self.moved), self.frontier)
         return min(first, min(self.moved.values(), default=first))
 
@@ -147,10 +145,7 @@ class TransactionTable:
         self.moved.pop(transaction, None)
 
     def _track(self, transaction: int) -> None:
-        """Start counting check-backs for every transaction up to and including this id.
-
-        `frontier` is the first id that has no count yet. Each new count in `checks` starts at 0.
-        """
+        """Give a check-back count of 0 to each id up to and including `transaction` that is not tracked yet."""
         if transaction >= self.frontier:
             self.checks.update(dict.fromkeys(range(self.frontier, transaction + 1), 0))
             self.frontier = transaction + 1

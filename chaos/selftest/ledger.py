@@ -77,7 +77,7 @@ def old_copy_trusted(patch: Any) -> None:
 
 
 def segments_offered_again(patch: Any) -> None:
-    """Injected bug: The leader sends all its log segments again if a follower still lags after copying them."""
+    """Injected bug: A follower that still lags after copying the leader's segments is told to copy them again."""
     reword(patch, Replication, "_is_far_behind", ("index > progress.offered_at", "False"))
 
 

@@ -20,8 +20,9 @@ def bytes_behind(log: LogView, index: int, position_end: int) -> int | None:
 def first_to_send(log: LogView, commit_index: int, position_end: int, config: RaftConfig) -> int:
     """Return the index at which normal replication resumes for a follower that is far behind.
 
-    The follower fetches all earlier entries as whole segment files, so those entries must lie in closed segments. They
-    must also be committed, because the leader may need this follower's acknowledgement to commit an entry.
+    The follower fetches all earlier entries as whole segment files, so those entries must lie in closed segments.
+    Uncommitted entries are always replicated normally, because the leader may need this follower's acknowledgement to
+    commit them.
 
     The index is chosen to leave the follower about `config.segments_behind_bytes / 2` behind. That is half the lag that
     can trigger a fetch, so the follower does not need a second fetch at once.

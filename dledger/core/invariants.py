@@ -28,8 +28,10 @@ def _require(holds: bool, invariant: str, raft: Raft) -> None:
 
 
 class InvariantChecker:
-    """Checks one node's invariants, comparing its state with that of the previous step. A restarted node needs a new
-    checker."""
+    """Checks one Raft node's invariants after each `Raft.step` call.
+
+    The checker remembers the node's previous state, so create a new checker when the node restarts.
+    """
 
     def __init__(self, raft: Raft) -> None:
         self._raft = raft

@@ -86,7 +86,7 @@ def adds_to(own: LogStore, manifest: Manifest) -> bool:
 
 
 class Installer:
-    """Fetches a peer's segments into `incoming/`, resuming any interrupted transfer."""
+    """Downloads a peer's log segments into the subdirectory `incoming/`. An interrupted download is resumed."""
 
     def __init__(
         self,
@@ -349,8 +349,10 @@ class SegmentCatchUp:
         self.installer: Installer | None = None
 
     def need(self, first_index: int) -> None:
-        """Start fetching segments in the background, because the leader will send only the entries from `first_index`
-        on."""
+        """Start fetching the entries before `first_index` in the background, as whole segments.
+
+        The leader will not send those entries through normal replication.
+        """
         self._needed = first_index
         self._need.notify()
 
@@ -400,11 +402,12 @@ async def finish_install(env: Env, folder: str, pulled: FetchedLog, meta: MetaFi
 
 
 async def end_switch(env: Env, folder: str, meta: MetaFile) -> None:
-    """Finish replacing the log with fetched segments, if a replacement has begun. Call this before every recovery.
-    Raises OSError or StoreFailed if the disk fails.
+    """Finish replacing the log with fetched segments, if a replacement has begun. Raises OSError or StoreFailed.
+
+    Always call this before opening the log.
 
     The new log may be shorter than the old one. That is safe, because either the dropped entries were never committed,
-    or the node is already marked as recovering.
+    or the node is already marked as recovering, so its vote does not count.
     """
     new_end = await env.run_in_thread(_end_of_switch, env.files, folder)
     if new_end is not None and meta.durable_mark > new_end:

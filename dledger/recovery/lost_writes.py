@@ -1,14 +1,14 @@
 """Detects a data directory that was rolled back to an earlier state, so that its node starts as *recovering*.
 
-Such a log ends cleanly, and nothing in it shows that the node acknowledged more. There are three sources of evidence:
+A rolled-back log looks intact, although it may lack entries that the node acknowledged. Three checks detect this:
 
 - The write marker (`quorate.runtime.env.WriteMarker`) is a record, kept outside the data volume, of the last entry that
   the node may have acknowledged. Until the machine restarts, it detects any rollback: lost unsynced writes, a restored
   snapshot, or a copy.
 - The stamp is a file that contains its own inode number and generation, so it does not match in a copy of the
   directory, even after a reboot. It is replaced at every start and clean stop.
-- The page cache is checked if the marker is missing, as after an upgrade or a container restart. The end of the log is
-  still cached after a kill, but not after the volume was lost.
+- The page cache is checked if the marker is missing, as after an upgrade or a container restart. If only the process
+  died, the end of the log is still cached. If it is not cached, unsynced writes may have been lost.
 """
 
 from __future__ import annotations
@@ -39,12 +39,10 @@ class LostWriteDetector:
     """
 
     def __init__(self, env: Env, folder: str, identity: Format, *, is_doubtful: bool) -> None:
-        """Look up the last entry that the previous process may have acknowledged, and check whether the data directory
-        is a copy. Blocks.
+        """Gather the evidence of lost writes for the data directory `folder`. Blocks.
 
-        Create the detector before reading the log. The detector checks whether the log is still in the page cache, and
-        a read would put it there. `is_doubtful` means that the previous process may have acknowledged unsynced entries
-        and did not stop cleanly.
+        Create the detector before reading the log, because it checks whether the log is still in the page cache. Set
+        `is_doubtful` if the previous process did not stop cleanly and may have acknowledged unsynced entries.
         """
         self._files = env.files
         self._folder = folder
@@ -83,7 +81,7 @@ class LostWriteDetector:
         _renew_stamp(self._files, self._folder)
 
     def note(self, log: LogStore, index: int) -> None:
-        """Record that the entries up to `index` may be acknowledged, so that the next start can detect their loss.
+        """Record `index` as the last acknowledged entry, so that the node can detect lost entries after a restart.
 
         Call this before acknowledging entries. Also call it before a truncation, with the last index that will remain.
         """

@@ -65,8 +65,7 @@ def refuse_faults(faults: Iterable[FaultyRange]) -> None:
 
 
 def read_suspects(files: Files, folder: str) -> frozenset[int]:
-    """Return the start positions of the segments in which damage was found. Recovery verifies every frame of those
-    segments."""
+    """Return the start positions of the segments in which damage was found. Recovery verifies these in full."""
     try:
         content: Any = json.loads(files.read_bytes(f"{folder}/{SUSPECTS_FILE}"))
         return frozenset(int(base) for base in content)

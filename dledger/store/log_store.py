@@ -237,7 +237,8 @@ class LogStore(LogReader):
     async def write_in_thread(self) -> int:
         """Like `write`, but in a thread, so that a slow disk does not block the event loop.
 
-        Clears `is_slow` once many consecutive writes have been fast. `truncate` waits for this method to finish.
+        After many consecutive fast writes, the disk is no longer flagged as slow (`is_slow`). `truncate` waits for this
+        method to finish.
         """
         async with self._writing:
             while self._unwritten:
@@ -321,10 +322,10 @@ class LogStore(LogReader):
         self._recent_first = index
 
     def place_of(self, entry: Entry) -> tuple[File, int] | None:
-        """Return the file and offset of an entry, for sending it directly from the file. Returns None unless the entry
-        is written and in the newest segment.
+        """Return the file and offset of `entry`, so that it can be sent to a peer directly from the file.
 
-        If a truncation overwrites the entry during the send, the peer sees a checksum error and reconnects.
+        Returns None if the entry has not been written yet, or is not in the newest segment. If a truncation overwrites
+        the entry during the send, the peer sees a checksum error and reconnects.
         """
         segment = self._segments[-1]
         if entry.index <= self.written_index and entry.position >= segment.base:
@@ -388,8 +389,10 @@ class LogStore(LogReader):
         return bool(self._unsynced_rows)
 
     async def sync_rows(self) -> None:
-        """Fsync the entry-index files of closed segments, so that the next start need not scan those segments. A lack
-        of disk space or descriptors is ignored; other errors raise StoreFailed (fatal)."""
+        """Fsync the index files of full segments, so that the node need not scan those segments at startup.
+
+        A lack of disk space or file descriptors is ignored. Other errors raise StoreFailed (fatal).
+        """
         bases, self._unsynced_rows = sorted(self._unsynced_rows), set()
         try:
             await self._env.wait_in_thread(sync_rows, self._env.files, self._folder, bases)

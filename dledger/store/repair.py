@@ -172,8 +172,7 @@ class _Repair:
 
 
 def row_of_last(files: Files, folder: str, segment_bytes: int, fault: FaultyRange) -> Row | None:
-    """Look up the last entry of the damaged range `fault` in the segments' index files, and return its record or None.
-    Blocks. Raises OSError.
+    """Return the index record of the last entry in the damaged range `fault`, or None. Blocks. Raises OSError.
 
     When the end of the log is damaged, the checksum in this record can prove that a peer's entries are identical to the
     lost ones.

@@ -66,10 +66,10 @@ async def check_subscription(client: ClientInstance, group: str, filters: Mappin
 
 
 async def check_access(client: ClientInstance, group: str, topics: Iterable[str]) -> None:
-    """Ask a broker of each topic whether this client may consume it as `group`.
+    """Ask the brokers whether this client may consume `topics` as a member of `group`.
 
-    Raises AccessDenied or CertificateError. Other failures are ignored, because a consumer waits for missing topics
-    and unreachable brokers.
+    Raises AccessDenied or CertificateError. A missing topic or an unreachable broker is not an error, because the
+    consumer will wait until it is available.
     """
     with client.clock.move_on_after(ACCESS_CHECK_S):
         for topic in topics:

@@ -303,10 +303,10 @@ class OutageMonitor:
             self._check("name servers", self._namesrv, is_tried=True)
 
     def _check(self, target: str, addresses: Sequence[str], *, is_tried: bool) -> None:
-        """Log when `target`, a broker group or the name servers, becomes unreachable or reachable again.
+        """Log a message if `target` has been unreachable for `WARN_AFTER_S` seconds, and another when it recovers.
 
-        `addresses` are the nodes of `target`, and `is_tried` says whether the client is still trying to connect to
-        them. An outage is logged only after it has lasted `WARN_AFTER_S` seconds.
+        `target` names either a broker group or the name servers, and `addresses` are its nodes. `is_tried` says whether
+        the client is still trying to connect to them.
         """
         now = self._clock.monotonic()
         reached_at = self._reached_at.get(target)

@@ -64,7 +64,10 @@ class AuditLog:
         self._suppressed = 0
 
     def _is_within_limit(self, outcome: Outcome, key: tuple[str, str, str]) -> bool:
-        """Return whether to log an event. Identical rejections are logged once per window."""
+        """Return whether the rate limit allows logging an event.
+
+        Rejections with the same `key` are logged at most once in each period of `WINDOW_S` seconds.
+        """
         now = self._clock.monotonic()
         if now >= self._window_ends:
             self._window_ends = now + WINDOW_S

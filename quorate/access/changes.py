@@ -41,7 +41,10 @@ class _UserChange(_Change, frozen=True):
 
 
 def _updated(user: User | None, name: str, **values: Any) -> User:
-    """Return `user` with the values that are not None. If `user` is None, create one."""
+    """Return a copy of `user` with its fields set to `values`, or a new user if `user` is None.
+
+    Values that are None are ignored.
+    """
     given = {key: value for key, value in values.items() if value is not None}
     if user is not None:
         return evolve(user, **given)
@@ -107,7 +110,7 @@ class PutRules(_UserChange, frozen=True, tag="put_rules"):
 
 
 class DeleteRules(_UserChange, frozen=True, tag="delete_rules"):
-    """Deletes a user's rules for one resource and of one policy type. None matches every resource or type."""
+    """Deletes a user's rules that match both `resource` and `is_default`. A field that is None matches any rule."""
 
     resource: str | None
     is_default: bool | None
@@ -127,7 +130,10 @@ class DeleteRules(_UserChange, frozen=True, tag="delete_rules"):
 
 
 class PutAccount(_UserChange, frozen=True, tag="put_account"):
-    """Creates or updates a user from an ACL 1.0 account. Values that are None stay as they are."""
+    """Creates or updates a user from an account in RocketMQ's ACL 1.0 format.
+
+    A field that is None leaves the user's current value unchanged.
+    """
 
     secret: str | None
     is_super: bool | None
@@ -145,7 +151,7 @@ class PutAccount(_UserChange, frozen=True, tag="put_account"):
 
 
 class Import(_Change, frozen=True, tag="import"):
-    """Replaces the users that an export names. `export` is the result of `quorate.access.bodies.encode_export`."""
+    """Creates or overwrites each user listed in `export`, the output of `quorate.access.bodies.encode_export`."""
 
     export: str
 
@@ -166,7 +172,10 @@ Change = PutUser | DeleteUser | PutRules | DeleteRules | PutAccount | Import
 
 
 class Proposal(msgspec.Struct, frozen=True):
-    """A change as a broker passes it on: with its author, and with the id and version of that broker's table."""
+    """A broker's request to the name servers to change the access table.
+
+    `user` and `host` say who asked for the change. `table_id` and `table_version` identify the broker's current table.
+    """
 
     change: Change
     user: str
@@ -186,7 +195,11 @@ class Proposal(msgspec.Struct, frozen=True):
             raise ValueError("unknown change of the users; upgrade the name servers") from None
 
     def applied_to(self, table: AccessTable, new_id: str) -> AccessTable:
-        """Return the table after the change, with the id `new_id` if it needs a new one. Raises ValueError."""
+        """Return the access table that results from applying this change to `table`. Raises ValueError.
+
+        The result gets the id `new_id` if it is the cluster's first table, or if an import replaces a lost or unrelated
+        table.
+        """
         is_lost = not table.includes(self.table_id, self.table_version)
         exported_id = outline_export(self.change.export.encode())[1] if isinstance(self.change, Import) else ""
         if is_lost and not exported_id:
@@ -205,7 +218,10 @@ class Proposal(msgspec.Struct, frozen=True):
 
 
 def lost_table_message(on_name_server: AccessTable, table_id: str, version: int) -> str:
-    """Explain that a name server lacks the table, given by id and version, that a broker has."""
+    """Return the error message for a name server that lacks a broker's access table.
+
+    `table_id` and `version` identify the broker's table.
+    """
     theirs = f"table {on_name_server.id} version {on_name_server.version}" if on_name_server.id else "no users"
     return (
         f"the name server has {theirs}, but the broker has table {table_id} version {version}; if the name servers "

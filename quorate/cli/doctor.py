@@ -127,7 +127,10 @@ async def _run_checks(
 
 
 def _security_warnings(files: Files, config: ClusterConfig) -> Iterator[Finding]:
-    """Report the weaknesses of the configuration. A secret that this user cannot read is not checked."""
+    """Yield a warning for each security weakness in the configuration.
+
+    The cluster secret is checked only if this process can read it.
+    """
     from quorate.cluster.config import ConfigError
     from quorate.cluster.doctor import Finding
     from quorate.cluster.security import read_secrets, security_warnings

@@ -122,7 +122,7 @@ class TlsSection:
 
     @property
     def node_mode(self) -> Mode:
-        """The mode of connections between nodes."""
+        """The TLS mode of connections between nodes: disabled, permissive or enforcing."""
         return self.between_nodes or self.mode
 
 

@@ -57,7 +57,10 @@ class ObjectKey(Mapping[str, Any]):
 
 
 def loads(text: str | bytes | bytearray | memoryview) -> Any:
-    """Parse a value in fastjson's dialect. Keys are str, int (bare numbers) or ObjectKey. Raises BodyError."""
+    """Parse the JSON dialect of Java's fastjson. Raises BodyError.
+
+    A map key that is an unquoted number becomes an int, and one that is a JSON object becomes an `ObjectKey`.
+    """
     try:
         return _decode(text)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
@@ -253,7 +256,7 @@ def _write_key(key: Any, raw_keys: bool, put: Any, depth: int) -> None:
 
 
 def queue_of_key(key: object) -> MessageQueue:
-    """Convert a JSON map key to a MessageQueue. The key is an ObjectKey or a JSON string. Raises BodyError."""
+    """Convert a map key to a MessageQueue. The key is a JSON object, either parsed or as text. Raises BodyError."""
     members: Any = loads(key) if isinstance(key, str) else key
     if isinstance(members, Mapping):
         try:

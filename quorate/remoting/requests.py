@@ -100,7 +100,10 @@ class Requests:
         return is_taken
 
     def _track_partial(self, partial: Backlog, *, has_new_frame: bool) -> None:
-        """Count this connection's incomplete frame towards the server's limit, until the connection authenticates."""
+        """Report the size of this connection's incomplete frame to `partial`.
+
+        `partial` limits the memory that unauthenticated connections may use, so an authenticated one is not counted.
+        """
         if self.connection.is_authenticated:
             partial.release(self)
             self._partial = None
@@ -110,7 +113,7 @@ class Requests:
             partial.release(self)
 
     def close(self, reason: str) -> None:
-        """Close the connection, and stop counting its incomplete frame towards the server's limit."""
+        """Close the connection, and release its share of the server's memory budget for incomplete frames."""
         if self._partial is not None:
             self._partial.release(self)
         self.connection.close(reason)
@@ -145,7 +148,7 @@ class Requests:
         return bool(self._rest or self._error or (connection.outbox_bytes and connection.is_behind))
 
     async def catch_up(self) -> None:
-        """Retry the requests that the handler postponed, then wait until the send buffer is no longer full.
+        """Retry the requests that were postponed for backpressure, then wait until the send buffer has free space.
 
         Closes the connection if the client has sent malformed bytes. Cancel-safe.
         """
