@@ -208,7 +208,8 @@ class RaftGroup:
     def set_open_staged(self, staged: Any) -> None:
         """Attach the state machine's uncommitted changes, `staged`, to the log entry that is being built.
 
-        They are later passed to `StateMachine.apply`, `StateMachine.discard` or `StateMachine.orphan`.
+        The state machine gets them back in `apply` if the entry commits, in `discard` if it is dropped, and in `orphan`
+        if its outcome is unknown.
         """
         self._batch.staged = staged
 
@@ -217,12 +218,13 @@ class RaftGroup:
         self._batch.seal()
 
     def propose(self, *, records: Sequence[bytes] = (), ops: bytes = b"", staged: Any) -> int:
-        """Propose a log entry that holds the encoded messages `records` and the encoded metadata updates `ops`. Returns
-        the entry's index.
+        """Propose a log entry, and return its index. Raises the same errors as `reserve`.
 
-        First call `position_for` with the total size, and encode the messages for the physical offset that it returns.
-        Do not await between the two calls. `staged` holds the state machine's uncommitted changes for the entry. Raises
-        the same errors as `reserve`.
+        The entry holds encoded messages (`records`) and encoded metadata updates (`ops`). `staged` holds the changes
+        that the state machine will apply when the entry commits.
+
+        An encoded message includes its own log position, so get that from `position_for` first. Do not await between
+        the two calls.
         """
         return self._batch.propose(records, ops, staged)
 
@@ -285,9 +287,10 @@ class RaftGroup:
     def view(self, physical_offset: int, nbytes: int, *, can_verify: bool) -> tuple[memoryview, int] | None:
         """Return a memory map that contains the given range of the log, and the log position of the map's first byte.
 
-        Pass the map only to system calls, because reading a bad page in Python would kill the process. Returns None if
-        the range cannot be read (see `read`), if the file cannot be mapped, or if the range's checksums have not been
-        verified yet. With `can_verify`, this call verifies the checksums itself if the range is short.
+        Pass the map only to system calls: if Python code read it, a disk error would kill the process with SIGBUS.
+
+        Returns None if the range cannot be read (see `read`), if the file cannot be mapped, or if the range's checksums
+        have not been verified yet. With `can_verify`, this call verifies the checksums itself if the range is short.
         """
         driver = self._driver
         if driver is None or physical_offset < 0 or physical_offset + nbytes > driver.applier.committed_position:

@@ -67,8 +67,10 @@ class OpenLog:
 
 
 class LifeCycle:
-    """Opens, repairs and serves the log until the node stops. An instance can run only once. Its public attributes feed
-    the node's status report."""
+    """Runs one member of a Raft group: opens its log, repairs any damage, and takes part in the group until stopped.
+
+    An instance can run only once. Its public attributes are used in the node's status report.
+    """
 
     def __init__(
         self,
@@ -223,7 +225,8 @@ class LifeCycle:
                 pause = min(2 * pause, REOPEN_SECONDS_MAX)
 
     async def _run_once(self, meta: MetaFile, identity: Format, task_status: trio.TaskStatus[None]) -> None:
-        """Open the log, then repair or serve it. Raises Reopen if the log must be opened again."""
+        """Open the log. Repair it if it is damaged, and otherwise take part in the Raft group. Raises Reopen if the log
+        must be opened again."""
         env, config = self._env, self._config
         await end_switch(env, config.data_dir, meta)
         if self._acknowledges_from_cache(meta) and has_failed(env.files, config.data_dir):
@@ -250,11 +253,11 @@ class LifeCycle:
             store.abandon()
 
     async def _save_served(self, meta: MetaFile) -> None:
-        """With flush = "async", record in the metadata file that the log must reach at least the last written entry.
-        Called before the log is reopened.
+        """With flush = "async", save the index of the last written entry in the metadata file before the log is
+        reopened.
 
-        Even unsynced entries may have been acknowledged, so recovery must report damage in them instead of discarding
-        them as an incomplete write.
+        Recovery then reports damage up to that index as corruption, instead of discarding it as an incomplete write.
+        This matters because even unsynced entries may have been acknowledged.
         """
         served_index, self._served_index = self._served_index, None
         if served_index is None or self._config.flush != "async":
@@ -311,8 +314,10 @@ class LifeCycle:
         )
 
     def _acknowledges_from_cache(self, meta: MetaFile) -> bool:
-        """Return whether the previous process may have acknowledged entries before syncing them. Older versions did not
-        record their flush mode, so the current setting is checked too."""
+        """Return whether this node may have acknowledged unsynced entries before its restart.
+
+        Older versions of Quorate did not record their flush mode on disk, so the current setting is checked too.
+        """
         return meta.saved.is_async or self._config.flush == "async"
 
     # A damaged log.
@@ -630,7 +635,7 @@ def identify(env: Env, config: GroupConfig, log: Logger) -> Format:
 
 
 def _last_written(store: LogStore) -> LastEntry | None:
-    """Return the last entry written to the files, or None if it is damaged."""
+    """Describe the last entry that was written to the log, or return None if that entry is damaged."""
     index = store.written_index
     try:
         term, head_crc = store.term_at(index), store.head_crc_at(index)

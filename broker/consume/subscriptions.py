@@ -70,9 +70,9 @@ class Subscription:
     def of(
         cls, topic: str, expression: str | None, version: int, expression_type: str | None, class_filter: bool = False
     ) -> Subscription:
-        """Build a subscription from the fields of a heartbeat.
+        """Build a subscription from the fields of a consumer's heartbeat.
 
-        The tags are parsed from `expression`. The parsed tags that clients also send are ignored.
+        The heartbeat also has a list of tags. That list is ignored, and the tags are parsed from `expression`.
         """
         kind = expression_type or TAG
         text = expression if expression else ALL

@@ -124,9 +124,8 @@ class BatchSender:
     ) -> tuple[array[int], array[int]]:
         """Append a client batch's messages to the log, starting at log position `physical`.
 
-        The messages' index entries are collected in `staged`, and take effect once the log entry is committed. Returns
-        two arrays. The first holds each message's log position. The second holds each message's deduplication hash
-        followed by its log position.
+        Updates to the ConsumeQueue and the key index are kept in `staged` until the batch is committed. Returns two
+        arrays: the messages' log positions, and their (deduplication key, log position) pairs, flattened.
         """
         suffix = self._suffix
         pack_head, magic, fixed, topic_part = template.pack_head, template.magic, template.fixed, template.topic

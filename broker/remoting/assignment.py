@@ -95,7 +95,8 @@ class AssignmentProcessor:
         return encode_response(request, ResponseCode.SUCCESS, body=encode_body(body))
 
     def set_mode(self, request: Command, conn: Client) -> None:
-        """Handle SET_MESSAGE_REQUEST_MODE (`mqadmin setConsumeMode`), which makes a group pull or pop a topic."""
+        """Handle SET_MESSAGE_REQUEST_MODE (`mqadmin setConsumeMode`): set whether a consumer group reads a topic in
+        pull mode or POP mode."""
         wanted = decode_body(request.body, SetMessageRequestModeRequestBody)
         share = wanted.pop_share_queue_num if wanted.mode == POP else None
         done = respond_when_done(self._broker.state, request, conn)
@@ -105,13 +106,13 @@ class AssignmentProcessor:
 def shared_queues(
     wanted: QueryAssignmentRequestBody, queues: list[MessageQueue], members: list[str], share: int
 ) -> list[MessageQueue]:
-    """Return the queues that a POP client reads.
+    """Return the queues that a POP consumer reads.
 
-    The queues are divided among `members`, sorted by client id. The client reads its own part and the parts of the next
-    `share` members.
+    The queues are divided among the consumer group's `members`, sorted by client id. Each consumer reads its own queues
+    and those of the next `share` members.
 
-    If `share` is 0 or less, or covers all members, the client reads all queues. The result then has one entry per
-    broker, with the wildcard queue id ANY_QUEUE.
+    If `share` is 0 or less, or covers all other members, the consumer reads all queues. The result then has one item
+    per broker, with the wildcard queue id ANY_QUEUE.
     """
     if share <= 0 or share >= len(members) - 1:
         names = dict.fromkeys(queue.broker_name for queue in queues)

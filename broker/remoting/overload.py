@@ -45,7 +45,8 @@ def is_oneway(frame: Frame) -> bool:
 
 
 class Overload:
-    """Rejects sends without decoding them, for a short period after the log reports overload."""
+    """Sheds load: after the Raft log rejects a send because of overload, briefly rejects further sends without decoding
+    them."""
 
     def __init__(self, monotonic: Callable[[], float], counters: SendCounters, responses: SendResponses) -> None:
         self._monotonic = monotonic
@@ -60,10 +61,11 @@ class Overload:
         self._before, _, self._behind = text.partition(b'"opaque":0')
 
     def is_on(self) -> bool:
-        """Return whether to keep rejecting sends without decoding them. Call this only after the log reports overload.
+        """Return whether to reject sends without decoding them. Call this only after the Raft log has reported
+        overload.
 
-        The first call starts a rejection period of a few milliseconds. The first call after that period returns False,
-        and the next call starts a new period.
+        Starts a rejection period of a few milliseconds if none has been started. Once the period is over, returns False
+        one time, so that sends can reach the log again.
         """
         now = self._monotonic()
         if not self._until:

@@ -86,7 +86,7 @@ class PullProcessor:
 
 
 class _Response(Struct):
-    """Writes the response to one pull. Implements the service's `ZeroCopy` protocol."""
+    """Writes the response to one pull request. Implements `broker.consume.pull.ZeroCopy`."""
 
     broker: BrokerContext
     native: NativePulls

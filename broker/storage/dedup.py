@@ -52,7 +52,7 @@ def next_key(key: int) -> int:
 
 
 class KeyDict(dict[int, int]):
-    """One hash table of the deduplication window: maps 63-bit message keys to log positions.
+    """A hash table that maps the 63-bit deduplication keys of messages to their log positions.
 
     This is the pure Python fallback for the C extension's `KeyTable`, which is faster and needs a quarter of the
     memory.
@@ -107,8 +107,8 @@ def free_key(keys: KeyTable | KeyDict, key: int) -> int:
 def dedup_key(topic_seed: int, unique_key: bytes, body_crc: int) -> int:
     """Return the 63-bit deduplication key of a message. The result is the same in every process.
 
-    The upper 32 bits are the hash of the topic and `unique_key`. The key index uses the same hash, so hot paths compute
-    it only once.
+    The upper 32 bits are a hash of the topic and `unique_key`. The index for looking up messages by key uses that hash
+    too, so hot paths compute it only once.
     """
     return crc32(unique_key, topic_seed) << _BODY_BITS | body_crc
 
@@ -133,7 +133,8 @@ class SavedGeneration:
 class UnsavedKeys:
     """Deduplication keys that have yet to be appended to a file.
 
-    `start_index` identifies the file. `from_row` is the row of the file at which to write the first key.
+    `start_index` is the first log index that the file covers. `from_row` is the number of keys that precede these in
+    the file.
     """
 
     start_index: int
@@ -142,10 +143,10 @@ class UnsavedKeys:
 
 
 class DedupWindow:
-    """Remembers the keys of recent messages, to detect retried sends.
+    """Remembers a hash (the deduplication key) of each recent message, to detect retried sends.
 
     New keys go into the newer of two hash tables ("generations"). When that table is full or `window_ms` old, the older
-    table is dropped and an empty one is started. `max_keys` limits both tables together.
+    table is dropped and an empty one is started. `max_keys` limits the total number of keys.
     """
 
     __slots__ = (
@@ -228,10 +229,10 @@ class DedupWindow:
         return age_ms <= self.window_ms and (self._noted[-1][0] - noted_s) * 1000 < self.window_ms
 
     def note_waited(self, since_s: float, positions: Sequence[int]) -> None:
-        """Record that the producers of these messages may have timed out, if the messages waited over 2.5 s.
+        """Mark the messages just appended at the log `positions` as late, if they have waited over 2.5 s since the
+        monotonic time `since_s`.
 
-        The wait began at monotonic time `since_s`, and ended when they were appended to the log at `positions`.
-        `was_late` reads the result.
+        The producer of a late message may have timed out (see `was_late`).
         """
         if positions and self.now_s() - since_s > IN_TIME_S:
             self.late_before = positions[-1] + 1
@@ -289,7 +290,7 @@ class DedupWindow:
         """Record the deduplication keys of a committed log entry, and expire old keys.
 
         `rows` alternates keys and log positions. `start` is the entry's log position. `begun_s` is the monotonic time
-        at which this node received the entry's first send.
+        at which this node began to build the entry, or 0 if another node built it.
         """
         if not self.enabled:
             return
@@ -322,7 +323,7 @@ class DedupWindow:
             self._unsaved = [self._unsaved[1], array("Q")]
 
     def forget_old(self, now_ms: int, now_s: float, last_store_ms: int) -> None:
-        """Free all deduplication keys if the newest message is older than `window_ms`.
+        """Drop all deduplication keys if even the newest message is too old to be deduplicated.
 
         Call this only when no log entry is waiting to be applied. The wall clock (`now_ms`) can jump ahead, so the
         monotonic clock (`now_s`) must confirm the message's age.
@@ -334,7 +335,8 @@ class DedupWindow:
             self.clear()
 
     def collect(self) -> tuple[list[SavedGeneration], list[UnsavedKeys]]:
-        """Return the deduplication state for a checkpoint: a description of each file, and the keys not yet written."""
+        """Return what a checkpoint must save: a description of each file of deduplication keys, and the keys not yet
+        written to those files."""
         saved: list[SavedGeneration] = []
         unsaved: list[UnsavedKeys] = []
         starts = (self.previous_start_index, self.previous_start_ms), (self.current_start_index, self.current_start_ms)
@@ -361,7 +363,8 @@ class DedupWindow:
                 self._unsaved[which] = part.rows + self._unsaved[which]
 
     def take_up(self, generations: list[tuple[SavedGeneration, KeyTable]]) -> None:
-        """Replace the window's hash tables with those loaded from a checkpoint, given oldest first."""
+        """Replace all deduplication keys with the hash tables `generations`, which come from a checkpoint and are
+        ordered oldest first."""
         self.clear()
         for saved, keys in generations:
             self.previous, self.current = self.current, keys

@@ -73,7 +73,8 @@ Visitor = Callable[[bytes, int, int, int], None]
 
 
 async def read_records(log: Log, start: int, end: int, visit: Visitor) -> bool:
-    """Call `visit` for every record in a range of the log. Return False if part of the range is unreadable now."""
+    """Call `visit` for every message between the log positions `start` and `end`. Return False if part of that range
+    cannot be read right now."""
     held, base, position = b"", start, start
     while position < end:
         for block in BLOCKS:
@@ -112,7 +113,7 @@ def _visit_records(data: bytes, base: int, visit: Visitor) -> int:
 
 
 class LostFiles:
-    """Tracks the damaged queue files by path, and rebuilds them."""
+    """Tracks damaged ConsumeQueue files, and rebuilds them from the log."""
 
     def __init__(self, files: Files, file_bytes: int) -> None:
         self._files = files
@@ -142,10 +143,10 @@ class LostFiles:
         return UnitsLost(path)
 
     async def repair(self, unit: FindUnit, log: Log) -> None:
-        """Rebuild the damaged queue files from the log. A file is skipped if its messages cannot be read right now.
+        """Rebuild the damaged ConsumeQueue files from the log. Skips a file if its messages cannot be read right now.
 
-        `unit(queue, offset)` looks up an existing index entry. Raises OSError. Raises InvariantBroken if the log lacks
-        a message, in which case the next startup rebuilds all queues.
+        `unit(queue, offset)` looks up an existing ConsumeQueue entry. Raises OSError. Raises InvariantBroken if the log
+        lacks a message, in which case the next startup rebuilds all queues.
         """
         if self._is_repairing:
             await trio.lowlevel.checkpoint()

@@ -131,7 +131,7 @@ def validate_scenario(files: Files, jars: str, scenario: Scenario, kinds: Iterab
 
 
 class _Power(Disks):
-    """The disk fault injector for Apache's brokers. Unlike `Disks`, it supports only power cuts."""
+    """Injects disk faults into Apache RocketMQ brokers. The only supported fault is a power cut."""
 
     def __init__(self) -> None:
         self.is_cut = False
@@ -291,9 +291,10 @@ class ApacheCluster(Cluster):
 
 
 def config_of(topology: Topology, base: int) -> ClusterConfig:
-    """Return a cluster configuration for Apache's servers, with ports starting at `base`.
+    """Return the configuration of an Apache RocketMQ cluster, with ports starting at `base`.
 
-    The nodes have Quorate's usual names. Ports are spaced further apart, since each Apache broker needs several.
+    The nodes are named as in a Quorate cluster. Their ports are further apart, since each Apache RocketMQ broker needs
+    several.
     """
     config = shape_config(topology, base)
     group = config.groups[0]

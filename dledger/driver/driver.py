@@ -273,8 +273,7 @@ class Driver:
     def on_app_message(self, peer: str, payload: bytes) -> None:
         """Queue a peer's application-level (non-Raft) message for delivery to the state machine.
 
-        The message is dropped if the queue is full. The queue fills only if the driver is blocked, waiting for a
-        stalled disk to truncate the log.
+        The message is dropped if the queue is full, which happens only if the disk stalls during a log truncation.
         """
         if len(self._app_inbox) >= APP_MESSAGES_MAX or self._app_bytes + len(payload) > APP_BYTES_MAX:
             self.counters["app_dropped"] += 1
@@ -333,7 +332,7 @@ class Driver:
         self.retention.ask()
 
     def trimmed_at(self, index: int) -> int:
-        """Return the position at which the log started when entry `index` was applied. Thread-safe."""
+        """Return the log position before which retention had trimmed the log, as of entry `index`. Thread-safe."""
         return self.retention.trimmed_at(index)
 
     def checkpoint_saved(self, index: int) -> None:
@@ -394,9 +393,9 @@ class Driver:
             self._iteration_wake_up.notify()
 
     def defer_iteration(self) -> None:
-        """Let the caller make proposals without waking the driver's background task. This avoids a task switch.
+        """Stop new proposals from waking the driver's background task, to save a task switch.
 
-        The caller must then make its proposals and call `iterate_now_if_idle`, all before any await.
+        Afterwards, make the proposals and call `iterate_now_if_idle`, with no await in between.
         """
         self._is_deferring = True
 
@@ -438,8 +437,7 @@ class Driver:
         self.saturation.busy += self._monotonic() - started
 
     def _end_iteration(self) -> None:
-        """If this node is the leader, send pending entries and the commit index to the followers, without running a
-        full driver iteration."""
+        """If this node is the leader, send pending entries and the commit index to the followers now."""
         if self.role is Role.LEADER and self._truncation is None and not self._is_broken:
             try:
                 self._perform(self.core.step(IterationEnd(self._monotonic())))
@@ -449,8 +447,8 @@ class Driver:
     def _break(self, error: LogDamaged) -> None:
         """Stop using the Raft core after log corruption has interrupted `Raft.step`.
 
-        The core cannot continue safely, because the writes and sends that the interrupted step would have returned are
-        lost.
+        The core cannot continue safely: it may already count on disk writes or messages that the driver was never asked
+        to carry out.
         """
         self._is_broken = True
         self.damaged(error)
@@ -614,10 +612,10 @@ class Driver:
             self.applier.stage(unstaged)
 
     async def _perform_truncation(self) -> None:
-        """Truncate the log on disk, then perform the effects that the Raft core returned after `Truncate`.
+        """Truncate the log on disk, then perform the remaining actions that the Raft core requested.
 
-        Those effects may include a reply to the leader. If the reply were sent first, a crash could bring back entries
-        that the leader believes to be gone.
+        The order matters, because one of those actions may be a reply to the leader. If the reply were sent first, a
+        crash could bring back entries that the leader believes to be gone.
         """
         assert self._truncation is not None
         from_index, rest = self._truncation
@@ -793,10 +791,10 @@ class Driver:
         self.iterate_now()
 
     def _leased_position(self, fetched_position: int | None) -> int | None:
-        """Return the log position from which retention must keep all data for peers and backups, or None.
+        """Return the lowest log position that a peer or a backup still needs, or None. Retention must not delete it.
 
-        `fetched_position` is the first position needed by backups and by peers that are fetching segment files. Unless
-        the disk is nearly full, the entries that a lagging follower needs are kept too.
+        `fetched_position` is the lowest position needed for copying segment files. The entries that a lagging follower
+        needs count too, unless the disk is nearly full.
         """
         positions = [fetched_position]
         if not self.disk.is_under_pressure:  # otherwise a slow peer would make the leader reject sends

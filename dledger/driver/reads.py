@@ -35,8 +35,10 @@ class Reads:
         self._next_token = 1
 
     def ask(self, done: Done) -> None:
-        """Queue a linearizable read with its completion callback `done`. If too many reads are pending, the read is
-        rejected, and the next call of `complete` reports that to `done`."""
+        """Queue a linearizable read with its completion callback `done`.
+
+        If too many reads are pending, the read is rejected: the next call of `complete` passes an error to `done`.
+        """
         if self._waiting >= READS_WAITING_MAX:
             self._refused.append(("too many reads wait for a confirmation", [done]))
             self.is_settled = True
@@ -45,8 +47,8 @@ class Reads:
         self.asked.append(done)
 
     def begin_round(self) -> int:
-        """Group all queued linearizable reads, so that one round of heartbeats confirms them. Return a token that
-        identifies the group."""
+        """Put all queued linearizable reads into one batch, and return a token that identifies it. One round of
+        heartbeats confirms leadership for the whole batch."""
         token = self._next_token
         self._next_token += 1
         self.rounds[token] = self.asked

@@ -73,7 +73,7 @@ class FetchResponse:
 
 
 class Source(Protocol):
-    """The data source behind a `FetchServer`."""
+    """Supplies the log entries, segments and checkpoints that a `FetchServer` sends to peers."""
 
     async def respond(self, peer: str, fetch: Fetch) -> FetchResponse:
         """Return the response to a peer's request. Raises LogDamaged if the requested data is damaged."""
@@ -341,10 +341,10 @@ class FetchServer:
         self._leases[holder] = _Lease(position, self._monotonic() + seconds, link)
 
     def _lease_for(self, link: Link, fetch: Fetch, response: FetchResponse) -> None:
-        """Update which segments are protected from deletion for the peer that sent `fetch`.
+        """Update the lease that keeps segments from being deleted while a peer copies them.
 
-        A request for the segment list starts the protection, a request for a chunk renews it, and a request for zero
-        bytes ends it.
+        The peer's request `fetch` starts the lease if it asks for the list of segments, renews the lease if it asks for
+        segment data, and ends the lease if it asks for zero bytes.
         """
         peer = link.peer
         if response.leased_position is not None:
@@ -408,7 +408,7 @@ class _Pending:
 
 
 class FetchClient:
-    """Sends fetch requests to peers and reassembles the responses."""
+    """Requests log entries, segments and checkpoints from peers, and reassembles the responses."""
 
     def __init__(self, env: Env) -> None:
         self._env = env

@@ -60,7 +60,7 @@ _NOT_THERE = (FetchStatus.ABSENT, FetchStatus.UNSURE)
 
 
 class RepairOutcome(Enum):
-    """The next step after a repair."""
+    """What the node must do after trying to repair its log: reopen the log, or replace it with a peer's."""
 
     REOPEN = "recover the log again"
     INSTALL = "the peers have trimmed what is damaged here: fetch whole segments"
@@ -154,9 +154,9 @@ class RepairPhase:
         return tuple((fault.first_index, fault.last_index or fault.first_index) for fault in self._pending)
 
     def accept_loss(self) -> None:
-        """Allow the repair to drop the damaged entries if the peers still cannot supply them in one more attempt.
+        """Ask the peers for the damaged entries once more, and allow the repair to drop those that no peer supplies.
 
-        Raises LedgerError if the node could not rebuild its state from the shortened log.
+        Raises LedgerError if the node would be unable to rebuild its state without them.
         """
         if self._obstacle:
             raise LedgerError(self._obstacle)
@@ -206,8 +206,10 @@ class RepairPhase:
         }
 
     async def _find_last_entry(self, fault: FaultyRange) -> None:
-        """Look up and remember the checksum and end position of the log's last entry, which lies in the damaged range
-        `fault`. If these values are available, they are later used to verify the entries that a peer supplies."""
+        """Remember the checksum and end position of the log's last entry, if they can be found.
+
+        That entry lies in the damaged range `fault`. The two values are needed to verify a peer's copy of the range.
+        """
         last = self._last_written
         if last is not None and last.index == fault.last_index:
             self._ends[fault.first_index] = evolve(fault, end=last.end, next_crc=last.head_crc)
@@ -259,7 +261,8 @@ class RepairPhase:
         return None
 
     async def _query_peers(self, fault: FaultyRange) -> _Found:
-        """Ask each peer for a damaged range until one supplies all of it, and return the responses."""
+        """Ask one peer after another for its copy of the damaged range `fault`, until one supplies all of it. Return
+        the responses."""
         found = _Found()
         known = self._ends.get(fault.first_index, fault)
         for peer in self._client.sources():
@@ -290,13 +293,12 @@ class RepairPhase:
         return found
 
     async def _classify_absence(self, peer: str, fault: FaultyRange) -> FetchStatus:
-        """Double-check a peer's claim that it lacks the damaged range `fault`, by asking it for the entry after the
-        range.
+        """Double-check a peer's claim that it lacks the damaged range `fault`.
 
-        A peer that has this entry must have the range too. Its claim may just mean that the two logs differ before the
-        range. Returns:
+        The claim may only mean that the two logs differ before the range. So ask for the first entry after the range: a
+        peer that has that entry must have the range too. Returns:
 
-        - ABSENT if the claim stands: the peer lacks the entry after the range too, or this node has no such entry.
+        - ABSENT if the claim stands: the peer lacks that entry too, or the range is at the end of this node's log.
         - GONE if the peer has that entry, but has already deleted the oldest entry that this node still has.
         - UNSURE otherwise.
         """
@@ -366,10 +368,10 @@ class RepairPhase:
         return False
 
     async def _from_divergence(self, fault: FaultyRange, found: _Found) -> FaultyRange:
-        """Return the range to truncate, given that the damaged range `fault` was never committed.
+        """Return the range of entries to truncate: the damaged range `fault`, possibly extended backwards.
 
-        Enough peers lack `fault` to prove that it is uncommitted. If those peers all lack the entries just before it
-        too, these entries are also uncommitted, and the range includes them.
+        `fault` is known to be uncommitted, because enough peers lack it. It is extended over any directly preceding
+        entries that all of those peers lack too.
         """
         own = self._own
         if own is None or found.has_as_much is not None:
@@ -378,8 +380,8 @@ class RepairPhase:
         return max(wide, key=lambda each: each.first_index)
 
     async def _keep_prefix(self, fault: FaultyRange, found: _Found) -> FaultyRange | None:
-        """Before the damaged range `fault` is truncated, restore its first entries if a peer has them, because they may
-        have been committed.
+        """Restore the first entries of the damaged range `fault`, if a peer supplied them. Those entries may have been
+        committed, so they must not be truncated.
 
         Returns the rest of the range for the caller to truncate, or None if the entries could not be written.
         """
@@ -438,8 +440,8 @@ class RepairPhase:
         return fault.last_index is not None and acknowledged <= fault.last_index
 
     def _was_never_committed(self, found: _Found) -> bool:
-        """Return whether the damaged entries are certainly uncommitted, because too few voters can have them to form a
-        quorum. False if the voters are unknown."""
+        """Return whether so many voters lack the damaged entries that no quorum can have committed them. False if the
+        voters are unknown."""
         never = sum(1 for voter in self._voters if voter in found.absent and voter != self._node_id)
         return never > 0 and len(self._voters) - never < majority(len(self._voters))
 
@@ -478,15 +480,14 @@ class RepairPhase:
 
 
 async def widened(client: FetchClient, peer: str, own: LogStore, fault: FaultyRange) -> FaultyRange | None:
-    """Extend the damaged range `fault` backwards to where the local log `own` diverges from the log of `peer`, and
-    return the wider range.
+    """Return the damaged range `fault`, extended backwards to where the local log `own` diverges from the peer's log.
 
     This is needed if the entries before the damage look intact but are wrong, for example because a segment was
     replaced by an older copy. Repairing the wider range is safe, because the peer's entries are still verified against
     the intact entry after the range.
 
     Returns None if the range needs no widening or the peer gives no definite response. Raises LogDamaged if more local
-    damage is found; the log must then be recovered again.
+    damage is found; the caller must then reopen the log.
     """
     low, high = own.first_index - 1, fault.first_index - 1
     if low >= high or await _has(client, peer, own, high) is not False or not await _follows(client, peer, own, low):
@@ -529,8 +530,7 @@ async def _has(client: FetchClient, peer: str, own: LogStore, index: int) -> boo
 
 
 async def _follows(client: FetchClient, peer: str, own: LogStore, index: int) -> bool:
-    """Return whether the log of `peer` continues the local log `own` after entry `index`: the peer has entry `index +
-    1`, and the checksums of entry `index` match."""
+    """Return whether `peer` has entry `index + 1`, and its log matches the local log `own` at entry `index`."""
     crc = own.head_crc_at(index)
     assert crc is not None
     return (await client.ask(peer, FetchKind.ENTRIES, index + 1, index + 1, crc)).is_ok

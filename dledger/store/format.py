@@ -34,8 +34,10 @@ class Format:
 
 
 def read_format(files: Files, folder: str) -> Format | None:
-    """Read a directory's identity, or return None if it is not formatted. Raises FormatError if the file is damaged or
-    its version is too new."""
+    """Read the file that says which cluster, group and node a data directory belongs to.
+
+    Returns None if the file does not exist. Raises FormatError if it is damaged or its version is too new.
+    """
     path = f"{folder}/{FORMAT_FILE}"
     if not files.exists(path):
         return None
@@ -64,7 +66,10 @@ def read_format(files: Files, folder: str) -> Format | None:
 
 
 def write_format(files: Files, folder: str, wanted: Format) -> None:
-    """Write a directory's identity. This is the last step of formatting, and marks it as complete."""
+    """Write the file that says which cluster, group and node a data directory belongs to.
+
+    Call this last when initializing the directory, because the file marks the initialization as complete.
+    """
     files.write_atomic(f"{folder}/{FORMAT_FILE}", (json.dumps(asdict(wanted), indent=2) + "\n").encode())
 
 

@@ -1,11 +1,12 @@
-"""The entry index: one file per segment, with one 40-byte record (a row) per entry, for locating an entry without a
-scan.
+"""Index files, which locate a log entry without scanning its segment.
+
+Each segment has one index file, with one 40-byte record (a row) per entry.
 
 Row, little endian: index u64 | term u64 | position u64 | frame length u32 | head_crc u32 | crc u32 | mark u32. `mark`
 is nonzero for a membership (CONFIG) entry, so such entries can be found without reading the segment.
 
-A row is written only after its entry has been synced. A row therefore proves that the entry was durable, and that
-recovery must not discard it as an incomplete write.
+A row is written only after its entry has been synced. Recovery must therefore never discard an entry that has a row as
+if it were an incomplete write.
 """
 
 from __future__ import annotations
@@ -66,7 +67,8 @@ def marked_rows(data: bytes, first_index: int) -> list[int] | None:
 
 
 def unpack_row(data: bytes, offset: int = 0) -> Row | None:
-    """Decode the index-file record at `offset` in `data`, or return None if it is damaged, zeroed or incomplete."""
+    """Decode one record of a segment's index file, at `offset` in `data`. Returns None if the record is damaged, zeroed
+    or incomplete."""
     if len(data) - offset < ROW_BYTES:
         return None
     index, term, position, length, head_crc, crc = _ROW.unpack_from(data, offset)
@@ -92,8 +94,8 @@ def read_rows(file: File) -> dict[int, tuple[int, Row]]:
 
 
 def _read(file: File, nbytes: int, offset: int) -> bytes:
-    """Read from an entry-index file. An I/O error returns no bytes, so that the caller falls back to scanning the
-    segment."""
+    """Read from a segment's index file. Returns b"" if the data is unreadable, so that the caller falls back to
+    scanning the segment."""
     try:
         return file.pread(nbytes, offset)
     except OSError as error:

@@ -13,7 +13,7 @@ CHUNK_BYTES = READ_AHEAD
 
 
 def chunks_of(offset: int, nbytes: int) -> tuple[int, int]:
-    """Return the numbers of the first and last 1 MiB chunk of a segment that overlap the `nbytes` at `offset`."""
+    """Return the numbers of the first and last 1 MiB chunk that a byte range of a segment touches."""
     return offset // CHUNK_BYTES, (offset + max(nbytes, 1) - 1) // CHUNK_BYTES
 
 
@@ -64,8 +64,8 @@ def verify_chunks(segment: Segment, first: int, last: int, end: int) -> None:
 
 
 def _row_at(segment: Segment, position: int) -> Row | None:
-    """Return the entry-index record of the last entry that starts at or before `position`, or None if it cannot be
-    found."""
+    """Search the segment's index file for the last entry that starts at or before `position`. Return its record, or
+    None if it cannot be found."""
     low, high = 0, segment.rows.size() // ROW_BYTES
     found: Row | None = None
     while low < high:

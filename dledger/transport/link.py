@@ -58,8 +58,7 @@ PlaceOf = Callable[[Entry], tuple[File, int] | None]
 
 
 def nowhere(_entry: Entry) -> None:
-    """Return None for every entry, so that all entries are sent from memory instead of from a log file. This is the
-    default `PlaceOf` function."""
+    """The default `PlaceOf` function. It reports no file location for any entry, so entries are sent from memory."""
 
 
 class Link:
@@ -279,11 +278,11 @@ class Fetching(Protocol):
     def on_fetched(self, peer: str, fetched: Fetched, raw: bytes) -> None: ...
 
     def on_unreachable(self, peer: str) -> None:
-        """Fail the pending fetches to a peer, because its connection is lost."""
+        """Fail the pending requests for a peer's log data, because the connection to that peer is lost."""
 
 
 class LinkReader:
-    """Reads and decodes the messages of one peer connection, and has the Raft driver process them after each read."""
+    """Reads and decodes the messages of one peer connection, and passes them to the Raft driver after each read."""
 
     def __init__(
         self, link: Link, events: PeerEvents, fetching: Fetching | None, monotonic: Callable[[], float]

@@ -165,7 +165,7 @@ class InboxHost(Generic[M]):
             ended.set()
 
     async def fetch(self, limit: int) -> Sequence[M]:
-        """Wait for a message, and return up to `limit` ready messages. A cancelled call takes none."""
+        """Wait until messages are available, and return up to `limit` of them. Cancelling the call loses no message."""
         return cast(Sequence[M], await self.inbox._next_batch(limit, None))
 
     def stop(self) -> None:
@@ -184,14 +184,14 @@ class InboxHost(Generic[M]):
         self.inbox._put_back(messages)
 
     def abandon(self, message: ReceivedMessage) -> None:
-        """Record a message that the user's `for` loop left unfinished because of an exception or cancellation.
+        """Remember that an exception or cancellation interrupted the user's `for` loop while it was handling `message`.
 
-        The next receive call arranges for its redelivery (see `settle_abandoned`).
+        The next attempt to receive messages arranges for this one to be redelivered (see `settle_abandoned`).
         """
         self.inbox._abandoned.append(message)
 
     def settle_abandoned(self) -> None:
-        """Arrange redelivery of the messages whose handling in a user's `for` loop was interrupted.
+        """Arrange to redeliver the messages that an interrupted `for` loop in user code left unfinished.
 
         Messages that failed or are marked for retry go back to the broker. The others are requeued in this client.
         """
@@ -281,7 +281,7 @@ class InboxProxy(Generic[M]):
         return True
 
     def _mark_delivered(self, messages: Sequence[M]) -> None:
-        """Mark `messages` as passed to user code, and start the user's `handling` hooks for each one."""
+        """Mark `messages` as passed to user code, and notify the client's hooks that the handling of each has begun."""
         hooks = self._inner._client.hooks
         for message in messages:
             message._is_taken = True
@@ -339,8 +339,8 @@ class InboxIterator(Generic[M]):
     def _done_with(self) -> M | None:
         """Return the message that the user's `for` loop has just finished, or None. The caller must acknowledge it.
 
-        If an earlier loop in the same task or thread ended with `break` or `return`, its last message may still be
-        unacknowledged. The first call returns that message.
+        At the start of a loop, this is the message that an earlier loop in the same task or thread left unacknowledged
+        when it exited with `break` or `return`.
         """
         done, self.current = self.current, None
         if not self._has_begun:

@@ -29,10 +29,10 @@ class ExtensionBuildHook(BuildHookInterface[Any]):
     _build_dir: TemporaryDirectory[str] | None = None
 
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
-        """Compile the extension and add it to the wheel.
+        """Compile the C extension and add it to the wheel.
 
-        An editable install does the same instead of building in the source tree, because uv would not cache an
-        extension that was built there.
+        Even for an editable install, the extension goes into the wheel, because uv would not cache a file that was
+        built in the source tree.
         """
         self._build_dir = TemporaryDirectory()
         module = Path(self._build_dir.name, f"{MODULE}{sysconfig.get_config_var('EXT_SUFFIX')}")

@@ -1,1 +1,1 @@
-"""Client internals for sending: buffering, receipts, transactions and request-reply."""
+"""Client internals for sending messages: batching, backpressure, send results, transactions and request-reply."""

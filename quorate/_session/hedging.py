@@ -147,10 +147,10 @@ class Tries:
                 raise RequestTimeout(f"no response from {address} within {timeout:g} s")
 
     def take(self) -> tuple[str, Command] | None:
-        """Return (address, response) for an attempt that has received its response, or None. Never waits.
+        """Return (address, response) from a node that has responded to this request, or None. Never waits.
 
-        Each response is returned only once. Raises ConnectionLost once for each attempt whose connection closed. Raises
-        LeaderChanged once if a node lost leadership before it responded.
+        Each response is returned only once. Raises ConnectionLost once for each node whose connection closed before it
+        responded. Raises LeaderChanged once if a node lost leadership before it responded.
         """
         if self._event.is_set():
             self._event = trio.Event()

@@ -35,6 +35,6 @@ def incomplete_text(unavailable: Mapping[str, str]) -> str:
 
 
 def fail_if_incomplete(unavailable: Mapping[str, str]) -> None:
-    """Raise Failure with exit code 3 if any Raft group was left out of a listing."""
+    """Raise Failure with exit code 3 if a command's output is incomplete because some Raft groups are unavailable."""
     if unavailable:
         raise Failure(incomplete_text(unavailable), NOBODY_REACHED, unavailable=sorted(unavailable))

@@ -1,4 +1,4 @@
-"""Adjusts a parsed cluster.toml to the file's location and to command-line options."""
+"""Adjusts the settings from cluster.toml: makes relative paths absolute, and applies command-line options."""
 
 from __future__ import annotations
 

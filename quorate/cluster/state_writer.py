@@ -28,12 +28,12 @@ class StateWriter:
         self._is_failing = False
 
     def put_state(self, state: UpState) -> None:
-        """Write DATA/up.json."""
+        """Write `state` to up.json in the cluster's data directory."""
         self._state = state
         self._write()
 
     def put_identity(self, identity: ClusterIdentity) -> None:
-        """Write DATA/cluster.json."""
+        """Write `identity` to cluster.json in the cluster's data directory."""
         self._identity = identity
         self._write()
 

@@ -273,9 +273,10 @@ class Connection:
         self._wake.set()
 
     def _copy_stored(self) -> None:
-        """Copy the queued log data into memory if there is room, so that TLS can encrypt all responses in one step.
+        """Replace the send buffer's references to log data with the data itself, if the server has memory to spare.
 
-        The data is never sent from the memory map, because the kernel would send it unencrypted.
+        TLS can then encrypt all responses in one step. A TLS connection cannot use zero-copy sends, because the kernel
+        would send the data unencrypted.
         """
         mapped, self._mapped = self._mapped, None
         if not self.has_memory:
@@ -310,7 +311,7 @@ class Connection:
     def _flush_stored(self) -> bool:
         """Flush a send buffer in which some items are references to data in the commit log.
 
-        That data is read from the page cache only. Returns False if the next item must be read from the disk instead.
+        Never waits for the disk: stops and returns False if the next item's data is not in the page cache.
         """
         made_progress = False
         is_read = True
@@ -447,8 +448,9 @@ class Connection:
     def enable_fast_path(self, known: Any, serve_decrypted: Callable[[Any, Buffer], int]) -> None:
         """Let the C extension serve this connection's repeated pull requests, bypassing the Python handler.
 
-        `known` caches the connection's earlier pull requests. The fast path ends when backpressure pauses the
-        connection. A TLS connection passes its received bytes to `serve_decrypted` instead.
+        `known` caches the connection's earlier pull requests. The extension reads a plaintext socket directly; a TLS
+        connection decrypts the bytes and passes them to `serve_decrypted`. This fast path ends when backpressure pauses
+        the connection.
         """
         stream = self._stream
         if not isinstance(stream, SocketStream) or stream.watched_by is None:

@@ -26,7 +26,8 @@ WAKEUPS_PER_PASS: Final = 4
 class TimeSlices:
     """Limits how long the server handles client requests before it lets other tasks run.
 
-    One such period is a time slice. When it is used up, clients wait in a queue. Start `run` as a task to resume them.
+    This time budget is called a time slice. When it is used up, clients wait in a queue. Start `run` as a task to
+    resume them.
     """
 
     def __init__(self) -> None:
@@ -37,16 +38,17 @@ class TimeSlices:
         self._has_waiters = trio.Event()
 
     def begin(self, now: float) -> None:
-        """Call this before handling a client's requests. `now` is the monotonic time.
+        """Renew the time budget for client requests if the event loop has spent enough time idle or on other tasks.
 
-        It renews the time budget for client requests if the event loop has spent enough time idle or on other tasks.
+        Call this before handling a client's requests. `now` is the monotonic time.
         """
         if now - self._since - self.spent > RESET_AFTER_S:
             self._since, self.spent = now, 0.0
 
     @property
     def has_budget(self) -> bool:
-        """Whether a pull request may be served now: the time budget for clients is not used up, and none is waiting."""
+        """Whether a pull request may be served now: the time budget for client requests is not used up, and no other
+        client is waiting."""
         return self.spent < SOFT_LIMIT_S and not self._waiting
 
     async def wait(self) -> None:

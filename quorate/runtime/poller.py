@@ -39,7 +39,8 @@ class _Reader:
 
 
 class _LoopState(trio.abc.Instrument):
-    """Tracks trio's runnable tasks, next timer and I/O, so that the polling task knows when to return control to trio.
+    """Exposes trio's pending work (runnable tasks, timers and I/O), so that the task that polls sockets knows when to
+    let trio run.
 
     The constructor raises AttributeError if this version of trio does not have the expected internals.
     """

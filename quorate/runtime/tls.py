@@ -157,7 +157,7 @@ class NodeSecurity:
         return self.clients, self.peers, self.metrics
 
     def describe(self) -> dict[str, Any]:
-        """Return the modes in force, the certificate's expiry and the open incoming connections, as JSON values."""
+        """Return the node's TLS status as JSON values: its settings, certificate expiry and incoming connections."""
         return {
             "mode": self.clients.mode.value,
             "between_nodes": self.peers.mode.value,
@@ -174,10 +174,10 @@ class NodeSecurity:
             await self.reload()
 
     async def reload(self) -> None:
-        """Use the files on disk for new connections, if they have changed and are the same as at the previous call.
+        """Reload the certificate, key and CA files if they have changed. Only new connections are affected.
 
-        The delay lets an operator replace several files without an error in between. Unusable files are logged once,
-        and the previous certificate stays in use.
+        Changed files are loaded only once two consecutive calls find them the same, so that an operator can replace
+        several files one by one. If the files are unusable, the error is logged once and the previous ones stay in use.
         """
         run_in_thread, config = self.env.run_in_thread, self.config
         previous, states = self._seen, await run_in_thread(file_states, config)
@@ -199,7 +199,8 @@ class NodeSecurity:
 
 
 class NodeNet:
-    """Implements `quorate.runtime.env.Net` with TLS for one kind of a node's ports, and counts their connections.
+    """Implements `quorate.runtime.env.Net` with TLS, and counts incoming connections. A node has one instance for each
+    kind of port.
 
     `mode` decides which incoming connections are accepted, and `context` returns the current OpenSSL context for them.
     Outgoing connections always lead to other nodes, so they follow the setting `between_nodes`.
@@ -252,9 +253,9 @@ class NodeNet:
         self._prune_above = 2 * len(self._sockets) + 64
 
     async def admit(self, plain: TcpStream, secure: TlsStream) -> SocketStream:
-        """Wait for a new connection's first byte, and return the stream that serves it. Both share one socket.
+        """Wait for a new connection's first byte. Return `secure` if the peer uses TLS, and `plain` otherwise.
 
-        Raises trio.BrokenResourceError if the connection ends or is rejected.
+        The two streams wrap the same socket. Raises trio.BrokenResourceError if the connection ends or is rejected.
         """
         is_tls = await _begins_with_tls(plain)
         if self.mode is (TlsMode.DISABLED if is_tls else TlsMode.ENFORCING):

@@ -148,7 +148,7 @@ class Driver:
     # Starts and crashes
 
     def start(self) -> None:
-        """Start the process from the state on its disk."""
+        """Start the simulated node from the state on its disk."""
         assert not self.is_alive
         self.is_alive = self.has_power = True
         self.incarnation += 1
