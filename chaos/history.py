@@ -165,7 +165,7 @@ class FaultEnded(Event, tag="fault ended", frozen=True):
 
 
 class Evidence(Event, tag="evidence", frozen=True):
-    """An observation that shows whether a fault took effect, or has ended."""
+    """Event: the test has checked whether the effect of a fault is present."""
 
     number: int
     is_there: bool
@@ -173,7 +173,7 @@ class Evidence(Event, tag="evidence", frozen=True):
 
 
 class NodeChanged(Event, tag="node", frozen=True):
-    """Event: a node changed its state. `by` is the node's name."""
+    """Event: a node started, exited, became leader or had a similar change. `by` is the node's name."""
 
     what: str
     """The kind of change: started, ready, leader, no_leader, killed, exited, ..."""

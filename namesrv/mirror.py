@@ -1,6 +1,7 @@
-"""The mirror file: a local snapshot of the operator settings that name servers replicate.
+"""The mirror file: a local snapshot of the state that name servers replicate, such as users and key-value
+configuration.
 
-A name server reads the settings from this file after a restart, so that it can serve them even without a quorum.
+A name server loads this file after a restart, so that it can serve reads even without a quorum.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ _MAGIC = b"QNS1"
 
 
 class MirrorDamaged(Exception):
-    """A file that stores the name server's operator settings (a snapshot or the Raft journal) is corrupt."""
+    """The name server's snapshot file or Raft journal is corrupt."""
 
 
 def pack(snapshot: bytes) -> bytes:

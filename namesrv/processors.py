@@ -1,8 +1,8 @@
 """Request handlers of the name server, one per request code, each with the permission that it requires.
 
-Reads and broker registrations get an immediate response. A handler that changes replicated operator settings returns a
-`Change` instead. A single worker task replicates each `Change` and then responds, so only one command is in flight at a
-time (docs/decisions/0003-pysyncobj-for-the-control-plane-only.md).
+Reads and broker registrations get an immediate response. A handler that modifies replicated state, such as key-value
+configuration, returns a `Change` instead. A single worker task replicates each `Change` and then responds, so only one
+is in flight at a time (docs/decisions/0003-pysyncobj-for-the-control-plane-only.md).
 """
 
 from __future__ import annotations

@@ -1,10 +1,13 @@
 """The control plane's state machine, and its unreplicated implementation for a single name server.
 
-The control plane stores operator settings that no broker knows: key-value configuration (including that of ordered
-topics), the names of brokers whose write permission is revoked ("wiped"), and the access table. Expect tens of writes
-per hour and a few kilobytes in total.
+The control plane stores the settings that name servers cannot relearn from brokers:
 
-The state machine is deterministic, so PySyncObj can replicate it (`registry_pysyncobj`).
+- Key-value configuration, including that of ordered topics.
+- The names of brokers whose write permission is revoked ("wiped").
+- The access table, which holds the users and their access rules.
+
+Expect tens of writes per hour and a few kilobytes in total. The state machine is deterministic, so PySyncObj can
+replicate it (`registry_pysyncobj`).
 """
 
 from __future__ import annotations
@@ -49,7 +52,7 @@ class CommandRejected(Exception):
 
 @frozen
 class Outcome:
-    """The result of applying a command that changes the operator settings."""
+    """The result of applying a command to the `ControlState`."""
 
     version: int
     """The version of the state after the command."""
@@ -58,7 +61,7 @@ class Outcome:
 
 @frozen
 class Change:
-    """A requested change to the operator settings, which must be replicated before the client gets a response.
+    """A client's request to change the `ControlState`. The client gets a response once the change is replicated.
 
     `respond` builds that response after `command` has been applied.
     """
@@ -71,12 +74,16 @@ class Change:
 
 @lru_cache(maxsize=1)
 def _decoded_table(encoded: bytes) -> AccessTable:
-    """Decode an access table. The result is cached, because decoding a large one would delay Raft's heartbeats."""
+    """Decode the table of users and access rules. Cached, because slow decoding would delay Raft heartbeats."""
     return AccessTable.decode(encoded)
 
 
 class ControlState:
-    """The operator settings that name servers replicate, as a deterministic state machine."""
+    """The deterministic state machine that name servers replicate.
+
+    It holds the key-value configuration, the brokers whose write permission is revoked, and the users with their access
+    rules.
+    """
 
     def __init__(self) -> None:
         self.version = 0
@@ -178,13 +185,13 @@ class ControlState:
 
 
 async def decode_in_thread(env: Env, state: ControlState) -> None:
-    """Decode and cache the state's access table, so that listeners need not do so on the event loop."""
+    """Fill the cache of `state.access_table()` in a thread, so that later calls do not block the event loop."""
     if state.access:
         await env.run_in_thread(state.access_table)
 
 
 def check(command: Command) -> None:
-    """Validate a command before it is appended to the Raft log. Raises CommandRejected."""
+    """Check a command's name, argument count and size before it is appended to the Raft log. Raises CommandRejected."""
     if len(command) != _ARITY.get(command[0]):
         raise CommandRejected(f"unknown control-plane command {command[0]}")
     size = sum(len(part.encode()) for part in command)
@@ -197,7 +204,7 @@ Listener = Callable[[ControlState], None]
 
 
 class Registry(Protocol):
-    """Interface of the name server's store of operator settings, which may be local or replicated."""
+    """Interface for storing a name server's `ControlState`, either locally or with replication."""
 
     @property
     def state(self) -> ControlState:
@@ -208,22 +215,20 @@ class Registry(Protocol):
         """Whether `state` may be out of date because this name server cannot reach a quorum."""
 
     def older_peers(self) -> list[str]:
-        """Return the names of the other name servers that are not known to store the access table."""
+        """Return the names of the other name servers that may run a release too old to store users."""
 
     def listen(self, listener: Listener) -> None:
-        """Call `listener` with the current state now and after each change. Later calls run in the event loop."""
+        """Call `listener` with the `ControlState` immediately, and again from the event loop after each change."""
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Load the saved operator settings, call `task_status.started`, and keep the registry running until
-        cancelled."""
+        """Load the `ControlState` from disk, call `task_status.started`, and run until cancelled."""
 
     async def propose(self, command: Command) -> Outcome:
         """Replicate and apply one command. Raises RegistryUnavailable or CommandRejected."""
 
 
 class LocalRegistry:
-    """Stores the operator settings in a snapshot file, without replication. Used by a single name server and in
-    simulations."""
+    """Stores the `ControlState` in a file, without replication. Used by a single name server and in simulations."""
 
     def __init__(self, env: Env, mirror: Mirror) -> None:
         self._env = env
@@ -244,14 +249,14 @@ class LocalRegistry:
         return []
 
     def listen(self, listener: Listener) -> None:
-        """Call `listener` with the current state now, and with each new state."""
+        """Call `listener` with the `ControlState` immediately, and again after each change."""
         self._listeners.append(listener)
         listener(self._state)
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Load the saved operator settings, then wait until cancelled.
+        """Load the `ControlState` from its file, then wait until cancelled.
 
-        Raises MirrorDamaged or ValueError if the settings cannot be read.
+        Raises MirrorDamaged or ValueError if the file is corrupt.
         """
         snapshot = self._mirror.load()
         if snapshot is not None:
@@ -260,7 +265,7 @@ class LocalRegistry:
         await trio.sleep_forever()
 
     async def propose(self, command: Command) -> Outcome:
-        """Apply one command durably. Once the write has begun, cancellation does not interrupt it."""
+        """Apply a command to the `ControlState` and save the result. Cancellation does not interrupt the disk write."""
         check(command)
         async with self._lock:
             state = ControlState.restore(self._state.snapshot())

@@ -76,7 +76,7 @@ class DeltaMismatch:
 
 @frozen
 class Ignored:
-    """Result of a registration that was ignored as outdated, because a newer Raft term or data version is known."""
+    """Result of a registration that was ignored as outdated, for example because it comes from an old Raft term."""
 
     reason: str
 
@@ -327,8 +327,8 @@ class RouteManager:
     ) -> tuple[bool, DataVersion | None]:
         """Handle QUERY_DATA_VERSION, with which a broker asks whether its registration is still current.
 
-        Returns whether the broker must register again, and the data version stored for it (None for an unknown broker).
-        If the registration is current, the query counts as a heartbeat.
+        `version` is the version of the broker's topic table. Returns (whether the broker must register again, the
+        version that it last registered or None). If the registration is current, the query counts as a heartbeat.
         """
         live = self._live.get((cluster, address))
         if live is None:

@@ -1,4 +1,4 @@
-"""Runs a name server: accepts connections, expires silent brokers and applies changes to the operator settings."""
+"""Runs a name server: accepts connections, expires silent brokers, and applies administrators' changes."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ class NameServer:
         """Serve until cancelled. Passes the listening address to `task_status.started`.
 
         Raises OSError (port in use, directory not writable), `quorate.runtime.files.Locked` or MirrorDamaged. Raises
-        ValueError for an invalid admin file or settings file.
+        ValueError if the configured `admin_file` or the saved `ControlState` is invalid.
         """
         control, admin_path = self.access.control, self._config.access.admin_file
         admin_file = AdminFile(self._env, admin_path, control, self._log) if control.is_on else None
@@ -140,8 +140,7 @@ class NameServer:
                     broker.connection.close(f"broker silent for {broker.expiry_s:g} s")
 
     def _submit(self, connection: Connection, request: Command, change: Change) -> bytes | None:
-        """Queue a change to the operator settings and return None. If the queue is full, return a SYSTEM_BUSY
-        response."""
+        """Queue `change` for replication and return None. If the queue is full, return a SYSTEM_BUSY response."""
         try:
             self._send_change.send_nowait((connection, request, change))
         except trio.WouldBlock:
@@ -184,7 +183,7 @@ class _Frames:
         self._log_info = log_info
 
     def on_open(self, connection: Connection) -> None:
-        """If access control is enforced, mark a new connection as unauthenticated, which limits its memory."""
+        """If access control is enforced, mark a new connection as unauthenticated, so that it may buffer less input."""
         connection.is_authenticated = self._access_mode is not AccessMode.ENFORCE
 
     def on_frames(self, connection: Connection, frames: list[Frame]) -> None:

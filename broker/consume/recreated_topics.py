@@ -115,7 +115,7 @@ class RecreatedTopics:
         return self._is_former((group, topic, queue_id), self._owner(group, caller))
 
     def _mark_positioned(self, group: str, topic: str, queue_id: int, caller: Caller) -> None:
-        """Record that the consumer's offset is valid for the recreated queue."""
+        """Record that the consumer no longer uses an offset from before the topic was deleted and recreated."""
         if len(self._positioned) >= POSITIONED_MAX:
             self._positioned.clear()
         self._positioned[(group, topic, queue_id), self._owner(group, caller)] = None
@@ -123,7 +123,7 @@ class RecreatedTopics:
     def asked(self, group: str, topic: str, queue_id: int, caller: Caller) -> None:
         """Record that `caller` has queried the group's offset in this queue.
 
-        The consumer continues from the returned offset, so the broker need not correct its offset even if the topic was
+        The consumer continues from the offset in the response, which is valid even if the topic was deleted and
         recreated. Queries from clients that are known not to be members of the group are ignored.
         """
         connected = self._clients.consumer_group(group)
@@ -137,9 +137,9 @@ class RecreatedTopics:
         return config is not None and 0 <= queue_id < config.read_queue_nums
 
     def move(self, group: str, topic: str, queue_id: int, caller: Caller, offset: int) -> None:
-        """Record that the broker told the consumer to continue at `offset`, because its topic was recreated.
+        """Record that the broker redirected the consumer to `offset`, because its topic was deleted and recreated.
 
-        This prevents the broker from moving the consumer a second time.
+        This prevents a second redirect.
         """
         key = group, topic, queue_id
         if self._offsets.is_former(*key) or self._has_never_asked(key):

@@ -1,15 +1,16 @@
 """Decides whether a send with a recently seen UNIQ_KEY is a client's retry or a new message.
 
-A retry is not stored again, and gets the result of the first send. An equal key alone does not prove a retry, because
-clients also keep the key when an application deliberately sends the same message object twice.
+A retry is not stored again, and gets the result of the first send. A repeated UNIQ_KEY alone does not prove a retry,
+because clients also reuse it when an application deliberately sends the same message object twice.
 
-A send with an equal key counts as a new message in these cases:
+A send with a repeated UNIQ_KEY counts as a new message in these cases:
 
-- The client has certainly received the first response (see `AcknowledgedSends`), so it had no reason to retry. If a
-  follower forwarded the send, the two sends must also be less than 2 s apart. A later send could be a retry, because a
-  follower reports a timeout to the client after 2.5 s.
+- The client has certainly received the first response (see `AcknowledgedSends`), so it had no reason to retry.
 - A consumer is resending a message that it received. Such a message has properties that are added on delivery.
 - The send is one-way. Clients never retry one-way sends.
+
+For a send that a follower forwarded, the first case applies only within 2 s of the first send. After 2.5 s the follower
+may have reported a timeout to the client, which then retries.
 """
 
 from __future__ import annotations

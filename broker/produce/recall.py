@@ -34,7 +34,7 @@ class RecallService:
         self._state.proposer.propose_op(op, lambda failure: done(unique if failure is None else failure))
 
     def _validate(self, topic: str, handle: str) -> tuple[int, str] | Failure:
-        """Return the due time and the UNIQ_KEY that the handle names, or the reason to reject the recall."""
+        """Return the (due time, UNIQ_KEY) of the timer message that `handle` identifies, or a Failure."""
         state = self._state
         if not state.broker_permission & PERM_WRITE:
             return _failed(ErrorCode.UNAVAILABLE, "broker service not available")

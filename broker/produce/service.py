@@ -113,7 +113,10 @@ class SendService:
         return IncomingSend(caller, request, done, self._state.group.committed_position)
 
     def process(self, send: IncomingSend) -> None:
-        """Validate, deduplicate and append a send. Called again for a send that had to wait."""
+        """Validate, deduplicate and append a send.
+
+        If the send has to wait, for example until its topic is created, this method is called again afterwards.
+        """
         request = send.request
         failure = self._validator.validate_topic(request.topic)
         if failure is not None:
@@ -148,7 +151,8 @@ class SendService:
     def _store(self, send: IncomingSend, target: Target, config: TopicConfig) -> None:
         """Append the message to `target`, unless the send is a retry of a message that is already stored.
 
-        `config` belongs to the topic that the producer named, which may differ from `target`.
+        `config` is the configuration of the topic that the producer sent to, even if `target` is an internal topic such
+        as the one for delayed messages.
         """
         state = self._state
         request = send.request

@@ -76,8 +76,8 @@ def pairs_of_send(properties: bytes) -> dict[bytes, bytes]:
 def pairs_of_retry(record: Record) -> dict[bytes, bytes]:
     """Return the properties for redelivering the message `record`, which a consumer failed to process.
 
-    The RETRY_TOPIC property names a retried message's original topic. It is removed as outdated unless `record` is in a
-    retry or dead-letter topic.
+    RETRY_TOPIC, the property that names a retried message's original topic, is kept only if `record` is in a retry or
+    dead-letter topic. In any other topic, the property is left over from an earlier delivery.
     """
     pairs = properties_dict(record.properties)
     if not record.topic.startswith(_GROUP_TOPICS):

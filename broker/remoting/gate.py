@@ -1,7 +1,4 @@
-"""Authenticates and authorizes each request before the router serves, holds or forwards it.
-
-The router uses this module only if access control is on.
-"""
+"""Authenticates and authorizes each request before the broker handles it. Used only if access control is on."""
 
 from __future__ import annotations
 
@@ -27,7 +24,7 @@ if TYPE_CHECKING:
 
 
 class Gate:
-    """Checks the signature and the rights of requests. `permissions` maps each request code to its permission."""
+    """Authenticates and authorizes requests. `permissions` maps each request code to the permission it requires."""
 
     def __init__(self, broker: BrokerContext, permissions: dict[int, Permission]) -> None:
         self._broker = broker
@@ -36,10 +33,11 @@ class Gate:
         self._permissions = permissions
 
     def admit(self, code: int, request: Command, frame: Frame, conn: Client) -> Failure | bool:
-        """Check a request that is dispatched as `code`, and set `conn.principal` to its sender.
+        """Authenticate and authorize a request, and set `conn.principal` to its sender.
 
         Returns True to serve the request, a Failure to reject it, and False if it must get no response. Raises
-        HeaderError or BodyError if the names in the request cannot be read, and RemoteProtocolError for two codes.
+        HeaderError or BodyError if the request is malformed, and RemoteProtocolError if `code` differs from
+        `request.code`.
         """
         if request.code != code:
             raise RemoteProtocolError("the header has two different request codes")
@@ -68,13 +66,14 @@ class Gate:
         return (None if is_node else self._access.check_user(attempt.principal)) or permission.check(attempt)
 
     def _lacks_table(self, user: str) -> bool:
-        """Return whether this node cannot decide about the user's requests until it has an access table."""
+        """Return whether this node must receive the name servers' user table before it can authorize `user`."""
         return self._access.is_enforcing and self._control.table is None and user not in self._control.local.users
 
     def recheck(self, request: Command, frame: Frame, conn: Client) -> Callable[[], Failure | None] | None:
-        """Return a function that tells whether the request that was just admitted has lost a right since.
+        """Return a function that authorizes an admitted request again, in case permissions change while it waits.
 
-        Returns None if the request cannot be rejected.
+        That function returns a Failure if the request is no longer allowed. `recheck` returns None if the request needs
+        no permission, or access control is not enforced.
         """
         principal, control = conn.principal, self._control
         if principal is None or not self._access.is_enforcing:
@@ -91,7 +90,11 @@ class Gate:
         return withdrawn
 
     def audited(self, request: Command, frame: Frame, conn: Client) -> Client:
-        """Return the connection to pass to the request's handler, which records an administrative change."""
+        """Return the connection that the request's handler must respond on.
+
+        For an administrative change, this is a wrapper of `conn` that writes the outcome to the audit log. For any
+        other request, it is `conn` itself.
+        """
         change, principal = self._permissions[request.code].change, conn.principal
         if change is None or principal is None:
             return conn
@@ -106,9 +109,10 @@ class Gate:
 
 
 class _Observed:
-    """Wraps the connection of an administrative request, and calls `record(prefix)` if the response reports a change.
+    """Wraps a connection to audit the response to an administrative request.
 
-    The response to a one-way request is not passed on.
+    Calls `record("")` if the request succeeded, and `record("outcome unknown: ")` if it may have. The response to a
+    one-way request is then dropped.
     """
 
     def __init__(self, conn: Client, is_oneway: bool, record: Callable[[str], None]) -> None:
@@ -130,7 +134,10 @@ class _Observed:
 
 
 def _turn_away(conn: Client) -> None:
-    """Make the client try again without giving it an error, which consumers would mistake for "no offset is stored"."""
+    """Make the client retry: close its connection, or return a forwarded request to the follower that sent it.
+
+    An error response would not do, because consumers would mistake it for "no offset is stored".
+    """
     if isinstance(conn, ForwardedConnection):
         conn.bounce()
     else:

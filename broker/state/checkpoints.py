@@ -159,7 +159,8 @@ class Checkpoints:
     def _contents(self, position: int, generations: list[SavedGeneration]) -> dict[str, Any]:
         """Return the contents of a checkpoint that covers exactly the log entries applied so far.
 
-        `position` is the checkpoint's log position, and `generations` describes the files of the deduplication window.
+        `position` is the checkpoint's log position. `generations` describes the files that hold the keys for
+        deduplicating sends.
         """
         return {
             "index": self._tables.applied_index,
@@ -174,14 +175,16 @@ class Checkpoints:
         }
 
     def _queue_extras(self) -> dict[str, Any]:
-        """Return the optional checkpoint fields for the consume queues, omitting empty ones."""
+        """Return the checkpoint fields "queue_tails" and "queues_trimmed_to", omitting any that is empty or zero."""
         queues = self._indexes.queues
         found = {"queue_tails": queues.tails(), "queues_trimmed_to": queues.all_settled_to}
         return {name: value for name, value in found.items() if value}
 
     def _load(self, contents: dict[str, Any]) -> None:
-        """Restore the tables from a decoded checkpoint. Empty `contents` clear the tables. Raises
-        CheckpointUnusable."""
+        """Restore the tables from a decoded checkpoint, or clear them if `contents` is empty.
+
+        Raises CheckpointUnusable.
+        """
         try:
             self._tables.restore(contents)
         except (LookupError, TypeError, ValueError, msgspec.MsgspecError) as error:
@@ -350,9 +353,9 @@ class Checkpoints:
         return None
 
     def apply_covered(self, index: int, term: int, staged: Staged) -> None:
-        """Replay a log entry to rebuild lost index files: the ConsumeQueues and the key index.
+        """Replay a log entry that the restored checkpoint already includes, to rebuild lost index files.
 
-        The tables are left alone, because the restored checkpoint already includes this entry.
+        Only the ConsumeQueues and the key index are updated, not the replicated tables.
         """
         for queue, parts in staged.by_queue.items():
             self._indexes.queues.append(queue, b"".join(parts))

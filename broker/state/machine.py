@@ -52,7 +52,7 @@ RoleListener = Callable[[Role, int, str | None, bool], None]
 
 
 def call_now(callback: Callable[[], None]) -> None:
-    """Call `callback` at once. A node without name servers uses this instead of waiting to register with them."""
+    """Call `callback` at once. This is the default for the `when_registered` argument of `BrokerState`."""
     callback()
 
 
@@ -344,7 +344,7 @@ class BrokerState:
         return replay_from
 
     def change_permission(self, permission: int) -> None:
-        """Set the broker's read and write permissions, and invalidate all cached topic data, which depends on them."""
+        """Set whether the broker allows reads and writes, and invalidate every cached topic."""
         self.broker_permission = permission
         self._all_topics_outdated()
 

@@ -1,8 +1,8 @@
 """Validates the delay properties of a sent message, and chooses the system topic that holds it until it is due.
 
-A delay level with RocketMQ's default delay goes to SCHEDULE_TOPIC (`delay_service.py`). Any other level, and any
-message with a due time, goes to TIMER_TOPIC (`service.py`) with the due time in its properties. So changing
-`messageDelayLevel` does not affect messages that are already stored.
+A message with a delay level goes to SCHEDULE_TOPIC (`delay_service.py`), unless the `messageDelayLevel` setting has
+changed that level's delay from RocketMQ's default. All other delayed messages go to TIMER_TOPIC (`service.py`), with
+the due time in their properties. So changing the setting does not affect messages that are already stored.
 """
 
 from __future__ import annotations
@@ -46,9 +46,11 @@ The offset is added to requested delivery times. Lowering it can make a later me
 
 
 class DueTimes:
-    """Assigns due times to delayed messages, and keeps the Raft group's shared clock synchronized between nodes.
+    """Assigns due times to delayed messages.
 
-    `levels` holds the delays of `messageDelayLevel` in milliseconds.
+    Due times are measured on a `GroupClock`, which does not jump when a leader with a different wall clock takes over.
+    This class keeps that clock synchronized between the nodes. `levels` holds the delay of each delay level in
+    milliseconds.
     """
 
     def __init__(
@@ -82,15 +84,16 @@ class DueTimes:
         """
 
     def now_ms(self) -> int:
-        """Return the current time of the Raft group's shared clock. Call this only on the leader."""
+        """Return the time on the `GroupClock`, which measures due times. Call this only on the leader."""
         self.clock.lead(self._group.term, self._last_ms, 0 if self.clock.is_known else self._logged_lag_ms())
         return self.clock.now_ms()
 
     def offset_ms(self) -> int:
-        """Return how far the Raft group's shared clock is ahead of the wall clock. Call this only on the leader.
+        """Return how far the `GroupClock`, which measures due times, is ahead of the wall clock. Call this only on the
+        leader.
 
-        Small fluctuations are ignored, also across leader changes. So messages that request the same wall-clock
-        delivery time get the same due time on the shared clock.
+        The result ignores small fluctuations, even across leader changes, so that messages that request the same
+        delivery time get the same due time.
         """
         if self._offset_term != self._group.term:
             self._offset_term, self._offset_ms = self._group.term, self._timers.clock[1]
@@ -100,7 +103,7 @@ class DueTimes:
         return self._offset_ms
 
     def _logged_lag_ms(self) -> int:
-        """Return how far the Raft group's shared clock was behind the wall clock, as last recorded in the log.
+        """Return how far the `GroupClock`, which measures due times, was behind the wall clock when last logged.
 
         Returns 0 if there are no undelivered timer messages.
         """
@@ -111,7 +114,7 @@ class DueTimes:
             return lag_ms  # the consume queue is being rebuilt
 
     def broadcast_time(self, every_s: float) -> None:
-        """Send the Raft group's shared time to all other members, so that the next leader can continue from it.
+        """Send this node's `GroupClock` time to all other members, so that the next leader can keep the clock running.
 
         Does nothing if the last broadcast was less than `every_s` seconds ago.
         """
@@ -125,12 +128,12 @@ class DueTimes:
                 self._group.send_app(member, payload)
 
     def send_time_to(self, leader_id: str) -> None:
-        """Send the Raft group's shared time to a new leader, which may have lost it in a restart."""
+        """Send this node's `GroupClock` time to a new leader, which does not know the time if it has just restarted."""
         if self.clock.is_known and self.check_upgraded() is None:
             self._group.send_app(leader_id, self.clock.encode())
 
     def receive_time(self, peer_id: str, payload: bytes) -> None:
-        """Update the shared clock from a time that another node sent.
+        """Synchronize this node's `GroupClock` with the time that a peer sent.
 
         A follower accepts the time from the leader. A new leader may accept it from a follower.
         """
@@ -143,7 +146,7 @@ class DueTimes:
             self.clock.from_follower(payload)
 
     def _last_ms(self) -> int:
-        """Return the latest time that the Raft group's shared clock is known to have reached, according to the log."""
+        """Return the latest `GroupClock` time that the log records."""
         last_ms = max(self._timers.delivered[0], self._timers.clock[0])
         try:
             units = self._queues.units(TIMER_TOPIC, 0, self._queues.max_offset(TIMER_TOPIC, 0) - 1, 1)
@@ -236,7 +239,7 @@ class DueTimes:
         return number * factor if factor else number - self._clock.wall_ms()
 
     def target_of(self, topic: bytes, queue_id: int, pairs: dict[bytes, bytes]) -> Target | None:
-        """Return where a delayed message waits until it is due: the system queue, and the properties to store.
+        """Return the internal topic, queue and properties with which to store a delayed message until it is due.
 
         Returns None if the message is not delayed.
         """
@@ -257,9 +260,9 @@ class DueTimes:
         return self._timer_target(topic, queue_id, pairs, max(0, delay_ms)) if delay_ms else None
 
     def at_level(self, topic: bytes, queue_id: int, level: int, pairs: dict[bytes, bytes]) -> Target:
-        """Return the system queue and properties under which to store a message with delay level `level`.
+        """Return the internal topic, queue and properties with which to store a message until its delay has passed.
 
-        A level above the highest configured level is treated as the highest.
+        `level` is its delay level. A level above the highest configured level is treated as the highest.
         """
         level = min(level, len(self.levels))
         delay_ms = self.levels[level - 1]

@@ -67,12 +67,12 @@ class TimerTable:
 
     @property
     def clock(self) -> tuple[int, int]:
-        """The last reading of the Raft group's shared clock in the log: (time in ms, ms ahead of the wall clock)."""
+        """The last logged reading of the clock that measures due times: (time in ms, ms ahead of the wall clock)."""
         return self._progress.get(_CLOCK) or (0, 0)
 
     @property
     def is_pending(self) -> bool:
-        """Whether `delivered`, `begin` or `clock` has an uncommitted change."""
+        """Whether an update of the property `delivered`, `begin` or `clock` is waiting to be committed."""
         return any(map(self._progress.is_pending, (_DELIVERED, _BEGIN, _CLOCK)))
 
     @property

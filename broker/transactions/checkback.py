@@ -90,7 +90,7 @@ class TransactionAges:
         del rows[: bisect_right(rows, oldest, key=_end_of)]
 
     def end_before(self, now_s: float, age_s: float) -> int:
-        """Return the first queue offset from which all half messages are certainly younger than `age_s` seconds."""
+        """Return a queue offset such that all half messages at or after it are younger than `age_s` seconds."""
         end = 0
         for row in self._rows:
             if row.wall_ms is None and now_s - row.seen_s < age_s:

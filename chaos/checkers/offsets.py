@@ -31,7 +31,7 @@ class _Place:
 
 
 class OffsetsKept(SequentialReadChecker):
-    """Checks that a consumer group skips no message, and never receives one below the group's committed offset.
+    """Checks that a consumer group skips no message, and never receives a message below its committed offset.
 
     Each queue must have a single consumer. An `Acknowledged` event counts as an offset commit.
     """

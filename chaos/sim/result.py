@@ -51,7 +51,7 @@ class SeedResult:
 
 
 def violation_class(violation: str) -> str:
-    """Reduce an invariant violation's message to a form that is equal for failures of the same kind.
+    """Normalize an invariant violation's message, so that failures of the same kind give the same string.
 
     The message is cut off at its second colon, and numbers and node names are replaced with "#".
     """

@@ -1,4 +1,4 @@
-"""The driver's copy of the current configuration, with the address of each member (Raft 6)."""
+"""Tracks the current members of a Raft group and their network addresses (Raft 6)."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class Roster:
         self.members, self.members_index = members, members_index
 
     def addresses_of(self, members: Members) -> dict[str, Address]:
-        """Return the members' addresses, from the CONFIG entry or else from the node's settings."""
+        """Return each member's address. An address in `members` takes precedence over one in this node's settings."""
         found: dict[str, Address] = {}
         for name in members.all:
             address = members.addresses.get(name) or self._configured.get(name)

@@ -56,7 +56,7 @@ class Stored:
         self._ids: list[str] | None = None
 
     def receipt_of(self, index: int, message: Message) -> SendReceipt:
-        """Return the receipt for the message at position `index` in the request."""
+        """Return the receipt for `message`, which was at position `index` in the batch that was sent."""
         whole = self._receipt
         if self._ids is None:
             self._ids = whole.offset_message_id.split(",")
@@ -145,9 +145,9 @@ class BufferedMessage:
                 self._sending.end(outcome)
 
     def _own(self, error: Exception) -> Exception:
-        """Return a copy of `error` for this message. The original is shared by all messages of the failed batch.
+        """Copy a SendRefused or SendFailed, so that the messages of a failed batch do not share one exception object.
 
-        Only SendRefused and SendFailed are copied. Any other error is returned unchanged.
+        Any other error is returned unchanged.
         """
         if isinstance(error, SendRefused):
             return type(error)(error.code, error.remark, error.address)

@@ -1,6 +1,7 @@
-"""The JSON bodies of the requests that manage users and rules: RocketMQ's codes 3001 to 3010, export and import.
+"""Encodes and decodes the JSON bodies of requests that manage users and their access rules.
 
-Every decoder raises ValueError, with a message that quotes no secret key.
+These are RocketMQ's request codes 3001 to 3010, and Quorate's ACCESS_EXPORT and ACCESS_IMPORT. Decoders raise
+ValueError for invalid input, and never quote a secret key in the message.
 """
 
 from __future__ import annotations
@@ -37,9 +38,10 @@ class UserInfo:
 
 @frozen
 class Export:
-    """Users with their rules: the response of ACCESS_EXPORT, and the request of ACCESS_IMPORT.
+    """Users and their access rules: the response of ACCESS_EXPORT, and the request of ACCESS_IMPORT.
 
-    An import replaces the users that it names, and keeps the others. A user without a secret key keeps its current one.
+    An import replaces the users that it names, and keeps the others. If it omits a user's secret key, that key stays
+    unchanged.
     """
 
     users: tuple[UserInfo, ...]
@@ -147,7 +149,7 @@ def decode_export(body: Buffer) -> Export:
 
 
 def outline_export(body: Buffer) -> tuple[list[str], str]:
-    """Return the user names and the table id of an export. Unlike `decode_export`, this skips the rules and is fast."""
+    """Decode only the user names and `table_id` of an `Export`, which is faster than `decode_export`."""
     export = _decode(body, _ExportOutline)
     return [user.username for user in export.users], export.table_id
 
@@ -156,7 +158,7 @@ def outline_export(body: Buffer) -> tuple[list[str], str]:
 
 
 def subject_of(name: str) -> str:
-    """Return RocketMQ's name for a user as the subject of rules, such as "User:billing"."""
+    """Format a user name as a RocketMQ ACL subject, such as "User:billing"."""
     return _SUBJECT_PREFIX + name
 
 

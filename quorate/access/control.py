@@ -33,23 +33,27 @@ class Principal(NamedTuple):
 
 @frozen
 class LocalUsers:
-    """The users and the block list from the node's `admin_file`. Both take precedence over the access table."""
+    """The users that this node's `admin_file` setting defines or blocks.
+
+    The file takes precedence over the user table that the name servers replicate.
+    """
 
     users: Mapping[str, User] = field(factory=dict)
     blocked: frozenset[str] = frozenset()
 
     def validate_change(self, names: Iterable[str]) -> None:
-        """Raise ValueError if a change to the access table names a user of the admin file."""
+        """Raise ValueError if any of these users is defined in the node's `admin_file`, and so can be changed only by
+        editing that file."""
         for name in names:
             if name in self.users:
                 raise ValueError(f"user {name} is defined in the admin file; edit that file on each host instead")
 
 
 class AccessControl:
-    """Holds a node's current users, and decides requests.
+    """Holds the users that a node knows, and authorizes their requests.
 
-    `denial` only evaluates the rules. The `check` methods also apply the mode and write to the audit log. They return
-    the message for the client if the request must be rejected, and None if it may be served.
+    `denial` only evaluates a user's access rules. The `check` methods also write to the audit log, and respect `mode`
+    (off, audit or enforce). They return an error message if the request must be rejected, and None otherwise.
     """
 
     def __init__(self, mode: AccessMode, audit: AuditLog) -> None:
@@ -85,11 +89,11 @@ class AccessControl:
         return self.local.users.get(name) or (None if self.table is None else self.table.users.get(name))
 
     def is_active(self, user: User) -> bool:
-        """Return whether the user is enabled, and is not on the block list in the admin file of this node."""
+        """Return whether the user is enabled and not blocked on this node."""
         return user.is_enabled and user.name not in self.local.blocked
 
     def revocation(self, principal: Principal) -> str | None:
-        """Return why the principal's user may do nothing at all, or None if the user's rules apply."""
+        """Return an error message if the user is unknown or disabled, or signed with an old key, else None."""
         user = self.user(principal.user)
         if user is None or not self.is_active(user):
             return f"User:{principal.user} is disabled."
@@ -100,7 +104,7 @@ class AccessControl:
         return user is not None and user.is_super and self.revocation(principal) is None
 
     def denial(self, principal: Principal, any_of: Action, kind: Kind, name: str) -> str | None:
-        """Return None if the rules allow at least one of the actions on a resource, and otherwise the reason."""
+        """Return why the principal may perform none of the actions on a resource, or None if one is allowed."""
         key = principal, any_of, kind, name
         try:
             return self._decisions[key]
@@ -126,25 +130,37 @@ class AccessControl:
         return f"User:{principal.user} has no permission to access {resource} from {principal.host}, {why}."
 
     def check(self, principal: Principal, any_of: Action, kind: Kind, name: str) -> str | None:
-        """Check that the principal may perform at least one of the actions on a resource."""
+        """Check that the principal may perform at least one of the actions on a resource.
+
+        Returns an error message if the request must be rejected, else None.
+        """
         if not self.is_on or self._is_already_audited(principal):
             return None
         reason = self.denial(principal, any_of, kind, name)
         return None if reason is None else self.reject(principal, reason)
 
     def check_super(self, principal: Principal, what: str, *, also_in_audit: bool = False) -> str | None:
-        """Check that the principal is an administrator. `what` completes the phrase "has no permission to"."""
+        """Check that the principal is an administrator. Return an error message to reject the request, else None.
+
+        `what` names the attempted action for that message, such as "create users".
+        """
         if not self.is_on or self.is_super(principal) or (self._is_already_audited(principal) and not also_in_audit):
             return None
         reason = f"User:{principal.user} has no permission to {what} from {principal.host}, only a Super user may."
         return self.reject(principal, reason, also_in_audit=also_in_audit)
 
     def _is_already_audited(self, principal: Principal) -> bool:
-        """Return whether audit mode is serving a request whose missing or wrong signature it has recorded."""
+        """Return whether the audit log already has this request, because it failed authentication.
+
+        Only audit mode, which logs failed checks without enforcing them, lets such a request get this far.
+        """
         return self.mode is AccessMode.AUDIT and not principal.user
 
     def reject(self, principal: Principal, reason: str, *, also_in_audit: bool = False) -> str | None:
-        """Record a failed check. Return `reason` if the mode requires rejecting the request, and otherwise None."""
+        """Write a failed check to the audit log. Return `reason` if the request must be rejected, else None.
+
+        The request is rejected if access control is enforced or `also_in_audit` is set.
+        """
         is_rejected = self.mode is AccessMode.ENFORCE or also_in_audit
         self.audit.record("rejected" if is_rejected else "would_reject", principal.user, principal.host, reason)
         return reason if is_rejected else None

@@ -33,7 +33,10 @@ _ADMIN_FILE_KEYS: Final = ("blocked", "user")
 
 @frozen
 class Credentials:
-    """How a client identifies itself and its servers. The default is no keys and no TLS. Raises ValueError."""
+    """A client's access key, secret key and TLS settings. By default it has none of them.
+
+    Raises ValueError if a key is invalid, or only one of the two keys is given.
+    """
 
     access_key: str | None = None
     """The user's name. None sends requests without a signature."""
@@ -121,8 +124,8 @@ def resolve_credentials(
 ) -> Credentials:
     """Combine the arguments of `quorate.connect` with the environment `variables`. Raises ValueError.
 
-    The order of precedence is: arguments, the `credentials` file, variables, and the file that a variable names. If
-    `credentials` is a `Credentials` object, the variables are ignored.
+    The order of precedence is: arguments, the `credentials` file, environment variables, and the file named by
+    QUORATE_CREDENTIALS. If `credentials` is a `Credentials` object, the environment is ignored.
     """
     if isinstance(credentials, Credentials):
         stored, variables = credentials, {}

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 def describe_access(access: AccessControl, tls: NodeSecurity | None = None) -> bytes:
-    """Return a node's modes, table version, audit counters and recent audit events as JSON. No secret is included."""
+    """Return a node's access control and TLS status as JSON, with recent audit events. No secret is included."""
     table, audit = access.table, access.audit
     return msgspec.json.encode(
         {

@@ -45,9 +45,9 @@ def next_steps(config: ClusterConfig, *, is_ephemeral: bool) -> list[str]:
 
 
 def client_snippets(config: ClusterConfig) -> list[str]:
-    """Return code that connects as the administrator from Python, Java and Go, or nothing if access control is off.
+    """Return sample code that connects as the administrator from Python, Java and Go. Empty if access control is off.
 
-    The code reads the keys from the credentials file, because the output may end up in a log.
+    The code reads the access key and secret key from a file, so that printing the code cannot leak them into a log.
     """
     path = access_config(config, config.nodes()[0].name).admin_file
     if config.access_mode == "off" or path is None:
@@ -125,7 +125,7 @@ class PlainView:
     """Shows `quorate up` as plain lines on stdout."""
 
     def __init__(self, config: ClusterConfig, head: str, steps: Sequence[str]) -> None:
-        """Create the view. `head` is printed first, and the suggested commands in `steps` once the cluster is ready."""
+        """Create a view that prints `head` first. `steps` are commands to suggest once the cluster is ready."""
         self._config = config
         self._steps = steps
         self._head: str | None = head

@@ -3,7 +3,7 @@
 - Data directory: --data, QUORATE_DATA, `data` in the configuration.
 - Configuration: --config, QUORATE_CONFIG, ./cluster.toml, the built-in default.
 - Name servers: --namesrv, QUORATE_NAMESRV, NAMESRV_ADDR, the cluster running in the data directory, the configuration.
-- Keys and CA: the options, the environment, and the cluster's own admin file and CA unless --namesrv is set.
+- Credentials and CA: the options, the environment, the local cluster's administrator keys and CA (not with --namesrv).
 """
 
 from __future__ import annotations
@@ -84,7 +84,7 @@ namesrv_option = click.option(
 
 
 def _remember(context: click.Context, parameter: click.Parameter, value: Any) -> None:
-    """A click callback that stores an option's value for `credentials_for`, so that commands need no parameter."""
+    """A click callback that saves a credential option in the click context, where `credentials_for` reads it."""
     context.meta.setdefault(_CREDENTIAL_OPTIONS, {})[parameter.name] = given(context, parameter, value)
 
 
@@ -160,7 +160,7 @@ def _nothing_runs(layout: Layout) -> Failure:
 def config_of(
     files: Files, namesrv: str | None, data_path: str | None, config_path: str | None
 ) -> ClusterConfig | None:
-    """Return the running cluster's configuration. If no cluster is running, load the configuration file.
+    """Return the running cluster's configuration, or load the configuration file if no cluster is running.
 
     Returns None if `namesrv` is given or there is no configuration. Raises Failure if a file is invalid.
     """
@@ -197,10 +197,10 @@ def namesrv_of(files: Files, namesrv: str | None, data_path: str | None, config_
 
 
 def credentials_for(files: Files, config: ClusterConfig | None) -> Credentials:
-    """Return the credentials that the options and the environment select. Raises Failure.
+    """Return the credentials from the command-line options and the environment. Raises Failure.
 
-    If they have no keys or no CA, those of the cluster that `config` describes are the default. Pass None for a cluster
-    that --namesrv names: it may be any cluster, and must not receive the signature of this one's administrator.
+    The defaults are the administrator's keys and the CA of the cluster in `config`. Pass None as `config` if --namesrv
+    is given, so that requests signed with those keys never go to another cluster.
     """
     from quorate.access.credentials import resolve_credentials
     from quorate.cluster.credentials import cluster_credentials

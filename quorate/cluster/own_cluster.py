@@ -84,8 +84,10 @@ class OwnCluster:
         return state
 
     async def _find(self, env: Env, node: str) -> RunningNode:
-        """Resolve a name or role to a node. Raises ValueError if unknown, and RuntimeError if no leader is elected in
-        time."""
+        """Return the node that has the name or role `node`.
+
+        Raises ValueError for an unknown name, and RuntimeError if no leader is elected in time.
+        """
         state = self._state(env)
         if node not in (LEADER, FOLLOWER):
             found = state.node(node)

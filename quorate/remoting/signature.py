@@ -1,4 +1,4 @@
-"""RocketMQ's request signatures: HMAC-SHA1 over the values of the header fields, sorted by name, and the body."""
+"""RocketMQ's request signatures: HMAC-SHA1 over the header values (sorted by field name) followed by the body."""
 
 from __future__ import annotations
 

@@ -262,7 +262,7 @@ class Nemesis:
         return not unsure
 
     def _prepare(self, node: Driver, rng: Random) -> None:
-        """Wipe and start a node that is about to join, since `quorate raft add-node` requires an empty directory."""
+        """Erase and start a node that is about to join the group. Real nodes also join with an empty data directory."""
         if node.is_alive:
             node.kill(power=False)
         node.disk.wipe()

@@ -3,7 +3,7 @@
 Every send gets a sequence number. A message's id is the number of its first send, and is stored in the message body.
 
 If the test deliberately resends an acknowledged message, the broker must store a second copy. If a client retries after
-a lost response, the broker must not.
+a lost response, the broker must store only one copy.
 """
 
 from __future__ import annotations
@@ -152,7 +152,7 @@ class Oracle:
 
     @property
     def cleared_to(self) -> int:
-        """The log position of the newest message that predates the last topic deletion, or -1 if there is none."""
+        """The log position of the last message stored before the test last deleted a topic, or -1 if there is none."""
         return max(self.cleared.values(), default=-1)
 
     # Senders
@@ -231,8 +231,8 @@ class Oracle:
     def found(self, unit: Unread, body: bytes, *, kept_from: int) -> None:
         """Check that a stored message is not a duplicate and, if it was delayed, did not arrive early.
 
-        `unit` says where and when the message was stored. Retention has deleted the log before position `kept_from`.
-        Copies in that part are ignored, because the broker can no longer deduplicate against them.
+        `unit` says where and when the message was stored. Earlier copies before log position `kept_from` do not count,
+        because retention has deleted them and the broker cannot deduplicate against them.
         """
         number = number_in(body)
         if unit.topic == self._names.dead:

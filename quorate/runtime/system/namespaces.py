@@ -44,7 +44,7 @@ class Namespace:
     """A network namespace with one TUN device. It exists until it is closed and all programs in it have exited."""
 
     def __init__(self, address: str, netmask: str) -> None:
-        """Create the namespace, and give its device this IPv4 address and netmask. Raises OSError."""
+        """Create a network namespace with a TUN device that has this IPv4 address and netmask. Raises OSError."""
         self.address = address
         with returning():
             _call("unshare", _NEW_NETWORK)
@@ -83,12 +83,12 @@ class Namespace:
             return None
 
     def send(self, packet: bytes) -> None:
-        """Deliver a packet into the namespace. Like a network card, the device drops packets if its queue is full."""
+        """Deliver an IP packet to the namespace's TUN device. The packet is dropped if the device's queue is full."""
         with suppress(OSError):
             os.write(self._device, packet)
 
     def close(self) -> None:
-        """Release the namespace and its device. No task may be blocked in `wait_readable`."""
+        """Release the namespace and its TUN device. Do not call this while a task is blocked in `wait_readable`."""
         os.close(self._device)
         os.close(self._namespace)
 
