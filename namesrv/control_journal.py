@@ -69,7 +69,7 @@ class ControlJournal:
     """Implements `pysyncobj.journal.Journal`. Once PySyncObj has started, only its thread uses this object."""
 
     def __init__(self, files: Files, path: str, log: Logger) -> None:
-        """Open or create the journal. Raises OSError or MirrorDamaged."""
+        """Open or create the journal. Raises OSError, or MirrorDamaged if the file is not a valid journal."""
         self._files = files
         self._path = path
         self._log = log

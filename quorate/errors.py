@@ -77,7 +77,7 @@ class SendFailed(QuorateError):
 
 
 class _NotSent(SendFailed):
-    """Provides the attributes of `SendFailed` for errors that any request can raise, and that store nothing."""
+    """A mixin that lets a general request error also be caught as `SendFailed`. It reports that nothing was stored."""
 
     topic = ""
     attempts: list[str] = []  # noqa: RUF012 - always empty
@@ -140,7 +140,10 @@ class NoReply(QuorateError, TimeoutError):
 
 
 class FlushFailed(QuorateError):
-    """Raised by `flush` for failed sends whose receipts were not awaited. `errors` has one exception per message."""
+    """Raised by `flush` if buffered sends have failed and their receipts were not awaited.
+
+    `errors` has one exception per failed message.
+    """
 
     def __init__(self, errors: Sequence[Exception]) -> None:
         count = "a buffered message was" if len(errors) == 1 else f"{len(errors)} buffered messages were"

@@ -90,10 +90,10 @@ class Hooks:
         return nullcontext()
 
     def handling(self, handling: Handling) -> AbstractContextManager[object]:
-        """Return a context manager that wraps the handling of a message.
+        """Return a context manager that wraps the handling of a message, and sees any exception from the handler.
 
-        The context manager sees any exception that the handler raises. If it sets context variables, a handler passed
-        to `run_handler` can read them, but the body of a `for` loop over the inbox cannot.
+        Context variables that the context manager sets are visible in a handler passed to `run_handler`. They are not
+        visible in the body of a `for` loop over received messages.
         """
         return nullcontext()
 
@@ -117,7 +117,7 @@ class HookChain:
     """Calls the hooks that were passed to `connect`, in order. The first hook's context manager is the outermost."""
 
     def __init__(self, hooks: Sequence[Hooks], client_id: str, log: Logger) -> None:
-        """Raises InvalidArgument if an element of `hooks` is not a `Hooks` instance."""
+        """Create a chain of `hooks`. Raises InvalidArgument if one of them is not a `Hooks` instance."""
         self._hooks = hooks if isinstance(hooks, Sequence) else [hooks]
         for each in self._hooks:
             if not isinstance(each, Hooks):
@@ -136,9 +136,9 @@ class HookChain:
         return Interceptor(Sending(self._client_id, topic, messages), self._sending, self.guarded)
 
     def handling(self, group: str, messages: Sequence[Handled]) -> Interceptor[Handling]:
-        """Return an `Interceptor` that runs the hooks before and after user code processes `messages`.
+        """Return a context manager that runs the hooks before and after user code processes `messages`.
 
-        Each message keeps a reference to the interceptor in its `_handling` attribute.
+        The context manager is also stored on each message.
         """
         handling = Handling(self._client_id, group, [message.raw for message in messages])
         interceptor = Interceptor(handling, self._handling, self.guarded)

@@ -93,7 +93,10 @@ _STATUS = {
 
 
 def by_key(key: Text) -> Selector:
-    """Return a `selector` that sends equal keys to the same queue, as long as the number of queues is unchanged."""
+    """Return a `selector` that picks a queue by hashing `key`.
+
+    The same key always selects the same queue, as long as the number of queues is unchanged.
+    """
     text = text_of("a key", key)
     code = java_hash(text)
 
@@ -241,10 +244,10 @@ class Producer:
         message.properties.setdefault(PROPERTY_WAIT, "true")
 
     def _complete(self, message: Message, batch: Sequence[Message] | None) -> bytes:
-        """Set the UNIQ_KEY (message id) and WAIT properties of each outgoing message, and return the request body.
+        """Add a message id and RocketMQ's default properties to each outgoing message, and return the request body.
 
-        For a batch send, the outgoing messages are in `batch`, and `message` is a placeholder for the request header.
-        The placeholder gets the id of the first message in `batch`.
+        For a batch send, the outgoing messages are in `batch`. `message` then only supplies the request header, and
+        gets the id of the first message in `batch`.
         """
         if batch is None:
             self._prepare(message)
@@ -513,7 +516,11 @@ class _Send:
         return self.maybe_stored or tries.maybe_done or tries.is_open
 
     async def _find_route(self, tries: Tries) -> TopicRoute | None:
-        """Call `Producer.find_route`, but raise no error that says "not stored" if an earlier attempt may be stored."""
+        """Look up the topic's route. Return None if there is none by the deadline.
+
+        AccessDenied and CertificateError tell the user that nothing was stored. So if an earlier attempt may have
+        stored the message, return None instead of raising them.
+        """
         try:
             return await self.producer.find_route(self.message.topic, self.deadline, self.problems)
         except (AccessDenied, CertificateError) as error:

@@ -1,15 +1,16 @@
 """Registers the broker with the name servers.
 
-Node nK registers as brokerId K + 1. The leader registers as brokerId 0, once it has applied the first entry of its
-term. A node registers every 30 s, and also immediately when its role or a topic changes or a connection is lost. A
-registration includes the Raft term (as DataVersion.stateVersion and `raftTerm`) and the group's UUID (as `raftGroup`).
+A follower's brokerId is its node number plus 1, so n0 registers as 1. The leader registers as brokerId 0, once it has
+applied the first entry of its term. A node registers every 30 s, and also immediately when its role or a topic changes
+or a connection is lost. A registration includes the Raft term (as DataVersion.stateVersion and `raftTerm`) and the Raft
+group's UUID (as `raftGroup`).
 
 A full registration lists every topic, and takes about 0.1 s with thousands of topics. It is avoided where possible:
 
 - Quorate's name servers get only the changed topics (`quorate.remoting.topic_versions`).
 - Apache's name servers get a full registration after a change, and otherwise a QUERY_DATA_VERSION as a heartbeat.
 
-A node that has a cluster secret proves it on each connection (`quorate.access.nodes`).
+If the nodes share a cluster secret, the broker uses it to authenticate on each connection (`quorate.access.nodes`).
 """
 
 from __future__ import annotations
@@ -114,9 +115,10 @@ class Registration:
             self.wake()
 
     async def _prove(self, address: str, connection: Connection) -> None:
-        """Prove the cluster secret on a new connection.
+        """Authenticate this node on a new connection, by proving that it knows the cluster's shared secret.
 
-        After a rejection the connection is used anyway, because the other node may not require a proof.
+        If the other node rejects the proof, the connection is used anyway, because authentication may be optional
+        there.
         """
         try:
             await self._broker.node_proofs.prove(connection, "namesrv" if address in self._wanted else "broker")
@@ -207,8 +209,10 @@ class Registration:
                 await clock.sleep(DEBOUNCE_S)
 
     def _can_check_clients(self) -> bool:
-        """Return False while this broker enforces access control without knowing the users, and so must get no
-        clients."""
+        """Return whether this broker is ready to check clients' credentials, or does not have to.
+
+        A broker that enforces access control must not appear in routes until it has the table of users.
+        """
         access = self._broker.access
         return access.mode is not AccessMode.ENFORCE or access.table is not None
 

@@ -199,10 +199,11 @@ class OffsetService:
     ) -> None:
         """Look up a group's committed offset in a queue. A buffered offset commit is written to the log first.
 
-        A group without an offset gets OFFSET_NOT_FOUND, or 0 if `zero_if_new` is set and `is_new_queue` is true.
+        A group without an offset gets OFFSET_NOT_FOUND. With `zero_if_new`, it gets 0 instead if the queue is empty or
+        its message at offset 0 is still in memory.
 
-        Normally the broker assumes that the consumer continues from the returned offset. Set `is_held` if the consumer
-        keeps its current offset instead, so that the broker still corrects that offset if the topic was recreated.
+        Set `is_held` if the consumer will keep its own offset and not continue from the result. If the topic was
+        recreated, the broker then knows that the consumer's offset still needs correcting.
         """
         offsets = self._state.offsets
 
@@ -249,7 +250,10 @@ class OffsetService:
     def search(
         self, caller: Caller, topic: str, queue_id: int, timestamp_ms: int, boundary: str, done: Callback[int]
     ) -> None:
-        """Find the queue offset for the store time `timestamp_ms`. See `search_by_time` for `boundary`."""
+        """Find the offset of the first message stored at or after `timestamp_ms`.
+
+        If `boundary` is UPPER, find the last message stored at or before that time instead.
+        """
         self._with_store_times(
             caller,
             lambda known: done(search_by_time(self._queues, topic, queue_id, timestamp_ms, boundary, known)),

@@ -89,10 +89,10 @@ class AckService:
     def _log(
         self, closed: Sequence[Closed], ordered: list[tuple[Any, ...]], queues: list[QueueKey], done: Done
     ) -> None:
-        """Write acknowledgements to the log, then retry the ordered pops that wait for the given `queues`.
+        """Write acknowledgements to the log, then wake the ordered POP requests that are waiting on `queues`.
 
-        `closed` acknowledges messages of unordered pops, as (batch key, bitmap of messages). `ordered` holds the log
-        operations that acknowledge messages of ordered pops.
+        `closed` is for unordered POP: each item identifies a popped batch, and has a bitmap of its acknowledged
+        messages. `ordered` is for ordered POP, and holds ready-made log operations.
         """
 
         def logged(failure: Failure | None) -> None:
@@ -163,7 +163,10 @@ class AckService:
         return message is not None and not message.is_acknowledged
 
     def _validate(self, caller: Caller, key: BatchKey, offset: int) -> Failure | None:
-        """Validate the request, with the same order of checks as RocketMQ."""
+        """Return a failure if the topic or queue in `key` does not exist, or if `offset` is out of range.
+
+        The checks run in the same order as in RocketMQ.
+        """
         topic = self._state.topics.get_pending(key.topic)
         if topic is None or self._state.topics.is_being_deleted(key.topic):
             return Failure(ErrorCode.TOPIC_NOT_FOUND, f"topic[{key.topic}] not exist, apply first please!")

@@ -37,8 +37,9 @@ class RequestModes:
     def operations(self) -> dict[str, Operation]:
         """Return the handlers of the log operations that change this table, by operation name.
 
-        ["request_mode", topic, group, share] switches a group to POP for a topic, or back to pull if `share` is None.
-        Deleting a topic or a group also deletes the modes that were set for it.
+        ["request_mode", topic, group, share] switches a consumer group to POP for a topic, with `share` as its
+        `PopMode.share_queues`. If `share` is None, the group returns to pull mode. Deleting a topic or a group also
+        deletes its modes.
         """
         return {
             "request_mode": Operation(apply=lambda _term, topic, group, share: self._set(topic, group, share)),

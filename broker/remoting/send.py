@@ -170,7 +170,7 @@ class SendResponses:
 
 
 class SendTopic:
-    """The precomputed values that the fast paths need for one topic. The C extension reads these attributes."""
+    """Precomputed values that speed up sends to one topic. The C extension reads these attributes too."""
 
     __slots__ = ("base_bytes", "config", "index_seed", "limit", "name", "prefix", "queues", "sys_flag")
 
@@ -189,7 +189,10 @@ class SendProcessor:
     """Handles send requests. Simple appends take a fast path, and all other sends go to the send service."""
 
     def __init__(self, state: BrokerState, service: SendService, access: AccessService | None = None) -> None:
-        """On a node with access control, the native fast path is available only if `access` is given."""
+        """Create the handler for send requests.
+
+        On a node with access control, the C extension's fast path is available only if `access` is given.
+        """
         self._state = state
         self._access = NativeAccess(access) if hot is not None and access is not None and access.is_on else None
         self._service = service
@@ -352,9 +355,9 @@ class SendProcessor:
             self._waiters.append((conn, header.opaque, physical, queue_id, queue_offset, unique.decode()))
 
     def _await_batch(self, staged: Staged) -> None:
-        """Start a new list of sends that wait for the log entry `staged` to commit.
+        """Reset `_waiters` to an empty list, which collects the sends that are stored in the log entry `staged`.
 
-        A single callback on that entry responds to all sends in the list.
+        When that entry commits or fails, a single callback responds to all of those sends.
         """
         waiters: list[_Waiter] = []
 
@@ -367,9 +370,9 @@ class SendProcessor:
         staged.callbacks.append(done)
 
     def _native_path(self) -> NativeSends | None:
-        """Build the C extension's send handler.
+        """Build the C extension's send handler, or return None if the extension is missing or cannot be used.
 
-        Returns None if the extension is missing, the node has an IPv6 address, or responses need non-default fields.
+        The extension requires an IPv4 address, and the default settings for the region id and message tracing.
         """
         if hot is None or not self.responses.has_default_fields or not self.has_fast_path:
             return None

@@ -146,7 +146,7 @@ def default_topics(config: BrokerConfig) -> list[TopicConfig]:
 
 
 class FirstSendConfig(TopicConfig):
-    """The configuration of a topic that was auto-created by a send. Older releases ignore the extra field."""
+    """The configuration of a topic that was auto-created by a send. Older releases ignore `is_first_send`."""
 
     is_first_send: bool = True
 

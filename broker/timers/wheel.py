@@ -111,8 +111,8 @@ class _Level:
 class TimerWheel:
     """A timing wheel that orders timer messages by due time.
 
-    To limit memory, it evicts the messages that are due last once it holds more than `units_max`. Messages that are due
-    soon do not count towards that limit.
+    If it holds more than `units_max` messages, not counting those due soon, it evicts the ones that are due last. The
+    caller must reload evicted messages before they are due (see `begin_reload`).
     """
 
     def __init__(self, units_max: int) -> None:
@@ -132,10 +132,10 @@ class TimerWheel:
         return sum(level.count for level in self._levels)
 
     def add(self, units: bytes, delivered: tuple[int, int], *, is_reload: bool = False) -> None:
-        """Add the timer messages whose index entries are in `units`, in queue order.
+        """Add timer messages to the wheel. `units` holds their ConsumeQueue entries, in queue order.
 
-        `delivered` is the (due time, log position) of the last delivered message. Messages up to it are skipped. With
-        `is_reload`, only messages that had been evicted are added.
+        Messages that were already delivered are skipped: `delivered` is the (due time, log position) of the last one.
+        With `is_reload`, add only the messages that the wheel evicted earlier to save memory.
         """
         first, second, third = self._levels
         first_to, second_to = self._split_to
@@ -166,7 +166,7 @@ class TimerWheel:
         self.complete_to = self._loaded_to
 
     def prepare(self, now_ms: int, most: int) -> bool:
-        """Move up to `most` messages that are due soon into buckets with a shorter time span.
+        """Cascade up to `most` messages that are due soon from a coarse level of the wheel to the next finer level.
 
         Returns whether there may be more to move.
         """

@@ -33,7 +33,7 @@ def names_not_judged(patch: Any) -> None:
 
 
 def known_keys_repeated(patch: Any) -> None:
-    """Injected bug: The broker mistakes a deliberate resend of an acknowledged message for a retry, and drops it."""
+    """Injected bug: A message that is deliberately sent again after its acknowledgement is dropped as a duplicate."""
     patch.setattr(Duplicates, "_was_acknowledged", lambda *_: False)
 
 

@@ -14,8 +14,8 @@ class FollowerState:
     - `verified_index` is the index of the last entry known to match the leader's log (rabbitmq/ra#508).
     - `leader_commit` is the highest commit index received from the leader.
     - `heard_at` is the time of the leader's last message. It is valid only while there is a leader.
-    - `segments_from` is normally 0. Otherwise, the leader has told this node to fetch the entries before this index as
-      whole segment files.
+    - `segments_from` is a log index, or normally 0. If it is set, the leader has told this node to fetch all earlier
+      entries as whole segment files.
     """
 
     __slots__ = (

@@ -177,17 +177,16 @@ class TransferManager:
             self.transfer = None
 
     def name_successor(self) -> None:
-        """Tell the voter that `best_successor` picks to start an election at once. Called when this leader is stepping
-        down."""
+        """Send TimeoutNow to the best successor, so that it campaigns at once. Called when this leader steps down."""
         successor = best_successor(self._replication.of(self._membership.voting_peers))
         if successor is not None:
             self._outbox.send(successor, TimeoutNow(self._replication.term, self._ticket()))
 
     def begin_term(self, now: float) -> None:
-        """Reset the transfer state when this node becomes leader.
+        """Reset the leadership transfer state when this node becomes leader.
 
-        If this node only recently transferred leadership to a higher-priority peer, it waits twice as long before it
-        tries again. This limits flapping.
+        If leadership has come back soon after a transfer to a higher-priority peer, double the delay before the next
+        such transfer. This limits flapping.
         """
         config = self._config
         has_come_back = (

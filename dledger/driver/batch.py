@@ -212,10 +212,9 @@ class OpenBatch:
             self._clear()
 
     def position_for(self, total_bytes: int) -> int:
-        """Return the byte offset in the log at which the next call of `propose` will store its entry's body.
+        """Return the byte offset in the log at which the next `propose` will store an entry body of `total_bytes`.
 
-        `total_bytes` is the size of that body. This call ends the current batch of records. Raises the same errors as
-        `reserve`.
+        Any records collected so far are first packed into an entry of their own. Raises the same errors as `reserve`.
         """
         self.seal()
         return self._next_position(total_bytes) + HEADER_BYTES
@@ -243,7 +242,10 @@ class OpenBatch:
         self.sealed.append(Proposal(entry, staged))
 
     def take_sealed(self) -> list[Proposal]:
-        """End the current batch of records, then remove and return all proposed entries, oldest first."""
+        """Remove and return all proposed log entries, oldest first.
+
+        Any records collected so far are first packed into a final entry.
+        """
         self.seal()
         sealed, self.sealed = self.sealed, []
         return sealed

@@ -101,8 +101,8 @@ def _link_before(segment: Segment, standing: SegmentVerdict, *, is_strong: bool)
     """Return the index and checksum of the entry just before `segment`, as recorded in the segment's first entry.
     Returns None if that first entry cannot be trusted.
 
-    `standing` says whether `segment` ends with the checksum that the next segment expects. `is_strong` means that this
-    expected checksum is known to be correct.
+    `standing` is the result of checking `segment` against the first entry of the next segment. `is_strong` means that
+    the next segment's first entry is itself verified.
     """
     first = frame_at_start(segment)
     if first is None or standing.is_superseded:
@@ -119,7 +119,7 @@ def _link_before(segment: Segment, standing: SegmentVerdict, *, is_strong: bool)
 
 
 def row_fits_frame(segment: Segment, row: Row) -> bool:
-    """Return whether the entry that an entry-index record describes is present and intact in the segment."""
+    """Return whether `segment` holds an intact entry that matches `row`, a record from the segment's index file."""
     offset = row.position - segment.base
     if not 0 <= offset <= segment.nbytes - row.length:
         return False

@@ -58,7 +58,7 @@ class Hole:
 class Completion:
     """A rewrite of a segment's index file, postponed until recovery has scanned all segments.
 
-    `taken` maps each entry's index to its rebuilt record. `there` is the file's current content.
+    `taken` maps each log index to the record to write for that entry. `there` is the file's current content.
     """
 
     segment: Segment
@@ -158,20 +158,21 @@ class Walk:
 
     @property
     def front_is_confirmed(self) -> bool:
-        """Whether recovery has found two adjacent, intact entries that do not fit together, and the earlier one is
-        known to belong to the log.
+        """Whether the current gap in the log starts where a confirmed entry is followed by entries of another log.
 
-        The proof that an entry belongs to the log comes from its segment's index file or from the next segment.
+        An entry is confirmed if its segment's index file, or the next segment, proves that it belongs to this log.
+        Entries from an older copy of this log count as another log's.
         """
         hole = self.hole
         return hole is not None and hole.contradicts and not hole.is_missing and hole.before == self._confirmed
 
     def close_hole(self, entry: Entry, *, proven: bool) -> bool:
-        """End the current gap in the log at the intact `entry`, and add the gap to `faults`. Returns False if the
-        index, term or position of `entry` makes it impossible for the log to resume there.
+        """End the current gap in the log at the intact `entry`, and add the gap to `faults`.
 
-        `proven` means that `entry` is known to belong to the log. The gap may then be extended backwards over several
-        segments, if their entries cannot precede `entry`.
+        Returns False if the log cannot resume at `entry`, given its index, term and position.
+
+        `proven` means that `entry` is known to belong to the log. If entries in earlier segments contradict a proven
+        entry, those segments become part of the gap too.
         """
         hole = self.hole
         assert hole is not None
@@ -225,7 +226,7 @@ def _is_plausible_gap(before: LastEntry, entry: Entry) -> bool:
 
 
 class FrameReader:
-    """Reads the frames of one segment through a read-ahead buffer."""
+    """Reads the log entries of one segment through a read-ahead buffer."""
 
     def __init__(self, segment: Segment) -> None:
         self._segment = segment

@@ -203,7 +203,7 @@ class Handlers(Generic[M]):
 
 
 class Lanes(Generic[M]):
-    """Serializes the handling of messages with equal keys. Not thread-safe."""
+    """Ensures that messages with the same ordering key are handled one at a time, in order. Not thread-safe."""
 
     def __init__(self, order_by: OrderBy[M]) -> None:
         if not callable(order_by) and order_by != "key":

@@ -89,7 +89,7 @@ class BlockingOpening(_Block, AbstractContextManager[T], Generic[T]):
 class Connecting(Opening[T]):
     """The async context manager that `connect` returns.
 
-    It raises an error if the trio client is used under asyncio, or the other way round.
+    It raises an error if the trio client is used under asyncio, or the asyncio client under trio.
     """
 
     def __init__(self, loop: Loop, context: Callable[[], AbstractAsyncContextManager[T]]) -> None:

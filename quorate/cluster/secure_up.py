@@ -26,7 +26,7 @@ def is_secured(files: Files, layout: Layout) -> bool:
 
 
 def check_not_weakened(config: ClusterConfig) -> None:
-    """Raise ConfigError if the configuration explicitly asks for less than `--secure` guarantees."""
+    """Raise ConfigError if `config` conflicts with `--secure`, by disabling TLS or not enforcing access control."""
     if config.access is not None and config.access.mode != "enforce":
         raise ConfigError(f'--secure conflicts with mode = "{config.access.mode}" in [access] of {config.source}')
     if config.tls is not None and config.tls.mode == "disabled":
@@ -34,7 +34,10 @@ def check_not_weakened(config: ClusterConfig) -> None:
 
 
 def with_generated_security(config: ClusterConfig, layout: Layout) -> ClusterConfig:
-    """Return `config` with the generated files in place of the secret, [tls] or [access] that it lacks."""
+    """Return `config` with defaults for any missing cluster secret, [tls] table or [access] table.
+
+    The defaults refer to the files that `generate_files` creates.
+    """
     folder, cluster = layout.security, config.cluster
     if not (cluster.secret or cluster.secret_file or cluster.secret_env):
         cluster = attrs.evolve(cluster, secret=None, secret_file=f"{folder}/secret")
@@ -46,9 +49,10 @@ def with_generated_security(config: ClusterConfig, layout: Layout) -> ClusterCon
 
 
 def generate_files(env: Env, config: ClusterConfig, layout: Layout) -> None:
-    """Create the missing files in DATA/security/, and renew its certificates if they are outdated.
+    """Create any missing secret, credentials and certificates in DATA/security/, and renew outdated certificates.
 
-    `config` is the result of `with_generated_security`. Raises ClusterError, also if a cluster runs in the directory.
+    `config` is the result of `with_generated_security`. Raises ClusterError on failure, or if a running cluster is
+    using the data directory.
     """
     from quorate.cluster.certificate_files import CertificateFiles
 

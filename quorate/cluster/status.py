@@ -301,7 +301,8 @@ async def read_broker_status(
 ) -> list[NodeStatus]:
     """Connect to the cluster and read the status of the given brokers once.
 
-    Raises AccessDenied or CertificateError if that is why no broker can be read, because such brokers are not down.
+    If no broker can be read and one failed with AccessDenied or CertificateError, raise that error instead of reporting
+    the brokers as down.
     """
     async with quorate.connect(namesrv, env=env, credentials=credentials) as client:
         reader = StatusReader(env, client)

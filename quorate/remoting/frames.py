@@ -32,7 +32,7 @@ _HTTP_WORDS = (b"GET ", b"POST", b"PUT ", b"HEAD", b"DELE", b"OPTI", b"PATC", b"
 
 
 def describe_protocol(first_bytes: bytes) -> str:
-    """Guess from a connection's first bytes which wrong protocol it speaks, such as TLS or HTTP. Return text to log."""
+    """Describe input that is not a RocketMQ frame, for a log message. Recognizes TLS, HTTP and the PROXY protocol."""
     if first_bytes[:1] == b"\x16":
         return "TLS hello on a plain-text port"
     if first_bytes[:4] in _HTTP_WORDS:

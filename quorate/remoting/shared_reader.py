@@ -112,7 +112,7 @@ class SharedReader:
         return ready
 
     def _serve(self, ready: list[tuple[SocketStream, Requests]]) -> None:
-        """Read once from each connection in `ready`, handle its requests, and remove it from the list.
+        """Remove connections from `ready` one by one, reading once from each and handling the requests received.
 
         Stops early if the time budget for client requests runs out, so that other tasks are not starved.
         """
@@ -138,7 +138,7 @@ class SharedReader:
     def _take(self, stream: SocketStream, requests: Requests, data: Buffer | None) -> bool:
         """Pass `data`, just read from a connection, to the request handler, and flush the responses.
 
-        Return True if the handler got any requests, in which case the caller must call `on_read_done`.
+        Return True if the handler got any requests. The caller must then call `self._on_read_done`.
         """
         is_taken = data is not None and requests.take(data)
         requests.connection.flush()

@@ -172,8 +172,7 @@ class Files(Protocol):
         """Return (free bytes, total bytes) of the file system that holds `path`."""
 
     def lock(self, path: str) -> AbstractContextManager[None]:
-        """Take an exclusive inter-process lock. If another process has it, raise `files.Locked` with that process's
-        pid."""
+        """Take an exclusive inter-process lock. If it is already held, raise `files.Locked` with the holder's pid."""
 
 
 class WriteMarker(Protocol):

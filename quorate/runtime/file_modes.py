@@ -1,4 +1,7 @@
-"""The modes of new files and directories. This module is separate from `files`, so that logging need not load trio."""
+"""The permission bits of new files and directories.
+
+They are kept out of `quorate.runtime.files`, so that the logging code can import them without loading trio.
+"""
 
 from __future__ import annotations
 

@@ -126,7 +126,7 @@ class OverlayFile:
         """Do nothing, because this class never locks a file's pages in memory."""
 
     def close(self) -> None:
-        """Do nothing, so that the modified pages are still there when the file is opened again."""
+        """Do nothing, so that this file's in-memory changes survive closing and reopening it."""
 
     def release(self) -> None:
         if self._below is not None:

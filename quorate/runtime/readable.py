@@ -42,7 +42,7 @@ class ReadableStreams(Generic[T]):
         return self._watched[descriptor]
 
     def add(self, stream: SocketStream, owner: T) -> None:
-        """Register an open stream until it is removed or closed. `ready` returns `owner` along with the stream."""
+        """Watch an open stream until it is removed or closed. The `ready` method reports it as (stream, owner)."""
         descriptor = stream.descriptor
         self._epoll.register(descriptor, select.EPOLLIN)
         self._watched[descriptor] = stream, owner

@@ -9,7 +9,7 @@ from attrs import frozen
 
 
 class TlsMode(Enum):
-    """The kinds of connection that a port accepts."""
+    """Whether a port accepts plaintext connections, TLS connections, or both."""
 
     DISABLED = "disabled"
     PERMISSIVE = "permissive"

@@ -150,7 +150,10 @@ def _unreadable(kind: str, path: str, error: OSError) -> TlsFileError:
 
 
 def _connect_to_self(tls: NodeTls, dialling: ssl.SSLContext, accepting: ssl.SSLContext) -> ssl.SSLObject:
-    """Perform a handshake in memory between two of a node's own contexts, and return the client's side."""
+    """Test a node's certificate with an in-memory TLS handshake between its client and server contexts.
+
+    Returns the client end of the connection. Raises TlsFileError if the handshake fails.
+    """
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
     client = dialling.wrap_bio(to_client, to_server, server_hostname=tls.host)  # None verifies only the chain
     server = accepting.wrap_bio(to_server, to_client, server_side=True)

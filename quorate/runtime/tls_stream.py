@@ -95,8 +95,8 @@ class TlsStream(SocketStream):
     async def handshake(self, context: ssl.SSLContext, host: str | None, steps: trio.CapacityLimiter) -> None:
         """Perform the TLS handshake: as a client of `host`, or as a server if `host` is None.
 
-        Each computation takes a token from `steps` and holds it for one event loop iteration. The number of tokens thus
-        limits how much of an iteration all handshakes together can use.
+        `steps` limits how many handshake steps all connections together run in one event loop iteration, so that
+        handshakes cannot starve other tasks.
 
         Raises ssl.SSLError, or trio.BrokenResourceError (NotTls if the other side does not speak TLS).
         """
@@ -136,9 +136,9 @@ class TlsStream(SocketStream):
         return is_done
 
     async def _receive_record(self, *, is_first: bool) -> bytearray:
-        """Receive exactly one TLS record.
+        """Receive exactly one TLS record of the handshake.
 
-        Reading further could leave the first request inside OpenSSL, where polling the socket would not find it.
+        Reading further could move application data into OpenSSL's buffer, where polling the socket would not find it.
         """
         header = bytearray(_HEADER_BYTES)
         is_whole = await self._fill(memoryview(header))
@@ -205,7 +205,10 @@ class TlsStream(SocketStream):
         return self._report(size)
 
     def _send_encrypted(self, offered: int) -> int:
-        """Send the pending encrypted bytes. Return how many plaintext bytes now count as sent, at most `offered`."""
+        """Send the pending encrypted bytes, and return how many plaintext bytes now count as sent.
+
+        The result is at most `offered`, the number of bytes that were passed to `send_nowait`.
+        """
         if self._unsent:
             self._unsent = self._unsent[_send_bare(self, (self._unsent,)) :] or b""
         return self._report(offered)
@@ -252,10 +255,10 @@ class TlsStream(SocketStream):
         return decrypted[:size] if size else None
 
     def _check_replies(self) -> None:
-        """Raise TlsError unless the replies that OpenSSL has written during a read can wait for the next write.
+        """Check the TLS replies that OpenSSL has queued during a read. Raise TlsError if they cannot be postponed.
 
-        In TLS 1.3 they acknowledge key updates, and can wait. In TLS 1.2 they refuse a renegotiation, and the other
-        side would hang without them.
+        A TLS 1.3 reply acknowledges a key update, and a limited number of those can wait for the next write. A TLS 1.2
+        reply refuses a renegotiation, and the other side would hang waiting for it.
         """
         if self._tls.version() != "TLSv1.3" or self._outgoing.pending > _REPLY_BYTES_MAX:
             raise TlsError(f"{address_text(self.peer)} asks for a TLS renegotiation, or for too many key updates")
@@ -311,9 +314,9 @@ def explain(error: ssl.SSLError) -> str:
 
 
 def _steps(parts: Sequence[Buffer], skip: int) -> Iterator[Buffer]:
-    """Yield the bytes of `parts` after the first `skip`, in pieces of at most _SEND_BYTES.
+    """Yield the data in `parts` as chunks to encrypt and send, leaving out the first `skip` bytes.
 
-    Small parts are joined, because each piece costs a TLS record and a system call.
+    Small parts are joined, because each chunk costs a TLS record and a system call.
     """
     pieces: list[Buffer] = []
     room = _SEND_BYTES
