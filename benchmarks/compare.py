@@ -39,7 +39,14 @@ SYNC = "sync"
 PYTHON = "python"
 SIGNED = "signed"
 TLS = "tls"
-VARIANTS = {SYNC: 'flush = "sync"', PYTHON: "in Python only", SIGNED: "signed", TLS: "signed, over TLS"}
+CLIENT_TLS = "client-tls"
+VARIANTS = {
+    SYNC: 'flush = "sync"',
+    PYTHON: "in Python only",
+    SIGNED: "signed",
+    CLIENT_TLS: "signed, over TLS",
+    TLS: "signed, all over TLS",
+}
 """Non-default Quorate configurations. The load rounds include them if ``--systems`` names them."""
 GENERATOR_LIMIT = 0.5
 """CPU usage of the generator, in cores, above which a figure is marked: the brokers could have used that CPU."""
@@ -179,8 +186,8 @@ class Comparison:
         if system in (DLEDGER, PLAIN):
             return ApacheCluster(system, data=self.data)
         options = list(self.ours_options)
-        if system in (SIGNED, TLS):
-            return SecuredCluster(self.data, options, has_tls=system == TLS)
+        if system in (SIGNED, CLIENT_TLS, TLS):
+            return SecuredCluster(self.data, options, has_tls=system != SIGNED, has_peer_tls=system == TLS)
         if system == SYNC:
             config = self.data / "sync.toml"
             config.write_text((REPOSITORY / "cluster.toml").read_text().replace('flush = "async"', VARIANTS[SYNC]))

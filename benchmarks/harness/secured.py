@@ -24,10 +24,11 @@ class SecuredCluster(QuorateCluster):
     """The default cluster with access control. The load comes from an ordinary user who may use the topics `load*`.
 
     :param data: parent of the configuration and data directories, which the caller deletes
-    :param has_tls: encrypt the load and all traffic between nodes
+    :param has_tls: encrypt the load
+    :param has_peer_tls: with `has_tls`, also encrypt all traffic between nodes
     """
 
-    def __init__(self, data: Path, options: Sequence[str] = (), *, has_tls: bool) -> None:
+    def __init__(self, data: Path, options: Sequence[str] = (), *, has_tls: bool, has_peer_tls: bool = True) -> None:
         folder = Path(tempfile.mkdtemp(prefix="secured-", dir=data))
         super().__init__(data=data, options=[*options, f"--config={folder / 'cluster.toml'}"])
         self.title = "Quorate with TLS" if has_tls else "Quorate with signatures"
@@ -41,7 +42,8 @@ class SecuredCluster(QuorateCluster):
         if has_tls:
             _write_certificates(folder)
             # The harness sets up the cluster over plaintext connections.
-            config += '\n[tls]\nmode = "permissive"\nbetween_nodes = "enforcing"\n'
+            between_nodes = "enforcing" if has_peer_tls else "disabled"
+            config += f'\n[tls]\nmode = "permissive"\nbetween_nodes = "{between_nodes}"\n'
             config += 'ca = "ca.crt"\ncert = "node.crt"\nkey = "node.key"\n'
             self.generator_options.append(f"--ca={folder / 'ca.crt'}")
         _write_private(folder / "cluster.toml", config.encode())

@@ -56,7 +56,7 @@ class BufferedTls:
         while not size and self._fill():
             with suppress(ssl.SSLWantReadError):
                 while self._incoming.pending:
-                    count: int = self._tls.read(_READ_BYTES, buffer[size:])  # type: ignore[arg-type, assignment]
+                    count: int = self._tls.read(_READ_BYTES, buffer[size:])  # type: ignore[assignment]
                     if not count:
                         return size
                     size += count

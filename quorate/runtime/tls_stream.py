@@ -26,8 +26,8 @@ _HEADER_BYTES: Final = 5
 _RECORD_BYTES_MAX: Final = _HEADER_BYTES + 16_384 + 2_048
 _STEP_BYTES: Final = 65_536
 """The most bytes that OpenSSL gets at once. Its buffers never shrink, so this bounds the memory of a connection."""
-_SEND_BYTES: Final = 2 * _STEP_BYTES
-"""The most bytes that are encrypted for one system call."""
+_JOIN_BELOW_BYTES: Final = 16_384
+"""Smaller buffers are joined before they are encrypted, because each call to OpenSSL begins a new record."""
 _READ_BYTES: Final = 524_288
 _REPLY_BYTES_MAX: Final = 4096
 
@@ -176,32 +176,33 @@ class TlsStream(SocketStream):
             taken = self._send_encrypted(total)
             if self._unreported:
                 return taken
-        elif 0 < total <= _SEND_BYTES:
-            return self._encrypt_and_send(parts[0] if len(parts) == 1 else b"".join(parts))
+        elif 0 < total <= _STEP_BYTES:
+            return self._encrypt_and_send([parts[0] if len(parts) == 1 else b"".join(parts)], total)
+        batch: list[Buffer] = []
+        size = 0
         for step in _steps(parts, taken):
-            taken += self._encrypt_and_send(step)
-            if self._unreported:
-                break
+            batch.append(step)
+            size += len(step)
+            if size > _STEP_BYTES or taken + size == total:
+                taken += self._encrypt_and_send(batch, size)
+                if self._unreported:
+                    break
+                batch, size = [], 0
         return taken
 
-    def _encrypt_and_send(self, data: Buffer) -> int:
-        size, write, read = len(data), self._tls.write, self._outgoing.read
+    def _encrypt_and_send(self, steps: list[Buffer], size: int) -> int:
+        """Encrypt `steps`, which have `size` bytes in total, and send them with one system call."""
+        records = []
         try:
-            if size <= _STEP_BYTES:
-                write(data)
-                records = read()
-            else:
-                view = memoryview(data)
-                write(view[:_STEP_BYTES])
-                records = read()
-                write(view[_STEP_BYTES:])
-                records += read()
+            for step in steps:
+                self._tls.write(step)
+                records.append(self._outgoing.read())
         except ssl.SSLError as error:
             raise self._failure(error) from error
-        sent = _send_bare(self, (records,))
-        if sent == len(records):
+        sent = _send_bare(self, records)
+        if sent == sum(map(len, records)):
             return size
-        self._unsent, self._unreported = memoryview(records)[sent:], size
+        self._unsent, self._unreported = memoryview(b"".join(records))[sent:], size
         return self._report(size)
 
     def _send_encrypted(self, offered: int) -> int:
@@ -314,27 +315,20 @@ def explain(error: ssl.SSLError) -> str:
 
 
 def _steps(parts: Sequence[Buffer], skip: int) -> Iterator[Buffer]:
-    """Yield the data in `parts` as chunks to encrypt and send, leaving out the first `skip` bytes.
-
-    Small parts are joined, because each chunk costs a TLS record and a system call.
-    """
-    pieces: list[Buffer] = []
-    room = _SEND_BYTES
+    """Yield the bytes of `parts` after the first `skip`, in pieces of at most _STEP_BYTES. Small parts are joined."""
+    small = bytearray()
     for part in parts:
-        size = len(part)
-        if not skip and size < room:
-            pieces.append(part)
-            room -= size
+        if skip:
+            part, skip = memoryview(part)[skip:], max(0, skip - len(part))
+        is_small = len(part) < _JOIN_BELOW_BYTES
+        if small and (not is_small or len(small) + len(part) > _STEP_BYTES):
+            yield small
+            small = bytearray()
+        if is_small:
+            small += part
             continue
-        start = min(skip, size)
-        skip -= start
-        while start < size:
-            piece = memoryview(part)[start : start + room]
-            pieces.append(piece)
-            start += len(piece)
-            room -= len(piece)
-            if not room:
-                yield pieces[0] if len(pieces) == 1 else b"".join(pieces)
-                pieces, room = [], _SEND_BYTES
-    if room < _SEND_BYTES:
-        yield pieces[0] if len(pieces) == 1 else b"".join(pieces)
+        view = memoryview(part)
+        for start in range(0, len(view), _STEP_BYTES):
+            yield view[start : start + _STEP_BYTES]
+    if small:
+        yield small
