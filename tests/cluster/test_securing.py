@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import json
 import subprocess
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
 from pathlib import Path
 from random import Random
@@ -47,6 +48,14 @@ ENFORCE = '[tls]\nmode = "enforcing"\n[access]\nmode = "enforce"\nadmin_file = "
 WITHIN_S = 90
 
 
+async def in_own_thread(function: Callable[..., Any], *arguments: Any) -> Any:
+    """Call a blocking function. A thread of trio's would inherit the namespace, and later tests would reuse it."""
+    with ThreadPoolExecutor(1) as thread:
+        result = thread.submit(function, *arguments)
+        await wait_until(result.done, limit=2 * WITHIN_S, what="the end of the call")
+    return result.result()
+
+
 class Hosts:
     """Runs a broker and a name server in each of three network namespaces, as an operator would."""
 
@@ -70,7 +79,7 @@ class Hosts:
             with self.switch.machine(CLIENTS).entered():
                 return harness.quorate(*arguments, "--config", str(self.config), "--json", check=check)
 
-        return await self.env.run_in_thread(run)
+        return await in_own_thread(run)
 
     async def wait_healthy(self, *flags: str) -> list[dict[str, Any]]:
         """Wait until `quorate status` succeeds and no broker is recovering, and return its rows."""
@@ -90,7 +99,7 @@ class Hosts:
             for name in (f"ns{number}", f"n{number}"):
                 process = self.processes[name]
                 process.terminate()
-                assert await self.env.run_in_thread(process.wait, WITHIN_S) == 0
+                assert await in_own_thread(process.wait, WITHIN_S) == 0
                 self.start(name)
             rows = await self.wait_healthy(*flags)
             await promises.wait_more(20)
