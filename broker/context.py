@@ -56,6 +56,7 @@ class BrokerContext:
         decode_reply: Callable[[bytes], ReplyPush],
         when_registered: Callable[[Callable[[], None]], None],
         route_of: Callable[[str], Awaitable[TopicRouteData | None]],
+        tls: NodeSecurity | None = None,
     ) -> None:
         self.env = env
         self.config = config
@@ -65,7 +66,7 @@ class BrokerContext:
         self.access = AccessControl(config.access.mode, AuditLog(env.clock, log))
         self.node_proofs = NodeProofs(env, "broker", config.secrets, config.tls, self.access.audit)
         self.access_mirror = AccessMirror(env, config, self.access, self.node_proofs, log)
-        self.tls: NodeSecurity | None = None
+        self.tls = tls
         """The node's TLS state, or None if TLS is not configured."""
         self.authorizer = AccessService(self.access, state)
         self.settings = BrokerSettings(config, self._saved_overrides())

@@ -98,9 +98,16 @@ class BrokerNode:
         )
         self.group = self.state.group
         self.broker = BrokerContext(
-            env, config, self.state, self.group, self.log, ReplyCommand.decode, self._when_registered, self._route_of
+            env,
+            config,
+            self.state,
+            self.group,
+            self.log,
+            ReplyCommand.decode,
+            self._when_registered,
+            self._route_of,
+            tls,
         )
-        self.broker.tls = tls
         self.send = SendProcessor(self.state, self.broker.sends, self.broker.authorizer)
         self.pull = PullProcessor(self.broker)
         self.router = Router(self.broker, routes_of(self.broker, self.send, self.pull), self.send)

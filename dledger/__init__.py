@@ -1,4 +1,4 @@
-"""The replicated log: each broker group's commit log is a Raft log. This is not Apache's DLedger.
+"""The replicated log: the commit log of each group of brokers is a Raft log. This is not Apache's DLedger.
 
 The broker uses `group.RaftGroup` and implements `machine.StateMachine`. Below them:
 

@@ -1,4 +1,4 @@
-"""The routing tables of a name server (topic queues, broker groups, clusters, live brokers). Does no I/O.
+"""The routing tables of a name server (topic queues, Raft groups, clusters, live brokers). Does no I/O.
 
 Registration follows RocketMQ's rules, plus three for Raft groups:
 
@@ -442,9 +442,9 @@ class RouteManager:
         self._wiped = broker_names
 
     def add_write_perm(self, broker_name: str) -> int:
-        """Make every topic readable and writable on the broker group `broker_name`, as RocketMQ does.
+        """Make every topic readable and writable on the Raft group `broker_name`, as RocketMQ does.
 
-        Returns the number of topics on that broker group.
+        Returns the number of topics on that Raft group.
         """
         for queues in self._topics.values():
             if broker_name in queues:

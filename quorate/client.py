@@ -154,7 +154,7 @@ class Client:
         - `queue` or `selector` chooses the queue.
         - Messages with the same `order_key` go to the same queue and are stored in call order, even across failures.
 
-        Retries keep the message's id (UNIQ_KEY), so a broker group does not store the message twice. Any number of
+        Retries keep the message's id (UNIQ_KEY), so a Raft group does not store the message twice. Any number of
         tasks may send concurrently. Once 1,024 messages or 16 MiB are in flight, further sends wait for capacity. That
         wait does not count toward `timeout`.
 

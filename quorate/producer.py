@@ -66,7 +66,7 @@ if TYPE_CHECKING:
 Selector = Callable[[Sequence[MessageQueue], Message], MessageQueue]
 
 RETRIES_ELSEWHERE = 2
-"""After a failed send, up to this many other broker groups are tried without a backoff.
+"""After a failed send, up to this many other Raft groups are tried without a backoff.
 
 This corresponds to RocketMQ's retryTimesWhenSendFailed.
 """

@@ -189,7 +189,7 @@ class Connection:
 
 @frozen
 class QueueRoute:
-    """The number of queues that a topic has on one broker group."""
+    """The number of queues that a topic has on one Raft group."""
 
     broker_name: str
     write_queues: int
@@ -209,7 +209,7 @@ class Route:
 
     @property
     def leaders(self) -> dict[str, str]:
-        """The leader's address for each broker group that has a leader."""
+        """The leader's address for each Raft group that has a leader."""
         return {name: addresses[0] for name, addresses in self.brokers.items() if 0 in addresses}
 
 

@@ -199,7 +199,7 @@ class AccessService:
     def recheck_consume(self, principal: Principal | None, group: str, topics: Iterable[str]) -> Failure | None:
         """Repeat `check_consume` for a request that has waited, such as a long poll.
 
-        In audit mode this does nothing, so that the request is not audited twice.
+        If denials are only logged and not enforced (audit mode), this does nothing, so that none is logged twice.
         """
         return self.check_consume(principal, group, topics) if self.is_enforcing else None
 

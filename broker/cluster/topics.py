@@ -62,7 +62,7 @@ def ages_in(request: Command, count: int) -> list[int]:
 class _Created:
     until: float
     notified: set[str] = Factory(set)
-    """Names of the broker groups that have received the announcement."""
+    """Names of the Raft groups that have received the announcement."""
 
 
 class ClusterTopics:
@@ -127,7 +127,7 @@ class ClusterTopics:
             pause_s = POLL_S if await self._announce(route_of, invoke) else RETRY_S
 
     def _refresh(self) -> None:
-        """Rebuild the table of auto-created topics that this leader announces to other broker groups.
+        """Rebuild the table of auto-created topics that this leader announces to other Raft groups.
 
         Each topic is announced only for a limited time. A topic that is already in the table keeps its expiry time.
         """

@@ -127,7 +127,7 @@ def shared_queues(
 
 
 def readable_queues(topic: str, route: TopicRouteData) -> list[MessageQueue]:
-    """Return a topic's readable queues on all broker groups."""
+    """Return a topic's readable queues on all Raft groups."""
     return [
         MessageQueue(topic, queues.broker_name, number)
         for queues in route.queue_datas

@@ -331,8 +331,8 @@ class BrokerState:
     def restore(self, checkpoint: bytes | None, *, first_index: int = 1, first_position: int = 0) -> int:
         """Load the tables from a checkpoint, and return the entry index from which to replay the log.
 
-        The index files are truncated to their state at the checkpoint. If they are incomplete, they are rebuilt from
-        the log. This method may be called again after the Raft group has stopped.
+        The ConsumeQueue and key index files are truncated to their state at the checkpoint. If they are incomplete,
+        they are rebuilt from the log. This method may be called again while this node's Raft instance is stopped.
 
         Raises LogDamaged if entries are missing between the checkpoint and the log, and InvariantBroken if the
         checkpoint contradicts the log.

@@ -54,7 +54,10 @@ class TimerTable:
 
     @property
     def delivering(self) -> tuple[int, int]:
-        """The (due time, log position) of the last delivered message, including uncommitted deliveries."""
+        """The (due time, log position) of the last timer message that was delivered.
+
+        A delivery is itself a log entry, and counts here even before it is committed.
+        """
         return self._progress.get_pending(_DELIVERED) or (0, -1)
 
     @property

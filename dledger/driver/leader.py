@@ -261,10 +261,10 @@ class Leadership:
         self._control.refuse(STOPS)
 
     async def send_commit_updates(self) -> None:
-        """Background task that sends followers the commit index when no new entry has been sent for a few milliseconds.
+        """Background task that updates the followers when no new entry has been sent for a few milliseconds.
 
-        Followers need the commit index to serve reads, and normally receive it with the next entry. The leader may also
-        postpone sending entries to a follower that the quorum does not need. This task sends those entries too.
+        It sends the commit index, which followers otherwise receive with the next entry. It also sends entries that
+        were held back from a slow follower because the other nodes were enough for a quorum.
         """
         while True:
             await self._commit_update_wake_up.wait()

@@ -58,12 +58,12 @@ class Hole:
 class Completion:
     """A rewrite of a segment's index file, postponed until recovery has scanned all segments.
 
-    `taken` maps each log index to the record to write for that entry. `there` is the file's current content.
+    `rows` maps each log index to the record to write for that entry. `content` is the file's current content.
     """
 
     segment: Segment
-    taken: dict[int, bytes]
-    there: bytes
+    rows: dict[int, bytes]
+    content: bytes
 
 
 @frozen
@@ -471,7 +471,7 @@ def complete_rows(walk: Walk, faults: Sequence[FaultyRange], end: LastEntry) -> 
     from an incomplete write.
     """
     for each in walk.completions:
-        taken = {index: row for index, row in each.taken.items() if index <= end.index}
+        taken = {index: row for index, row in each.rows.items() if index <= end.index}
         if not taken:
             continue
         last = max(taken)
@@ -479,7 +479,7 @@ def complete_rows(walk: Walk, faults: Sequence[FaultyRange], end: LastEntry) -> 
         if any(fault.first_index <= last + 1 and min(taken) <= (fault.last_index or last) for fault in faults):
             each.segment.known = taken
             continue
-        keep_rows(each.segment, taken, each.there)
+        keep_rows(each.segment, taken, each.content)
         last_in_rows = walk.rows_evidence.get(each.segment.base, 0)
         if (last_in_rows <= last or last < end.index) and each.segment.rows.size() > len(taken) * ROW_BYTES:
             each.segment.rows.truncate(len(taken) * ROW_BYTES)

@@ -108,7 +108,7 @@ class DeadLetterAdmin(GroupAdmin, MessageLookup):
         unsent: bool = False,
         unavailable: dict[str, str] | None = None,
     ) -> list[DeadLetter]:
-        """List a consumer group's dead letters, ordered by broker group and then oldest first.
+        """List a consumer group's dead letters, ordered by Raft group and then oldest first.
 
         ```python
         for letter in await mq.admin.dead_letters("billing", unsent=True):
@@ -119,7 +119,7 @@ class DeadLetterAdmin(GroupAdmin, MessageLookup):
         - `topic` and `key` filter by the original message's topic and key.
         - `since` and `until` filter by `died_at`. Each is a datetime or a Unix time in milliseconds.
         - `unsent` omits dead letters that have been resent.
-        - If `unavailable` is a dict, unresponsive broker groups are skipped and added to it as {name: reason}.
+        - If `unavailable` is a dict, unresponsive Raft groups are skipped and added to it as {name: reason}.
 
         If the dead-letter topic is write-only, as RocketMQ before 4.9.2 creates it, it is made readable first. Raises
         NoGroup.
@@ -310,7 +310,7 @@ class DeadLetterAdmin(GroupAdmin, MessageLookup):
             PROPERTY_MAX_OFFSET: str(raw.queue_offset + 1),
         }
         topic = RETRY_TOPIC_PREFIX + config.group_name
-        # Use the dead letter's own broker group, because `_is_resent` looks for copies there.
+        # Use the dead letter's own Raft group, because `_is_resent` looks for copies there.
         there = [queue for queue in queues if queue.broker_name == raw.broker_name]
         queue = there[raw.queue_offset % len(there)] if there else MessageQueue(topic, raw.broker_name, 0)
         await producer.send(Message(topic=topic, body=raw.body, flag=raw.flag, properties=properties), queue=queue)

@@ -162,7 +162,7 @@ class GroupAdmin(TopicAdmin):
         consume_enable: bool | None = None,
         cluster: str | None = None,
     ) -> None:
-        """Create or update a consumer group on every broker group, or on those of `cluster`.
+        """Create or update a consumer group on every Raft group, or on those of `cluster`.
 
         `config` is a name, as in `create_group("workers", max_reconsume_times=3)`, or a SubscriptionGroupConfig for
         further settings. The keyword arguments override it:
@@ -202,7 +202,7 @@ class GroupAdmin(TopicAdmin):
         return sorted(names)
 
     async def consume_stats(self, group: str, topic: str | None = None) -> ConsumeStats:
-        """Return a group's offsets in each queue, merged across all broker groups."""
+        """Return a group's offsets in each queue, merged across all Raft groups."""
         merged = ConsumeStats(offset_table={})
         for name in await self._leaders():
             response = await self._call_group(
@@ -236,8 +236,8 @@ class GroupAdmin(TopicAdmin):
     async def groups(self, *, unavailable: dict[str, str] | None = None) -> list[GroupSummary]:
         """Return a summary of each consumer group, sorted by name.
 
-        Groups without members are included, but RocketMQ's system groups are not. If `unavailable` is a dict,
-        unresponsive broker groups are left out of the summaries and added to the dict as {name: reason}.
+        Groups without members are included, but RocketMQ's system groups are not. If `unavailable` is a dict, each Raft
+        group that does not respond is added to it as {name: reason}, and the summaries lack its data.
         """
         names = [name for name in await self._group_configs(unavailable) if not is_rocketmq_group(name)]
         topics = frozenset(await self.topics())
@@ -266,7 +266,7 @@ class GroupAdmin(TopicAdmin):
         print(billing.lag, [member.client_id for member in billing.members])
         ```
 
-        If `unavailable` is a dict, unresponsive broker groups are skipped and added to it as {name: reason}.
+        If `unavailable` is a dict, unresponsive Raft groups are skipped and added to it as {name: reason}.
         """
         group = text_of("a group", group)
         await self._config_of(group, unavailable)
@@ -303,7 +303,7 @@ class GroupAdmin(TopicAdmin):
         topics = {RETRY_TOPIC_PREFIX + group, *subscribed, *(queue.topic for queue in found)}
 
         async def add_missing(name: str) -> None:
-            # A broker group that the consumers have never reached does not know their topics.
+            # A Raft group that the consumers have never reached does not know their topics.
             for topic in sorted(topics - {queue.topic for queue in by_broker[name]}):
                 found.update(await self._lags_in(group, topic, name))
 
@@ -341,7 +341,7 @@ class GroupAdmin(TopicAdmin):
         return ()
 
     async def _group_configs(self, unavailable: dict[str, str] | None) -> dict[str, SubscriptionGroupConfig]:
-        """Return the settings of all consumer groups, by name. Raises Unavailable if no broker group responds."""
+        """Return the settings of all consumer groups, by name. Raises Unavailable if no Raft group responds."""
 
         async def ask(name: str) -> Command:
             return await self._call_group(name, RequestCode.GET_ALL_SUBSCRIPTIONGROUP_CONFIG)
@@ -363,7 +363,7 @@ class GroupAdmin(TopicAdmin):
         near = get_close_matches(group, names, n=3)
         hint = f"; did you mean {' or '.join(near)}?" if near else ""
         if unavailable:
-            hint += f" (broker groups that were not asked because they are down: {', '.join(sorted(unavailable))})"
+            hint += f" (Raft groups that were not asked because they are down: {', '.join(sorted(unavailable))})"
         raise NoGroup(f'there is no consumer group "{group}"{hint}')
 
     # ---------------------------------------------------------------------------------------------------- offset resets
@@ -437,7 +437,7 @@ class GroupAdmin(TopicAdmin):
             await PullConsumer(self._client, group).commit(queue, reset.to_offset)
             return
         raise QuorateError(
-            f"broker group {reset.broker_name} cannot move connected members to an offset: stop them, then reset again"
+            f"Raft group {reset.broker_name} cannot move connected members to an offset: stop them, then reset again"
         )
 
 
@@ -487,7 +487,7 @@ def _offsets_of(to: Offsets, queues: Iterable[MessageQueue]) -> dict[MessageQueu
         if not matching:
             raise InvalidArgument(f"the topic has no queue {given}; there are {', '.join(map(str, queues))}")
         if len(matching) > 1:
-            raise InvalidArgument(f"several broker groups have a queue {given}: use a MessageQueue instead")
+            raise InvalidArgument(f"several Raft groups have a queue {given}: use a MessageQueue instead")
         if not isinstance(offset, int) or isinstance(offset, bool):
             raise InvalidArgument(f"an offset must be a whole number, not {offset!r}")
         found[matching[0]] = offset

@@ -108,7 +108,7 @@ class MessageLookup(AdminRequests):
         return sorted(found.values(), key=lambda message: (message.store_timestamp, message.physical_offset))
 
     async def _query(self, broker_name: str, fields: Mapping[str, object]) -> list[MessageExt]:
-        """Look up messages by key in one broker group (QUERY_MESSAGE).
+        """Look up messages by key in one Raft group (QUERY_MESSAGE).
 
         The result may include messages whose key is different but has the same hash.
         """

@@ -1,4 +1,4 @@
-"""Sends admin requests to a single node, a broker group, or all broker groups."""
+"""Sends admin requests to a single node, a Raft group, or all Raft groups."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class AdminRequests:
         self._client = client
 
     async def cluster(self) -> ClusterInfo:
-        """Return the clusters, broker groups and member addresses that a name server knows."""
+        """Return the clusters, Raft groups and member addresses that a name server knows."""
         response = await self._client.routes.ask_name_servers(
             RequestCode.GET_BROKER_CLUSTER_INFO,
             is_known=lambda response: bool(decode_body(response.body, ClusterInfo).broker_addr_table),
@@ -72,7 +72,7 @@ class AdminRequests:
         return decode_body(response.body, KVTable).table
 
     async def _leaders(self, cluster: str | None = None) -> dict[str, str]:
-        """Return the leader's address for each broker group. For a group without a leader, use another member's
+        """Return the leader's address for each Raft group. For a group without a leader, use another member's
         address."""
         info = await self.cluster()
         names = info.cluster_addr_table.get(cluster, []) if cluster is not None else sorted(info.broker_addr_table)
@@ -88,7 +88,7 @@ class AdminRequests:
     async def _on_each_group(
         self, code: int, ext: Mapping[str, object] | None, body: bytes = b"", *, cluster: str | None = None
     ) -> None:
-        """Send a request to every broker group concurrently, giving each group some time to elect a leader.
+        """Send a request to every Raft group concurrently, giving each group some time to elect a leader.
 
         `code` is the request code, and `ext` holds the header fields. The first error is raised only after all requests
         have finished, so that a leaderless group does not block the others.
@@ -114,7 +114,7 @@ class AdminRequests:
         unavailable: dict[str, str] | None,
         names: Iterable[str] | None = None,
     ) -> dict[str, R]:
-        """Call `ask(name)` concurrently for each broker group in `names` (by default all). Return the results by name.
+        """Call `ask(name)` concurrently for each Raft group in `names` (by default all). Return the results by name.
 
         If the dict `unavailable` is given, a group that does not respond raises no error. Its name and the reason are
         added to the dict instead. Groups that are already in the dict are skipped, so that an operation with several
@@ -151,7 +151,7 @@ class AdminRequests:
             try:
                 leaders = await self._leaders()
                 if name not in leaders:
-                    raise NoRoute(f"broker group {name} is not registered")
+                    raise NoRoute(f"Raft group {name} is not registered")
                 return await self.call(leaders[name], code, ext, body, accept=accept)
             except (Unavailable, NoRoute) as error:
                 if isinstance(error, CertificateError) or clock.monotonic() >= deadline:

@@ -31,7 +31,7 @@ class TopicAdmin(AdminRequests):
         order: bool = False,
         cluster: str | None = None,
     ) -> None:
-        """Create or update a topic on every broker group, or on those of `cluster`.
+        """Create or update a topic on every Raft group, or on those of `cluster`.
 
         Brokers register the route asynchronously, so this waits up to 3 s for it to reach a name server.
         """
@@ -66,7 +66,7 @@ class TopicAdmin(AdminRequests):
         self._client.routes.forget(topic)
 
     async def topic_config(self, topic: str) -> TopicConfig:
-        """Return a topic's settings from the first broker group that hosts it."""
+        """Return a topic's settings from the first Raft group that hosts it."""
         route = await self.route(topic)
         name = min(route.members)
         response = await self._client.call_group(

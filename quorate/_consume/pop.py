@@ -60,7 +60,7 @@ async def pop(
     attempt_id: str | None,
     max_reconsume_times: int | None = None,
 ) -> list[Popped]:
-    """Pop messages from any queue of a broker group, long-polling for up to `suspend_s` seconds.
+    """Pop messages from any queue of a Raft group, long-polling for up to `suspend_s` seconds.
 
     Pass an `attempt_id` to receive the messages in queue order. If the response is lost, a request with the same id
     returns the same messages.
@@ -179,7 +179,7 @@ async def change_invisible_time(
 
 
 async def acknowledge(client: Connected, group: str, topic: str, done: Iterable[Popped]) -> None:
-    """Acknowledge popped messages of one broker group in a single request. Idempotent.
+    """Acknowledge popped messages of one Raft group in a single request. Idempotent.
 
     Raises RequestRefused or Unavailable. Cancel-safe, but a cancelled request may still take effect.
     """

@@ -50,7 +50,7 @@ just lost leadership."""
 
 
 class PopPoller:
-    """Sends POP requests for one topic to one broker group, one at a time, while the consumer wants messages.
+    """Sends POP requests for one topic to one Raft group, one at a time, while the consumer wants messages.
 
     The poller runs as a background task of the client. Closing the consumer therefore does not cancel a request whose
     response may carry messages.
@@ -71,7 +71,7 @@ class PopPoller:
         orderly: bool,
         max_reconsume_times: int | None,
     ) -> None:
-        """Prepare to send POP requests for `topic` to the broker group `broker_name`.
+        """Prepare to send POP requests for `topic` to the Raft group `broker_name`.
 
         `take` is called with the popped messages. `register` is called when a broker does not know this consumer.
         """
@@ -201,7 +201,7 @@ class PopMember(Member):
         """Queues that are ready for popping, because the offset at which the consumer group starts has been decided."""
         self._batches: dict[PopBatch, None] = {}
         self._done: dict[tuple[str, str], list[Lease]] = {}
-        """Acknowledgements that the broker has not confirmed yet, by (topic, broker group)."""
+        """Acknowledgements that the broker has not confirmed yet, by (topic, Raft group)."""
         self._changing: set[Lease] = set()
         """Popped messages for which a request to change the invisible time is in flight."""
         self._progress = trio.lowlevel.ParkingLot()
@@ -241,7 +241,7 @@ class PopMember(Member):
         async def update(topic: str) -> None:
             outcomes.append(await self._update_pollers(topic, wanted))
 
-        # Run concurrently, so that a broker group without a leader does not delay the other topics.
+        # Run concurrently, so that a Raft group without a leader does not delay the other topics.
         async with trio.open_nursery() as nursery:
             for topic in sorted(self._subscriptions):
                 nursery.start_soon(update, topic)
@@ -251,7 +251,7 @@ class PopMember(Member):
         return all(outcomes)
 
     async def _update_pollers(self, topic: str, wanted: set[tuple[str, str]]) -> bool:
-        """Start a `PopPoller` for each broker group that hosts `topic`. Return False if this has to be retried.
+        """Start a `PopPoller` for each Raft group that hosts `topic`. Return False if this has to be retried.
 
         The (topic, broker name) of each poller that should keep running is added to `wanted`.
         """
@@ -272,7 +272,7 @@ class PopMember(Member):
         return self._begun.issuperset(route.readable)
 
     async def _pop_from(self, topic: str, broker_name: str, queues: list[MessageQueue]) -> None:
-        """Start popping `topic` from the broker group `broker_name`.
+        """Start popping `topic` from the Raft group `broker_name`.
 
         First, store a start offset for each of `queues` in which the consumer group has no offset yet.
         """

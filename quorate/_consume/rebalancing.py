@@ -149,7 +149,7 @@ class PullMember(Member):
         async def rebalance_topic(topic: str, pauses: int) -> None:
             outcomes.append(await self._rebalance_topic(topic, pauses))
 
-        # Run concurrently, so that a broker group without a leader does not delay the other topics.
+        # Run concurrently, so that a Raft group without a leader does not delay the other topics.
         async with trio.open_nursery() as nursery:
             for topic in sorted(self._subscriptions):
                 nursery.start_soon(rebalance_topic, topic, self._pauses)
@@ -209,7 +209,7 @@ class PullMember(Member):
         lost = [queue for queue in leaving if not self._is_worked_on(queue)]
         if lost:
             log.info("queues go to other members", queues=[str(queue) for queue in lost])
-        # Run concurrently, here and below, so that a broker group without a leader does not delay the others.
+        # Run concurrently, here and below, so that a Raft group without a leader does not delay the others.
         async with trio.open_nursery() as nursery:
             for queue in lost:
                 assignment = self._assignments.pop(queue)
@@ -228,7 +228,7 @@ class PullMember(Member):
         return len(lost) == len(leaving) and all(map(self._is_surely_held, new))
 
     async def _hold(self, queues: list[MessageQueue], pauses: int) -> None:
-        """Start or resume consuming `queues`, which are all in one broker group.
+        """Start or resume consuming `queues`, which are all in one Raft group.
 
         A queue is skipped if its offset cannot be fetched. `pauses` is how often this process had been suspended (by
         SIGSTOP, for example) before the call. After another suspension, the remaining queues are skipped, because they

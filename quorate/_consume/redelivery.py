@@ -107,7 +107,7 @@ class Redelivery:
         return await self._send_to_retry_topic(message, delay_level, delay_ms)
 
     async def _send_to_retry_topic(self, message: MessageExt, delay_level: int, delay_ms: int | None) -> bool:
-        """Send a copy of the message directly to the consumer group's retry topic, on any broker group."""
+        """Send a copy of the message directly to the consumer group's retry topic, on any Raft group."""
         properties = {
             **message.properties,
             PROPERTY_RETRY_TOPIC: message.topic,

@@ -1,4 +1,4 @@
-"""Hedged requests: try another member of a broker group without waiting for the first one to time out.
+"""Hedged requests: try another member of a Raft group without waiting for the first one to time out.
 
 A killed leader closes its connections, but a frozen or partitioned one stays silent. While a response is late, the
 client therefore polls the name servers, and wakes the waiting task as soon as they report a new leader.
@@ -42,7 +42,7 @@ DIAL_AGAIN_S = 1.0
 
 
 class LeaderChanged(RequestTimeout):
-    """Raised when the broker group gets a new leader while a request is still waiting for its response."""
+    """Raised when the Raft group gets a new leader while a request is still waiting for its response."""
 
 
 class _Try:
@@ -105,7 +105,7 @@ class Tries:
         return any(each.asked.response is not None for each in self._open)
 
     def silent_groups(self) -> list[str]:
-        """Return the names of the broker groups from which this request still awaits a response."""
+        """Return the names of the Raft groups from which this request still awaits a response."""
         return [each.broker_name for each in self._open]
 
     def next_of(self, members: Iterable[str]) -> str | None:
@@ -193,14 +193,14 @@ class Tries:
 
 
 class Attempts:
-    """Tracks a client's in-flight requests to broker groups, and the nodes that do not respond."""
+    """Tracks a client's in-flight requests to Raft groups, and the nodes that do not respond."""
 
     def __init__(self, remoting: RemotingClient, routes: RouteCache, clock: Clock) -> None:
         self.remoting = remoting
         self.clock = clock
         self.on_silent: list[Callable[[], None]] = []
         self.on_overdue: list[Callable[[str, str], None]] = []
-        """Callbacks for slow broker groups, called with (topic, broker name).
+        """Callbacks for slow Raft groups, called with (topic, broker name).
 
         They are called repeatedly while a request has been waiting for more than `NEXT_AFTER_S` seconds.
         """
@@ -226,7 +226,7 @@ class Attempts:
         del self._in_flight[tries]
 
     def leader_of(self, topic: str, broker_name: str) -> str | None:
-        """Return the address of the broker group's leader according to the cached route, or None."""
+        """Return the address of the Raft group's leader according to the cached route, or None."""
         route = self._routes.known(topic)
         return None if route is None else route.leader(broker_name)
 
@@ -267,7 +267,7 @@ class Attempts:
     ) -> Command:
         """Send `request` to the node at `address` and return the response, without retries.
 
-        Raises the errors of `quorate.remoting.pool.Client.invoke`, and LeaderChanged if the broker group gets a new
+        Raises the errors of `quorate.remoting.pool.Client.invoke`, and LeaderChanged if the Raft group gets a new
         leader meanwhile. Set `is_patient` for a long poll. Cancel-safe, but a cancelled request may still take effect.
         """
         with self.begin(topic, is_patient=is_patient) as tries:

@@ -25,7 +25,7 @@ from quorate.runtime.env import Clock, Env
 from quorate.runtime.logs import Logger
 
 RETRY_PAUSE_S = (0.05, 0.1)
-"""Bounds of the random backoff between attempts while a broker group has no leader."""
+"""Bounds of the random backoff between attempts while a Raft group has no leader."""
 SETTLE_PAUSE_MAX_S = 10.0
 TRY_ANOTHER_MEMBER = frozenset({ResponseCode.SYSTEM_BUSY, ResponseCode.SERVICE_NOT_AVAILABLE, ResponseCode.GO_AWAY})
 OUTCOME_UNKNOWN = "outcome unknown"
@@ -165,7 +165,7 @@ class ClientInstance:
         timeout: float = 3.0,
         unless: Callable[[], bool] | None = None,
     ) -> Command:
-        """Send a request to a broker group, retrying with refreshed routes until `timeout` seconds have passed.
+        """Send a request to a Raft group, retrying with refreshed routes until `timeout` seconds have passed.
 
         Use this only for idempotent requests. The leader is tried first, then the other members, which forward the
         request to the leader. Retries stop early if the callback `unless` returns True.
@@ -218,7 +218,7 @@ class ClientInstance:
                     problems.append(str(error))
 
     def settle_route(self, topic: str) -> None:
-        """Refresh the topic's route in the background until every broker group has a leader again."""
+        """Refresh the topic's route in the background until every Raft group has a leader again."""
         if self._nursery is not None and topic not in self._settling:
             self._settling.add(topic)
             self._nursery.start_soon(self._settle, topic)
@@ -258,7 +258,7 @@ class ClientInstance:
             return encode_response(request, ResponseCode.SYSTEM_ERROR, remark=str(error))
 
     def _broker_behind(self, connection: Connection) -> str:
-        """Return the name of the broker group that `connection` leads to, or "" if no route lists it any more."""
+        """Return the name of the Raft group that `connection` leads to, or "" if no route lists it any more."""
         for address in self.remoting.connected_addresses():
             if self.remoting.connection(address) is connection:
                 return self.routes.broker_at(address)
@@ -266,7 +266,7 @@ class ClientInstance:
 
 
 class OutageMonitor:
-    """Logs once when a broker group or the name servers become unreachable, and once when they recover.
+    """Logs once when a Raft group or the name servers become unreachable, and once when they recover.
 
     Consumers get no exception during an outage, so without this log an outage would look like an empty topic.
     """
@@ -280,11 +280,11 @@ class OutageMonitor:
         self._clock = clock
         self._log = log
         self._groups: dict[str, Sequence[str]] = {}
-        """The member addresses of each broker group. A group stays here even after the name servers stop listing it."""
+        """The member addresses of each Raft group. A group stays here even after the name servers stop listing it."""
         self._reached_at: dict[str, float] = {}
-        """For each broker group, and for the name servers, when it was last reachable or else first discovered."""
+        """For each Raft group, and for the name servers, when it was last reachable or else first discovered."""
         self._reported: set[str] = set()
-        """The broker groups, or the name servers, whose current outage has already been logged."""
+        """The Raft groups, or the name servers, whose current outage has already been logged."""
         routes.on_change.append(self._note_members)
 
     def _note_members(self, topic: str) -> None:
@@ -292,20 +292,20 @@ class OutageMonitor:
         for name, members in route.members.items() if route is not None else ():
             if members:
                 self._groups[name] = list(members.values())
-                self._reached_at.setdefault(f"broker group {name}", self._clock.monotonic())
+                self._reached_at.setdefault(f"Raft group {name}", self._clock.monotonic())
 
     async def watch(self) -> None:
-        """Check every second whether the broker groups and name servers are reachable. Runs until cancelled."""
+        """Check every second whether the Raft groups and name servers are reachable. Runs until cancelled."""
         while True:
             await self._clock.sleep(CHECK_EVERY_S)
             for name, addresses in self._groups.items():
-                self._check(f"broker group {name}", addresses, is_tried=bool(self._routes.members_of(name)))
+                self._check(f"Raft group {name}", addresses, is_tried=bool(self._routes.members_of(name)))
             self._check("name servers", self._namesrv, is_tried=True)
 
     def _check(self, target: str, addresses: Sequence[str], *, is_tried: bool) -> None:
         """Log a message if `target` has been unreachable for `WARN_AFTER_S` seconds, and another when it recovers.
 
-        `target` names either a broker group or the name servers, and `addresses` are its nodes. `is_tried` says whether
+        `target` names either a Raft group or the name servers, and `addresses` are its nodes. `is_tried` says whether
         the client is still trying to connect to them.
         """
         now = self._clock.monotonic()

@@ -161,8 +161,8 @@ def _check_names(config: ClusterConfig) -> Iterator[Finding]:
 def check_group(group: GroupView, section: GroupSection | None, *, is_supervised: bool = False) -> Iterator[Finding]:
     """Check a running Raft group: its leader, nodes, replication, settings and membership.
 
-    `section` is the group's configuration, if known. `is_supervised` is True if the nodes were started by `quorate up`,
-    which changes only the suggested fixes.
+    `section` is the group's configuration, if known. `is_supervised` is True if `quorate up` started the nodes. That
+    flag affects only the suggested fixes.
     """
     unresponsive = [node for node in group.nodes if node.report is None]
     best = group.best

@@ -199,11 +199,11 @@ class NodeSecurity:
 
 
 class NodeNet:
-    """Implements `quorate.runtime.env.Net` with TLS, and counts incoming connections. A node has one instance for each
-    kind of port.
+    """Implements `quorate.runtime.env.Net` with TLS, and counts incoming connections.
 
-    `mode` decides which incoming connections are accepted, and `context` returns the current OpenSSL context for them.
-    Outgoing connections always lead to other nodes, so they follow the setting `between_nodes`.
+    A node has three instances: for its client ports, its Raft port and its metrics port. `mode` decides whether TLS,
+    plaintext or both are accepted, and `context` returns the current OpenSSL context. Outgoing connections always lead
+    to other nodes, so they follow the setting `between_nodes`.
     """
 
     def __init__(self, node: NodeSecurity, name: str, mode: TlsMode, context: Callable[[], ssl.SSLContext]) -> None:

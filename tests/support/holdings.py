@@ -1,4 +1,4 @@
-"""Fetches a broker group's whole state over the wire, to compare it before and after an upgrade."""
+"""Fetches a Raft group's whole state over the wire, to compare it before and after an upgrade."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """A fake name server and fake brokers on the network of an `Env`: enough of RocketMQ to test the client.
 
-Each broker group has any number of nodes sharing one state, as replicas do; one of them leads. The state can be told to
+Each Raft group has any number of nodes sharing one state, as replicas do; one of them leads. The state can be told to
 misbehave: refuse with a code, swallow requests, lose its leader.
 """
 
@@ -53,7 +53,7 @@ class Parked:
 
 
 class GroupState:
-    """The state that all nodes of one fake broker group share."""
+    """The state that all nodes of one fake Raft group share."""
 
     def __init__(self, name: str, env: Env) -> None:
         self.name = name
@@ -410,7 +410,7 @@ class Node:
 
 @define
 class FakeCluster:
-    """One name server in front of broker groups."""
+    """One name server in front of Raft groups."""
 
     env: Env
     groups: dict[str, GroupState] = field(factory=dict)

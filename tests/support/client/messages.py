@@ -44,7 +44,7 @@ async def take(inbox: quorate.Inbox, count: int) -> list[bytes]:
 
 @contextmanager
 def without_leader(name: str) -> Iterator[None]:
-    """Hold all requests that need this broker group's leader until the end of the block."""
+    """Hold all requests that need this Raft group's leader until the end of the block."""
     there, is_over = ClientInstance.call_group, trio.Event()
 
     async def call_group(client: Any, broker_name: str, topic: str, code: int, *rest: Any, **options: Any) -> Command:

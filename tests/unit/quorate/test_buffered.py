@@ -282,7 +282,7 @@ async def test_messages_leave_a_queue_that_the_topic_has_no_more() -> None:
 
 
 async def test_order_keys_keep_their_queues_when_their_topic_has_been_created() -> None:
-    """The first send creates it in all broker groups."""
+    """The first send creates it in all Raft groups."""
     env = make_env()
     async with fake_cluster(env, groups=2, nodes=1) as cluster, quorate.connect(cluster.namesrv, env=env) as mq:
         first = [await mq.send("new", b"first", order_key=key) for key in range(20)]

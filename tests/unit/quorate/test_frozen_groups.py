@@ -1,4 +1,4 @@
-"""A producer avoids a broker group that does not respond, until it responds again."""
+"""A producer avoids a Raft group that does not respond, until it responds again."""
 
 from __future__ import annotations
 

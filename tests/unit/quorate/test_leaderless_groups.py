@@ -1,4 +1,4 @@
-"""While one broker group has no leader, consumers go on with the topics, queues and locks of the others."""
+"""While one Raft group has no leader, consumers go on with the topics, queues and locks of the others."""
 
 from __future__ import annotations
 

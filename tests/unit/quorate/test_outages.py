@@ -38,14 +38,14 @@ async def test_a_broker_group_that_is_gone_is_named_once(caplog: pytest.LogCaptu
         async with mq.subscribe("t", group="g", start="first") as inbox:
             assert len(await take(inbox, 3)) == 3
             await cluster.kill_group()
-            await wait_until(lambda: told(caplog, "broker group broker-a: unreachable"), what="a warning")
+            await wait_until(lambda: told(caplog, "Raft group broker-a: unreachable"), what="a warning")
             await trio.sleep(0.1)  # many looks
             await cluster.start_node("broker-a", 0)
             group.leader = 0
             await wait_until(lambda: told(caplog, "reachable again"), what="the good news")
             fill(cluster, 2)
             assert len(await take(inbox, 2)) == 2
-    assert told(caplog, "broker group broker-a") == ["WARNING", "INFO"]
+    assert told(caplog, "Raft group broker-a") == ["WARNING", "INFO"]
 
 
 async def test_a_new_leader_is_no_news(caplog: pytest.LogCaptureFixture) -> None:

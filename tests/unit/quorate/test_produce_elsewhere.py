@@ -1,4 +1,4 @@
-"""`quorate produce` while one of two broker groups does not answer: what has no order goes to the other one."""
+"""`quorate produce` while one of two Raft groups does not answer: what has no order goes to the other one."""
 
 from __future__ import annotations
 

@@ -76,7 +76,7 @@ async def test_the_route_at_hand_serves_until_the_brokers_have_found_the_only_na
     servers = NameServers(only="T")
     routes = cache_of(servers)
     route = await routes.get("T")
-    servers.topics["only"] = "TBW102"  # of a broker group that was quicker than the one that has the topic
+    servers.topics["only"] = "TBW102"  # of a Raft group that was quicker than the one that has the topic
     for _ in range(2):
         with pytest.raises(NoTopic, match="any more"):
             await routes.refresh("T", for_publish=True)
