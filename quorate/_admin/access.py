@@ -90,7 +90,7 @@ class AccessAdmin:
             validate_user_name(name)
         user = (await self._ask(RequestCode.AUTH_GET_USER, {"username": name})).body
         if not user:
-            raise NoUser(f"there is no user {name}")
+            raise NoUser(f"there is no user {name}; `quorate user list` shows the users")
         acl = (await self._ask(RequestCode.AUTH_GET_ACL, {"subject": bodies.subject_of(name)})).body
         return evolve(bodies.decode_user(user), secret=None, rules=bodies.decode_acl(acl)[1] if acl else ())
 
