@@ -165,7 +165,7 @@ async def test_the_file_in_the_current_directory_is_compared_when_data_is_given(
     async with hosts_in(tmp_path) as hosts:
         hosts.file()
         write_identity(files, layout, ClusterIdentity(uuid="c" * 32, groups={}, config=load_config(files, None)))
-        monkeypatch.setattr("quorate.cli.raft.namesrv_of", lambda *_: hosts.cluster.namesrv[0])
+        monkeypatch.setattr("quorate.cli.connect.namesrv_of", lambda *_: hosts.cluster.namesrv[0])
         hosts.file('flush = "sync"')
         found, _unreachable = await _run_checks(None, layout.data, None)
     assert 'flush is "sync" in the configuration, but "async" on n0 n1 n2' in texts(found, "warning")
@@ -179,7 +179,7 @@ async def test_the_advice_about_changed_settings_fits_how_the_nodes_were_started
     files, layout = test_env().files, Layout(str(tmp_path))
     async with hosts_in(tmp_path) as hosts:
         hosts.file('flush = "sync"')
-        monkeypatch.setattr("quorate.cli.raft.namesrv_of", lambda *_: hosts.cluster.namesrv[0])
+        monkeypatch.setattr("quorate.cli.connect.namesrv_of", lambda *_: hosts.cluster.namesrv[0])
         if is_under_up:
             state = UpState(
                 supervisor=own_process_id(),
