@@ -104,7 +104,9 @@ class Sending:
         """
         copies = self._oracle.copies[first.message]
         is_certain = first.connection is not None and first.connection == self._leader_connection(sender)
-        is_certain = is_certain and all(copy.outcome != "waiting" for copy in copies)
+        # The broker takes a send for a retry of the newest copy if that copy came over a connection that was replaced.
+        current = first.connection, self._leader_connection(client)
+        is_certain = is_certain and all(copy.connection is not None and copy.connection in current for copy in copies)
         count = len(copies)
         sent = self._oracle.begin(Sent(len(self._oracle.sent), message=first.message))
         await self.send(client, message, sent)
