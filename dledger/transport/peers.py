@@ -46,7 +46,7 @@ from quorate.runtime.net import TlsError, channel_binding, give_up_after, negoti
 RECONNECT_SECONDS_MIN = 0.020
 RECONNECT_SECONDS_MAX = 1.0
 SETTLED_SECONDS = 1.0
-"""If a connection that lasted at least this long is lost, the peer is redialled without backoff."""
+"""Redialling backs off only if consecutive connections to a peer each last less than this."""
 DIAL_SECONDS_MAX = 2.0
 HANDSHAKE_SECONDS_MAX = 2.0
 PING_AFTER_SECONDS = 1.0
@@ -272,7 +272,7 @@ class Peers:
             await self._dial_forever(peer)
 
     async def _dial_forever(self, peer: str) -> None:
-        pause = short_lived_pause = RECONNECT_SECONDS_MIN
+        pause, short_lived_pause = RECONNECT_SECONDS_MIN, 0.0
         is_loss_reported = False
         since_loss = HARD_LOSS_ATTEMPTS
         attempt = 0
@@ -305,18 +305,19 @@ class Peers:
                 await self._use_dialled(link)
                 since_loss = 0
                 if self._monotonic() - link.since >= SETTLED_SECONDS:
-                    short_lived_pause = RECONNECT_SECONDS_MIN
-                    continue  # redial at once: a refused connection now means that the process is gone
-                # The two nodes may reject each other's every message, for example because of a newer frame version.
-                # Back off to avoid a busy loop.
-                await self._env.clock.sleep(short_lived_pause * self._rng.uniform(0.75, 1.25))
-                short_lived_pause = min(short_lived_pause * 2, RECONNECT_SECONDS_MAX)
+                    short_lived_pause = 0.0
+                # The first redial is immediate, because a refused connection shows that the process is gone. Later ones
+                # back off: the nodes may reject each other's every message, for example in a newer frame version.
+                if short_lived_pause:
+                    await self._env.clock.sleep(short_lived_pause * self._rng.uniform(0.75, 1.25))
+                short_lived_pause = min(short_lived_pause * 2 or RECONNECT_SECONDS_MIN, RECONNECT_SECONDS_MAX)
                 continue
             since_loss += 1
             if not is_loss_reported and (refused or since_loss >= HARD_LOSS_ATTEMPTS):
                 is_loss_reported = True
                 if refused:
                     self._refusing.add(peer)
+                    short_lived_pause = 0.0  # the next connection is to a new process
                 self._events.on_peer_lost(peer, refused)
                 self._events.iterate_now()
             if since_loss < HARD_LOSS_ATTEMPTS and not is_loss_reported:

@@ -168,12 +168,25 @@ async def test_broken_connection_to_a_live_peer_is_soft_and_comes_back(tmp_path:
         assert found[0].seen.losses == [("n1", False)]
 
 
+async def test_the_death_of_a_peer_that_has_just_connected_is_noticed_without_backoff(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A node that has just restarted must not delay the election if the leader dies next."""
+    for name in ("RECONNECT_SECONDS_MIN", "RECONNECT_SECONDS_MAX", "SETTLED_SECONDS"):
+        monkeypatch.setattr(dledger.transport.peers, name, 3600)
+    async with members(tmp_path) as found:
+        await connected(found)
+        n0, n1 = found
+        n1.scope.cancel()
+        await wait_until(lambda: n0.seen.losses == [("n1", True)], what="the loss")
+
+
 async def test_a_member_that_starts_again_is_called_back_at_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its clients wait until it has heard from the leader."""
-    for name, seconds in (("RECONNECT_SECONDS_MIN", 60), ("RECONNECT_SECONDS_MAX", 60), ("SETTLED_SECONDS", 0)):
-        monkeypatch.setattr(dledger.transport.peers, name, seconds)
+    for name in ("RECONNECT_SECONDS_MIN", "RECONNECT_SECONDS_MAX"):
+        monkeypatch.setattr(dledger.transport.peers, name, 60)
     async with members(tmp_path) as found:
         await connected(found)
         n0, n1 = found
