@@ -5,8 +5,8 @@ commit offset. Once a pull without a filter has been validated, its other header
 a later pull matches them, the C extension serves it without decoding or validating it.
 
 With access control, the signature differs too, and the C extension checks it (see `broker.remoting.native_access`).
-On a plaintext connection, the C extension also reads from and writes to the socket. Over TLS, it gets the decrypted
-requests, and returns copies of the responses to be encrypted.
+On a plaintext connection, the C extension also reads from and writes to the socket. Over TLS, it reads from the TLS
+stream, and passes copies of the responses to the stream to be encrypted.
 
 The cache is invalidated when topics, groups, settings, clients, users or rules change, or when offsets are reset.
 """
@@ -25,7 +25,7 @@ from quorate.remoting.errors import HeaderError, RemoteProtocolError
 from quorate.remoting.fast_headers import PullHeader, decode_pull
 from quorate.remoting.fast_responses import PULL_FOUND_END
 from quorate.remoting.frames import Frame, decode_frame
-from quorate.remoting.outbox import read_all
+from quorate.remoting.outbox import read_all, without_sent
 from quorate.remoting.shared_reader import ShortCut
 from quorate.remoting.signature import SIGNATURE
 from quorate.runtime.env import Buffer
@@ -39,8 +39,6 @@ CACHED_MAX: Final = 256
 """Maximum number of cached pulls per connection. A client has one for each of its queues."""
 CACHE: Final = "cached pulls"
 """Key of the `CachedPulls` in a connection's attributes."""
-WRITES_PER_READ_MAX: Final = 16
-"""Limits the time spent on one read from a TLS connection. Further pulls go to the router, which shares time fairly."""
 
 
 class CachedPull(NamedTuple):
@@ -132,35 +130,15 @@ class NativePulls:
             return others, None
         descriptor, data, unsent = rest
         if unsent is not None:
-            self._queue_unsent(clients[descriptor][0], *unsent)
+            conn, _cached, tls = clients[descriptor]
+            if tls is None:
+                self._queue_unsent(conn, *unsent)
+            else:
+                for part in without_sent(*unsent):
+                    conn.write(part)
         return others, (descriptor, data)
 
-    def serve_decrypted(self, conn: DirectClient, data: Buffer) -> int:
-        """Serve the pull requests at the start of `data`, as long as they repeat a pull that was already validated.
-
-        `data` is the decrypted input of a TLS connection. Returns the number of bytes consumed.
-        """
-        broker, cached = self._broker, conn.attributes[CACHE]
-        if cached.epoch is not self._current_epoch() or not broker.group.is_ready_leader:
-            return 0
-        ahead, bytes_max = self._queues.ahead, broker.settings.pull_max_bytes
-        rest = memoryview(data)
-        for _ in range(WRITES_PER_READ_MAX):
-            if not rest or conn.outbox_bytes or not (conn.has_time_slice and conn.has_memory):
-                break
-            served, responses, used = hot.copy_pulls(
-                rest, (conn, cached), ahead, bytes_max, PULL_FOUND_END, self._view_around
-            )
-            if not used:
-                break
-            for response in responses:
-                conn.write(response)
-            conn.flush()
-            self._record(served)
-            rest = rest[used:]
-        return len(data) - len(rest)
-
-    def _record(self, served: list[tuple[tuple[Any, Any], Any, int, int, int, int]]) -> None:
+    def _record(self, served: list[tuple[tuple[Any, Any, Any], Any, int, int, int, int]]) -> None:
         """Update consumer offsets and statistics for the pulls that the C extension has served.
 
         `served` has the format that `hot.serve_pulls` returns.
@@ -169,7 +147,7 @@ class NativePulls:
         now = self._now()
         offsets = broker.offsets
         messages = 0
-        for (conn, _cached), (_, _, _, queue_key, gets, commits), offset, commit_offset, count, nbytes in served:
+        for (conn, _, _), (_, _, _, queue_key, gets, commits), offset, commit_offset, count, nbytes in served:
             conn.last_activity = now
             offsets.pulled[queue_key] = offset
             if commits:
@@ -245,7 +223,7 @@ class NativePulls:
             commits = bool(header.sys_flag & PULL_COMMIT_OFFSET)
             cached[found[0]] = CachedPull(queue, messages_max, signature, queue_key, gets, commits)
             conn.attributes[CACHE] = cached
-        conn.enable_fast_path(cached, self.serve_decrypted)
+        conn.enable_fast_path(cached)
 
 
 def is_key_of(found: tuple[bytes, int, int, int], frame: Frame) -> bool:

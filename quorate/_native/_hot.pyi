@@ -127,21 +127,6 @@ def pull_key(serialization: int, header: bytes, /) -> tuple[bytes, int, int, int
     Returns None unless the header has the form that stock clients write.
     """
 
-def copy_pulls(
-    data: bytes | bytearray | memoryview,
-    client: tuple[Any, dict[bytes, Any]],
-    ahead: dict[Any, tuple[int, bytes]],
-    bytes_max: int,
-    head_end: bytes,
-    stretch_around: Callable[[int, int], tuple[memoryview, int, int, int] | None],
-    /,
-) -> tuple[list[tuple[tuple[Any, Any], Any, int, int, int, int]], list[bytes], int]:
-    """Serve the cached pulls at the start of `data` like `serve_pulls`, but return the responses. Linux only.
-
-    It stops once the responses exceed 64 KiB. The result is the first result of `serve_pulls`, the responses, and the
-    number of bytes of `data` that were used.
-    """
-
 def read_appends(data: bytes, append: type[Any], reply: type[Any], entry: type[Any], /) -> list[Any] | None:
     """Decode and verify the Append and AppendReply messages of the peer protocol into the given classes.
 
@@ -156,21 +141,24 @@ def serve_pulls(
     head_end: bytes,
     stretch_around: Callable[[int, int], tuple[memoryview, int, int, int] | None],
 ) -> tuple[
-    list[tuple[tuple[Any, Any], Any, int, int, int, int]],
+    list[tuple[tuple[Any, Any, Any], Any, int, int, int, int]],
     list[int],
-    tuple[int, bytes | None, tuple[bytes, bytes, int] | None] | None,
+    tuple[int, bytes | None, tuple[Any, ...] | None] | None,
 ]:
     """Serve the cached pulls of ready clients like `build_pull_response`, for a bounded time. Linux only.
 
-    `clients` maps each descriptor that `epoll` watches to (connection, cached pulls). Cached pulls are keyed by
-    `pull_key`, and are tuples that begin with the queue, the maximum messages and the signature check (None if access
-    control is off). `ahead` has the read-ahead units. `stretch_around(start, end)` returns a view of the log, its start
-    position, and the range that may be sent during this call.
+    `clients` maps each descriptor that `epoll` watches to (connection, cached pulls, TLS stream or None). With a TLS
+    stream, all I/O goes through its `receive_nowait` and `send_nowait`. Cached pulls are keyed by `pull_key`, and are
+    tuples that begin with the queue, the maximum messages and the signature check (None if access control is off).
+    `ahead` has the read-ahead units. `stretch_around(start, end)` returns a view of the log, its start position, and
+    the range that may be sent during this call.
 
     Returns three things:
     - For each response: the `clients` value, the cached pull, the queue offset, the commit offset, and the number and
       total size of the messages.
-    - The readable descriptors left to Python: unknown clients, and those with a non-empty outbox.
+    - The readable descriptors left to Python: unknown clients, those with a non-empty outbox, and TLS clients while
+      the connection's `has_memory` is false.
     - Where Python must continue, if anywhere: a descriptor, its unhandled bytes (b"" at end of stream, None if all were
-      handled), and a partly sent last response as (header, consume queue entries, bytes left).
+      handled), and what the socket did not accept. That is the last response as (header, consume queue entries, bytes
+      left), or with TLS the last responses as (list of copies, bytes sent).
     """

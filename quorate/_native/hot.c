@@ -145,7 +145,6 @@ static PyMethodDef methods[] = {
     {"pull_key", pull_key, METH_VARARGS, "See _hot.pyi."},
     {"read_appends", (PyCFunction)(void (*)(void))read_appends, METH_FASTCALL, "See _hot.pyi."},
 #ifdef __linux__
-    {"copy_pulls", copy_pulls, METH_VARARGS, "See _hot.pyi."},
     {"serve_pulls", serve_pulls, METH_VARARGS, "See _hot.pyi."},
 #endif
     {"take_sends", take_sends, METH_VARARGS, "See _hot.pyi."},

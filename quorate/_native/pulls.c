@@ -21,10 +21,10 @@
 #define READ_BYTES 16384
 #define EVENTS_MAX 16 /* clients per epoll_wait */
 #define RESPONSES_MAX 32 /* responses per call */
-#define COPIED_BYTES 65536 /* `copy_pulls` stops once its responses are larger */
+#define COPIED_BYTES 65536 /* a TLS client's responses are sent once they are larger */
 #define STRETCHES_MAX 8
 
-static PyObject *name_outbox_bytes;
+static PyObject *name_outbox_bytes, *name_has_memory, *name_receive_nowait, *name_send_nowait;
 
 /* The cache key: a pull's header without its three varying numbers and its signature. */
 typedef struct {
@@ -219,15 +219,14 @@ typedef struct {
     unsigned long long base, start, end;
 } Stretch;
 
-/* The arguments and results of `serve_pulls` and `copy_pulls`. */
+/* The arguments and results of `serve_pulls`. */
 typedef struct {
     PyObject *clients, *ahead, *stretch_around;
     long long bytes_max;
     const char *head_end;
     PyObject *served, *others; /* lists */
     PyObject *rest;            /* NULL if there is none */
-    PyObject *copies;          /* the list that receives the responses, or NULL to send them to the client's socket */
-    Py_ssize_t copied_bytes;
+    int has_memory;            /* 1 once a TLS client has reported that responses may be copied */
     Stretch stretches[STRETCHES_MAX];
     size_t stretches_found;
 } Service;
@@ -236,7 +235,10 @@ typedef struct {
 typedef struct {
     int descriptor;
     PyObject *client, *known;
-    PyObject *unsent; /* (header, units, bytes left) of a partly sent response, or NULL */
+    PyObject *tls;    /* the TLS stream, or NULL if the socket carries plaintext */
+    PyObject *copies; /* with TLS, the list of the responses that are not encrypted yet */
+    Py_ssize_t copied_bytes;
+    PyObject *unsent; /* describes the responses that the socket did not accept, or NULL */
 } Client;
 
 /* Return the range of the log that contains the selected messages. Returns NULL if there is none, and on error. */
@@ -258,13 +260,13 @@ static const Stretch *find_stretch(Service *service, const Choice *choice)
     return oldest;
 }
 
-/* Append a copy of a response to `service->copies`. Returns 0 if the log cannot be read, and on error. */
-static int copy_response(Service *service, PyObject *mapped)
+/* Append a copy of a response to `client->copies`. Returns 0 if the log cannot be read, and on error. */
+static int copy_response(Client *client, PyObject *mapped)
 {
     PyObject *copy = copy_mapped(mapped);
-    int is_copied = copy && PyBytes_GET_SIZE(copy) && !PyList_Append(service->copies, copy);
+    int is_copied = copy && PyBytes_GET_SIZE(copy) && !PyList_Append(client->copies, copy);
     if (is_copied)
-        service->copied_bytes += PyBytes_GET_SIZE(copy);
+        client->copied_bytes += PyBytes_GET_SIZE(copy);
     Py_XDECREF(copy);
     return is_copied;
 }
@@ -281,8 +283,8 @@ static int send_response(Service *service, Client *client, PyObject *known, cons
     if (mapped && mapped != Py_None)
         note = Py_BuildValue("(OOLLLL)", client->client, known, (long long)pull->offset, (long long)commits,
             (long long)choice->count, (long long)choice->nbytes);
-    int is_noted = note && (!service->copies || copy_response(service, mapped)) && !PyList_Append(service->served, note);
-    if (is_noted && !service->copies) {
+    int is_noted = note && (!client->tls || copy_response(client, mapped)) && !PyList_Append(service->served, note);
+    if (is_noted && !client->tls) {
         Py_ssize_t length = PyBytes_GET_SIZE(head) + choice->nbytes, taken = send_mapped(mapped, client->descriptor);
         if (taken < 0) {
             PyErr_Clear(); /* the error recurs when Python sends the rest */
@@ -329,22 +331,45 @@ static int serve_pull(Service *service, Client *client, Input *input)
     return is_served;
 }
 
-/* Read once from a client and serve its pulls. Returns 0 if Python must continue with this client, and on error. */
-static int serve_client(Service *service, Client *client)
+/* Clear an ordinary exception, which recurs when Python continues with this client. Returns 0 for any other. */
+static int clear_exception(void)
 {
-    uint8_t data[READ_BYTES];
-    ssize_t length = recv(client->descriptor, data, sizeof data, MSG_DONTWAIT);
-    if (length < 0 && (errno == EAGAIN || errno == EWOULDBLOCK || errno == EINTR))
+    if (PyErr_Occurred() && !PyErr_ExceptionMatches(PyExc_Exception))
+        return 0;
+    PyErr_Clear();
+    return 1;
+}
+
+/* Encrypt and send the responses in `client->copies`. Returns 0 on error. */
+static int send_copies(Client *client)
+{
+    if (!client->copied_bytes)
         return 1;
-    Input input = {data, data + (length < 0 ? 0 : length)};
-    while (input.at < input.end && !client->unsent && serve_pull(service, client, &input))
-        ;
-    if (PyErr_Occurred()) {
-        if (!PyErr_ExceptionMatches(PyExc_Exception))
-            return 0;
-        PyErr_Clear(); /* the error recurs when Python handles this pull */
+    PyObject *result = PyObject_CallMethodOneArg(client->tls, name_send_nowait, client->copies);
+    Py_ssize_t taken = result ? PyLong_AsSsize_t(result) : -1;
+    Py_XDECREF(result);
+    if (!clear_exception())
+        return 0;
+    if (taken < client->copied_bytes) {
+        client->unsent = Py_BuildValue("(On)", client->copies, taken < 0 ? 0 : taken);
+        client->copied_bytes = 0;
+        return client->unsent != NULL;
     }
-    int is_done = length > 0 && input.at == input.end;
+    client->copied_bytes = 0;
+    return !PyList_SetSlice(client->copies, 0, PY_SSIZE_T_MAX, NULL);
+}
+
+/* Serve the pulls in a client's input, which is empty at end of stream. Returns 0 if Python must continue with this
+   client, and on error. */
+static int serve_input(Service *service, Client *client, Input input)
+{
+    int has_ended = input.at == input.end;
+    while (input.at < input.end && !client->unsent && serve_pull(service, client, &input))
+        if (client->copied_bytes > COPIED_BYTES && !send_copies(client))
+            return 0;
+    if (!clear_exception() || !send_copies(client))
+        return 0;
+    int is_done = !has_ended && input.at == input.end;
     if (is_done && !client->unsent)
         return 1;
     PyObject *left = is_done ? Py_NewRef(Py_None) : PyBytes_FromStringAndSize((const char *)input.at, input.end - input.at);
@@ -353,17 +378,60 @@ static int serve_client(Service *service, Client *client)
     return 0;
 }
 
-/* Return whether a client is left to Python, because it has no cached pulls or has unsent data. Returns -1 on error. */
+/* Read once from a plaintext socket, and continue like `serve_input`. */
+static int serve_plain_client(Service *service, Client *client)
+{
+    uint8_t data[READ_BYTES];
+    ssize_t length = recv(client->descriptor, data, sizeof data, MSG_DONTWAIT);
+    if (length < 0 && (errno == EAGAIN || errno == EWOULDBLOCK || errno == EINTR))
+        return 1;
+    return serve_input(service, client, (Input){data, data + (length < 0 ? 0 : length)});
+}
+
+/* Read once from a TLS stream, and continue like `serve_input`. A failed read counts as the end of the stream. */
+static int serve_tls_client(Service *service, Client *client)
+{
+    static const uint8_t nothing[1];
+    PyObject *most = PyLong_FromLong(READ_BYTES);
+    PyObject *data = most ? PyObject_CallMethodOneArg(client->tls, name_receive_nowait, most) : NULL;
+    Py_XDECREF(most);
+    if (!data)
+        return clear_exception() && serve_input(service, client, (Input){nothing, nothing});
+    int go_on = data == Py_None;
+    Py_buffer view;
+    if (!go_on && (client->copies = PyList_New(0)) && !PyObject_GetBuffer(data, &view, PyBUF_SIMPLE)) {
+        const uint8_t *start = view.buf;
+        go_on = serve_input(service, client, (Input){start, start + view.len});
+        PyBuffer_Release(&view);
+    }
+    Py_CLEAR(client->copies);
+    Py_DECREF(data);
+    return go_on;
+}
+
+/* Return the truth value of an attribute of a client's connection, or -1 on error. */
+static int is_true(const Client *client, PyObject *name)
+{
+    PyObject *value = PyObject_GetAttr(PyTuple_GET_ITEM(client->client, 0), name);
+    int truth = value ? PyObject_IsTrue(value) : -1;
+    Py_XDECREF(value);
+    return truth;
+}
+
+/* Return whether a client is left to Python: it has no cached pulls, it has unsent data, or it uses TLS and the server
+   has no memory for copies. Returns -1 on error. */
 static int is_for_python(Service *service, PyObject *descriptor, Client *client)
 {
     client->client = PyDict_GetItemWithError(service->clients, descriptor);
-    if (!client->client || !PyTuple_Check(client->client) || PyTuple_GET_SIZE(client->client) != 2)
+    if (!client->client || !PyTuple_Check(client->client) || PyTuple_GET_SIZE(client->client) != 3)
         return PyErr_Occurred() ? -1 : 1;
     client->known = PyTuple_GET_ITEM(client->client, 1);
-    PyObject *waiting = PyObject_GetAttr(PyTuple_GET_ITEM(client->client, 0), name_outbox_bytes);
-    int is_any = waiting ? PyObject_IsTrue(waiting) : -1;
-    Py_XDECREF(waiting);
-    return is_any < 0 ? -1 : is_any || !PyDict_Check(client->known);
+    client->tls = PyTuple_GET_ITEM(client->client, 2) == Py_None ? NULL : PyTuple_GET_ITEM(client->client, 2);
+    /* One check per call is enough, because the call ends as soon as any response remains unsent. */
+    if (client->tls && !service->has_memory && (service->has_memory = is_true(client, name_has_memory)) <= 0)
+        return service->has_memory < 0 ? -1 : 1;
+    int is_waiting = is_true(client, name_outbox_bytes);
+    return is_waiting < 0 ? -1 : is_waiting || !PyDict_Check(client->known);
 }
 
 /* Serve the readable clients. Returns 0 if this call must end, and on error. */
@@ -383,7 +451,7 @@ static int serve_ready(Service *service, int epoll)
         else {
             is_any = 1;
             Py_INCREF(client.client);
-            go_on = serve_client(service, &client);
+            go_on = client.tls ? serve_tls_client(service, &client) : serve_plain_client(service, &client);
             Py_DECREF(client.client);
         }
         Py_XDECREF(descriptor);
@@ -396,7 +464,6 @@ static void release_service(Service *service)
     Py_XDECREF(service->served);
     Py_XDECREF(service->others);
     Py_XDECREF(service->rest);
-    Py_XDECREF(service->copies);
     for (int number = 0; number < STRETCHES_MAX; number++)
         Py_XDECREF(service->stretches[number].view);
 }
@@ -419,33 +486,13 @@ PyObject *serve_pulls(PyObject *Py_UNUSED(module), PyObject *args)
     return result;
 }
 
-PyObject *copy_pulls(PyObject *Py_UNUSED(module), PyObject *args)
-{
-    Py_buffer data;
-    Service service = {0};
-    Client client = {.descriptor = -1};
-    if (!PyArg_ParseTuple(args, "y*O!O!LyO", &data, &PyTuple_Type, &client.client, &PyDict_Type, &service.ahead,
-                          &service.bytes_max, &service.head_end, &service.stretch_around))
-        return NULL;
-    const uint8_t *start = data.buf;
-    Input input = {start, start + data.len};
-    PyObject *connection, *result = NULL;
-    if (PyArg_ParseTuple(client.client, "OO!", &connection, &PyDict_Type, &client.known)
-        && (service.served = PyList_New(0)) && (service.copies = PyList_New(0))) {
-        while (service.copied_bytes <= COPIED_BYTES && serve_pull(&service, &client, &input))
-            ;
-        if (!PyErr_Occurred())
-            result = Py_BuildValue("OOn", service.served, service.copies, (Py_ssize_t)(input.at - start));
-    }
-    release_service(&service);
-    PyBuffer_Release(&data);
-    return result;
-}
-
 #endif
 
 int prepare_pulls(void)
 {
     name_outbox_bytes = PyUnicode_InternFromString("outbox_bytes");
-    return name_outbox_bytes ? 0 : -1;
+    name_has_memory = PyUnicode_InternFromString("has_memory");
+    name_receive_nowait = PyUnicode_InternFromString("receive_nowait");
+    name_send_nowait = PyUnicode_InternFromString("send_nowait");
+    return name_outbox_bytes && name_has_memory && name_receive_nowait && name_send_nowait ? 0 : -1;
 }

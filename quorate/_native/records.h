@@ -162,7 +162,6 @@ int add_mapped(PyObject *module);
 int add_key_table(PyObject *module);
 int add_signing_key(PyObject *module);
 int prepare_responses(void);
-PyObject *copy_pulls(PyObject *module, PyObject *args);
 PyObject *pick_units(PyObject *module, PyObject *args);
 PyObject *pull_key(PyObject *module, PyObject *args);
 PyObject *read_appends(PyObject *module, PyObject *const *args, Py_ssize_t count);

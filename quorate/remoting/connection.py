@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Any, Final, Protocol
 
 import trio
@@ -138,7 +137,6 @@ class Connection:
         "peer",
         "peer_text",
         "principal",
-        "serve_decrypted",
     )
 
     is_forwarded = False
@@ -187,8 +185,6 @@ class Connection:
         self.peer_text = peer_text(stream.peer)
         self.channel_binding = channel_binding(stream)
         """A hash of the server's TLS certificate, which is equal on both ends of the connection, or b"" without TLS."""
-        self.serve_decrypted: Callable[[Any, Buffer], int] | None = None
-        """A function f(connection, data) that serves requests at the start of `data`, and returns their size."""
         self.is_authenticated = True
         """False while a server that enforces access control has seen no valid signature on this connection.
 
@@ -445,20 +441,16 @@ class Connection:
 
     # -------------------------------------------------------------------------------------------------------- requests
 
-    def enable_fast_path(self, known: Any, serve_decrypted: Callable[[Any, Buffer], int]) -> None:
+    def enable_fast_path(self, known: Any) -> None:
         """Let the C extension serve this connection's repeated pull requests, bypassing the Python handler.
 
-        `known` caches the connection's earlier pull requests. The extension reads a plaintext socket directly; a TLS
-        connection decrypts the bytes and passes them to `serve_decrypted`. This fast path ends when backpressure pauses
-        the connection.
+        `known` caches the connection's earlier pull requests. The extension uses a plaintext socket directly, and any
+        other socket only through its TLS stream. This fast path ends when backpressure pauses the connection.
         """
         stream = self._stream
-        if not isinstance(stream, SocketStream) or stream.watched_by is None:
-            return
-        if isinstance(stream, TcpStream):
-            stream.watched_by.known[stream.descriptor] = self, known
-        else:
-            self.serve_decrypted = serve_decrypted
+        if isinstance(stream, SocketStream) and stream.watched_by is not None:
+            tls = None if isinstance(stream, TcpStream) else stream
+            stream.watched_by.known[stream.descriptor] = self, known, tls
 
     def pause(self, seconds: float) -> None:
         """Apply backpressure: delay the retry of this connection's postponed requests by `seconds`.

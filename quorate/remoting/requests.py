@@ -84,11 +84,6 @@ class Requests:
         if not data:
             self.connection.close("closed by peer")
             return False
-        serve = self.connection.serve_decrypted
-        if serve is not None and not self._reader.pending_bytes:
-            data = data[serve(self.connection, data) :]
-            if not data:
-                return False
         try:
             frames = self._reader.parse(data)
         except RefusedFrame as error:

@@ -10,7 +10,6 @@ import pytest
 from attrs import evolve
 
 from broker.remoting.gate import Gate
-from broker.remoting.pull_native import NativePulls
 from quorate._native import hot
 from quorate.access.config import AccessConfig, AccessMode
 from quorate.access.model import User
@@ -46,7 +45,6 @@ async def test_a_wrong_key_a_withdrawn_right_and_an_old_secret_are_rejected(
     has_tls: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     checked_in_python = note_calls(monkeypatch, Gate, "admit")
-    decrypted_reads = note_calls(monkeypatch, NativePulls, "serve_decrypted")
     admin_file, certificates = tmp_path / "admin.toml", Certificates(tmp_path / "certs")
     admin_file.touch(0o600)
     admin_file.write_text(f'access_key = "{ADMIN.name}"\nsecret_key = "{ADMIN.secret}"\n')
@@ -79,10 +77,8 @@ async def test_a_wrong_key_a_withdrawn_right_and_an_old_secret_are_rejected(
                 broker.access.set_table(table_of(user))
                 for _ in range(5):
                     checked_in_python.clear()
-                    decrypted_reads.clear()
                     assert await send_and_pull(user) == SERVED
                 assert checked_in_python == []
-                assert bool(decrypted_reads) == has_tls, "without TLS, the C extension reads pulls from the socket"
 
             await warm_up(ALICE)
             connection = await client.connect(cluster.address("n0"))

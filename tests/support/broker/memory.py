@@ -337,10 +337,9 @@ class MemoryConnection:
         self.flushes = 0
         self.told: Any = None
         """The cache that was passed to `enable_fast_path`."""
-        self.serve_decrypted: Any = None
 
-    def enable_fast_path(self, known: Any, serve_decrypted: Any) -> None:
-        self.told, self.serve_decrypted = known, serve_decrypted
+    def enable_fast_path(self, known: Any) -> None:
+        self.told = known
 
     @property
     def peer_text(self) -> str:

@@ -73,7 +73,7 @@ class Client(RigConnection):
         """Answer what has arrived. Returns what was left to Python."""
         assert rig.pull.fast_path is not None
         descriptor = self.served.fileno()
-        known = {} if self.told is None else {descriptor: (self, self.told)}
+        known = {} if self.told is None else {descriptor: (self, self.told, None)}
         done = rig.pull.fast_path(self.epoll.fileno(), known)
         if not known:
             self.told = None
@@ -100,12 +100,43 @@ class Client(RigConnection):
         return sent + self.take()
 
 
-def serve_decrypted(conn: RigConnection, frame: Frame) -> bool:
-    """Offer a request to the fast path of TLS connections. Return whether that path has served it."""
-    data = written_out(frame)
-    used = 0 if conn.serve_decrypted is None else conn.serve_decrypted(conn, data)
-    assert used in (0, len(data))
-    return used > 0
+class DecryptedStream:
+    """Stands in for a TLS stream that has decrypted `data`, and whose socket accepts `room` more bytes."""
+
+    def __init__(self, conn: RigConnection, data: bytes | Exception | None, room: int | Exception) -> None:
+        self._conn, self._data, self._room = conn, data, room
+
+    def receive_nowait(self, _max_bytes: int) -> memoryview | None:
+        if isinstance(self._data, Exception):
+            raise self._data
+        data, self._data = self._data, None
+        return None if data is None else memoryview(data)
+
+    def send_nowait(self, parts: list[bytes]) -> int:
+        if isinstance(self._room, Exception):
+            raise self._room
+        sent = b"".join(parts)[: self._room]
+        self._room -= len(sent)
+        self._conn.write(sent)
+        return len(sent)
+
+
+def serve_decrypted(
+    rig: ProcessorRig, conn: RigConnection, data: bytes | Exception, room: int | Exception = 1 << 30
+) -> bytes | Exception | None:
+    """Offer decrypted bytes to the fast path. Return what it leaves to Python, or None if it served everything."""
+    assert rig.pull.fast_path is not None
+    ours, theirs = socket.socketpair()
+    with ours, theirs, select.epoll() as epoll:
+        epoll.register(ours, select.EPOLLIN | select.EPOLLONESHOT)
+        theirs.send(b"encrypted")
+        known = {} if conn.told is None else {ours.fileno(): (conn, conn.told, DecryptedStream(conn, data, room))}
+        done = rig.pull.fast_path(epoll.fileno(), known)
+    if not known:
+        conn.told = None
+    if done is None or done[0]:
+        return data
+    return done[1] and done[1][1]
 
 
 def written_out(frame: Frame) -> bytes:

@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import trio
 from attrs import evolve
 
 from broker.remoting import native_access, pull_native
@@ -49,7 +50,7 @@ def ask(rig: ProcessorRig, kind: str, user: User, topic: str = "T", **options: A
             response = rig.ask(RequestCode.SEND_MESSAGE_V2, signed(fields, user, b"body"), b"body", **options)
         else:
             fields, conn = signed(rig.pull_ext(topic, offset), user), options.get("conn", rig.conn)
-            if serve_decrypted(conn, rig.frame(RequestCode.PULL_MESSAGE, fields)):
+            if serve_decrypted(rig, conn, written_out(rig.frame(RequestCode.PULL_MESSAGE, fields))) is None:
                 (response,) = conn.received()
             else:
                 response = rig.ask(RequestCode.PULL_MESSAGE, fields, **options)
@@ -145,9 +146,27 @@ async def test_decrypted_pulls_are_served_up_to_the_first_other_bytes(tmp_path: 
         for offset, user in enumerate([ALICE, ALICE, evolve(ALICE, secret="wrong-secret")])
     )
     for rest in (b"", first[:3], first[:-1], forged + first):
-        assert rig.conn.serve_decrypted(rig.conn, first + second + rest) == len(first + second)
+        assert serve_decrypted(rig, rig.conn, first + second + rest) == (rest or None)
         assert [response.code for response in rig.conn.received()] == [ResponseCode.SUCCESS] * 2
-    for name, value in (("outbox_bytes", 1), ("has_time_slice", False), ("has_memory", False)):
+    for name, value in (("outbox_bytes", 1), ("has_memory", False)):
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(rig.conn, name, value)
-            assert rig.conn.serve_decrypted(rig.conn, first) == 0
+            assert serve_decrypted(rig, rig.conn, first) == first
+    assert serve_decrypted(rig, rig.conn, trio.BrokenResourceError()) == b""
+    assert not rig.conn.take()
+
+
+async def test_decrypted_responses_that_the_socket_does_not_accept_are_queued(tmp_path: Path) -> None:
+    rig = secured_rig(tmp_path)
+    assert ask(rig, "pull", ALICE) == ResponseCode.SUCCESS
+    pull = written_out(rig.frame(RequestCode.PULL_MESSAGE, signed(rig.pull_ext("T", 0), ALICE)))
+    assert serve_decrypted(rig, rig.conn, pull) is None
+    response = rig.conn.take()
+    for room in (0, 1, len(response), len(response) + 1, trio.BrokenResourceError()):
+        assert serve_decrypted(rig, rig.conn, pull * 3, room) is None
+        assert rig.conn.take() == response * 3
+    many = 3 * 65_536 // len(response)
+    assert serve_decrypted(rig, rig.conn, pull * many) is None
+    assert rig.conn.take() == response * many
+    left = serve_decrypted(rig, rig.conn, pull * many, 70_000)
+    assert left and rig.conn.take() == response * (many - len(left) // len(pull))

@@ -308,7 +308,7 @@ async def test_the_end_of_a_known_client_is_told(tmp_path: Path, client: Client)
     assert rig.pull.fast_path is not None
     client.socket.close()
     descriptor = client.served.fileno()
-    done = rig.pull.fast_path(client.epoll.fileno(), {descriptor: (client, client.told)})
+    done = rig.pull.fast_path(client.epoll.fileno(), {descriptor: (client, client.told, None)})
     assert done == ([], (descriptor, b""))
 
 

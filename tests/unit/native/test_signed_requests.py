@@ -31,6 +31,7 @@ from tests.support.broker.native_rig import (
     signed,
     table_of,
     user_with,
+    written_out,
 )
 from tests.support.broker.processor_rig import ProcessorRig, RigConnection
 from tests.support.trees import TESTS
@@ -178,7 +179,7 @@ def exchange(rig: ProcessorRig, conn: RigConnection, frame: Frame, *, is_decrypt
     try:
         if isinstance(conn, Client):
             response = conn.pull(rig, [frame])
-        elif is_decrypted and serve_decrypted(conn, frame):
+        elif is_decrypted and serve_decrypted(rig, conn, written_out(frame)) is None:
             response = b""
         else:
             assert rig.router.on_frames(conn, [frame]) is None
