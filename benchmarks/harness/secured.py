@@ -11,8 +11,11 @@ from pathlib import Path
 
 from benchmarks.harness import wire
 from benchmarks.harness.clusters import REPOSITORY, QuorateCluster
+from quorate.access.credentials import Credentials, format_credentials
 from quorate.cluster import certificates
+from quorate.runtime.files import RealFiles
 
+_FILES = RealFiles()
 _RULES = (
     ("Topic:load*", ["Pub", "Sub"], "Allow"),
     ("Topic:load_private", ["All"], "Deny"),
@@ -46,7 +49,7 @@ class SecuredCluster(QuorateCluster):
             config += f'\n[tls]\nmode = "permissive"\nbetween_nodes = "{between_nodes}"\n'
             config += 'ca = "ca.crt"\ncert = "node.crt"\nkey = "node.key"\n'
             self.generator_options.append(f"--ca={folder / 'ca.crt'}")
-        _write_private(folder / "cluster.toml", config.encode())
+        _FILES.write_atomic(str(folder / "cluster.toml"), config.encode())
 
     def start(self) -> None:
         """Start the cluster, and create the user for the load.
@@ -66,14 +69,9 @@ class SecuredCluster(QuorateCluster):
                     raise wire.Rejected(f"creating user {name}", response)
 
 
-def _write_private(path: Path, data: bytes) -> Path:
-    path.touch(0o600)
-    path.write_bytes(data)
-    return path
-
-
 def _write_keys(path: Path, keys: wire.Keys) -> Path:
-    return _write_private(path, f'access_key = "{keys.access_key}"\nsecret_key = "{keys.secret_key}"\n'.encode())
+    _FILES.write_atomic(str(path), format_credentials(Credentials(keys.access_key, keys.secret_key)).encode())
+    return path
 
 
 def _write_certificates(folder: Path) -> None:
@@ -82,4 +80,4 @@ def _write_certificates(folder: Path) -> None:
     issued = authority.issue("node", key, ["127.0.0.1", "localhost"], now_ms, 365)
     (folder / "ca.crt").write_bytes(certificates.certificates_pem(authority.certificate))
     (folder / "node.crt").write_bytes(certificates.certificates_pem(issued))
-    _write_private(folder / "node.key", certificates.key_pem(key))
+    _FILES.write_atomic(str(folder / "node.key"), certificates.key_pem(key))

@@ -19,7 +19,7 @@ from __future__ import annotations
 from typing import Any, Final
 
 from quorate.access.control import AccessControl, LocalUsers
-from quorate.access.credentials import parse_credentials, read_document
+from quorate.access.credentials import parse_credentials, parse_document
 from quorate.access.model import USERS_MAX, User
 from quorate.access.table import rule_from_plain
 from quorate.runtime.env import Env, Files
@@ -32,7 +32,8 @@ _USER_KEYS: Final = ("access_key", "secret_key", "super", "rules")
 _RULE_KEYS: Final = ("resource", "actions", "decision", "sourceIps")
 
 
-def _read(files: Files, path: str) -> bytes:
+def read_admin_file(files: Files, path: str) -> bytes:
+    """Return the file's content. Raises ValueError if it is unreadable, or accessible to all users of the machine."""
     try:
         return read_private(files, path)
     except OSError as error:
@@ -40,13 +41,9 @@ def _read(files: Files, path: str) -> bytes:
         raise ValueError(f"cannot use the admin file {path}: {error.strerror}{advice}") from None
 
 
-def load_admin_file(files: Files, path: str) -> LocalUsers:
-    """Read the administrator and any other users from a node's local credentials file.
-
-    Raises ValueError if the file is unreadable, invalid, or accessible to all users of the machine.
-    """
-    _read(files, path)
-    document = read_document(files, path)
+def parse_admin_file(content: bytes, path: str) -> LocalUsers:
+    """Return the administrator and any other users in the `content` of the file at `path`. Raises ValueError."""
+    document = parse_document(content, path)
     parse_credentials(document, path)
     try:
         return _local_users(document)
@@ -100,8 +97,8 @@ class AdminFile:
         self._path = path
         self._access = access
         self._log = log
-        self._content = _read(env.files, path)
-        access.set_local(load_admin_file(env.files, path))
+        self._content = read_admin_file(env.files, path)
+        access.set_local(parse_admin_file(self._content, path))
 
     async def run(self) -> None:
         """Reload the file whenever it changes, until cancelled. After an error, the previous users stay in force."""
@@ -117,9 +114,9 @@ class AdminFile:
                     self._log.error("keeping the previous admin file", reason=logged)
 
     async def _reload_if_changed(self) -> None:
-        content = await self._env.run_in_thread(_read, self._env.files, self._path)
+        content = await self._env.run_in_thread(read_admin_file, self._env.files, self._path)
         if content != self._content:
-            local = await self._env.run_in_thread(load_admin_file, self._env.files, self._path)
+            local = await self._env.run_in_thread(parse_admin_file, content, self._path)
             self._content = content
             self._access.set_local(local)
             detail = f"reload {self._path}: {len(local.users)} users, {len(local.blocked)} blocked"

@@ -56,14 +56,20 @@ class Credentials:
 
 def read_document(files: Files, path: str) -> dict[str, Any]:
     """Read a TOML file that contains secrets. Raises ValueError, which names the file but quotes nothing from it."""
+    try:
+        return parse_document(files.read_bytes(path), path)
+    except OSError as error:
+        raise ValueError(f"cannot read {path}: {error.strerror}") from None
+
+
+def parse_document(content: bytes, path: str) -> dict[str, Any]:
+    """Parse the `content` of the TOML file at `path`. Raises ValueError, which quotes nothing from the file."""
     import tomllib
 
     from quorate.runtime.system.stdio import decode_text
 
     try:
-        return tomllib.loads(decode_text(files.read_bytes(path)))
-    except OSError as error:
-        raise ValueError(f"cannot read {path}: {error.strerror}") from None
+        return tomllib.loads(decode_text(content))
     except (tomllib.TOMLDecodeError, RecursionError) as error:
         where = re.search(r" \(at [^()]*\)$", str(error))
         raise ValueError(

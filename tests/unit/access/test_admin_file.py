@@ -9,13 +9,17 @@ import pytest
 import trio
 
 from broker.errors import StartupError
-from quorate.access.admin_file import POLL_S, load_admin_file
+from quorate.access.admin_file import POLL_S, parse_admin_file, read_admin_file
 from quorate.access.model import User
 from tests.support.control_plane import control_plane, rule, secret_of, write_admin_file
 from tests.support.env import test_env, wait_until
 
 BOB = '[[user]]\naccess_key = "bob"\nsecret_key = "bob-secret-key"\n'
 FULL = f'blocked = ["eve"]\n{BOB}rules = [{{ resource = "Topic:t", actions = ["Pub"], decision = "Allow" }}]\n'
+
+
+def load_admin_file(files, path):
+    return parse_admin_file(read_admin_file(files, path), path)
 
 
 def test_the_file_names_an_administrator_users_and_a_block_list(tmp_path: Path) -> None:

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from quorate.access.admin_file import load_admin_file
+from quorate.access.admin_file import read_admin_file
 from quorate.access.config import AccessConfig, AccessMode
 from quorate.access.credentials import load_credentials
 from quorate.cli import serve
@@ -190,7 +190,7 @@ def test_a_missing_secret_or_admin_file_has_a_next_step(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="copy it from another node"):
         read_secrets(RealFiles(), {}, config_with(f'secret_file = "{tmp_path}/missing"'), "n0")
     with pytest.raises(ValueError, match="copy it from another node"):
-        load_admin_file(RealFiles(), f"{tmp_path}/missing")
+        read_admin_file(RealFiles(), f"{tmp_path}/missing")
 
 
 def test_a_literal_secret_that_an_earlier_release_stored_becomes_private(tmp_path: Path) -> None:
