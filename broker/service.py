@@ -26,6 +26,8 @@ class ErrorCode(Enum):
     INVALID_OPERATION = auto()
     INVALID_ARGUMENT = auto()
     INVALID_MESSAGE = auto()
+    WRONG_MESSAGE_TYPE = auto()
+    """The topic does not accept messages of this type."""
     INVALID_FILTER = auto()
     FORBIDDEN = auto()
     TOPIC_NOT_FOUND = auto()

@@ -7,6 +7,7 @@ import zlib
 from array import array
 from typing import TYPE_CHECKING
 
+from broker.produce.message_types import priority_queue
 from broker.produce.request import IncomingSend, SendResult
 from broker.produce.spent_properties import pairs_of_send
 from broker.service import ErrorCode, Failure, failure_of
@@ -75,7 +76,8 @@ class BatchSender:
         except TooLarge as error:
             send.done(failure_of(error))
             return
-        queue_id = request.queue_id
+        by_priority = priority_queue(config, (message[2] for message in messages))
+        queue_id = request.queue_id if by_priority is None else by_priority
         if queue_id < 0:
             queue_id = state.topics.queue_to_write(request.topic, self._rng.randrange(1 << 31)) or 0
         dedup = self._dedup

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from broker.produce.message_types import priority_queue
 from broker.produce.spent_properties import begins_transaction, spend_transaction
 from broker.produce.target import Target
 from broker.state.topics import HALF_TOPIC, dlq_topic
@@ -75,12 +76,13 @@ class Destinations:
         self._completer = completer
         self._rng = state.env.rng("broker.send")
 
-    def of(self, send: IncomingSend) -> Target:
+    def of(self, send: IncomingSend, config: TopicConfig) -> Target:
         """Return where to store the message: in the half-message topic, in a delay queue, or in its own topic."""
         request = send.request
         topic = request.topic.encode()
         properties, unique, _rest = self._completer.complete(send.request.properties)
-        queue_id = request.queue_id
+        by_priority = priority_queue(config, (properties,))
+        queue_id = request.queue_id if by_priority is None else by_priority
         if queue_id < 0:
             queue_id = self._state.topics.queue_to_write(request.topic, self._rng.randrange(1 << 31)) or 0
         if not are_ordinary(properties):

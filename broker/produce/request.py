@@ -38,6 +38,8 @@ class SendRequest:
     is_batch: bool = False
     is_oneway: bool = False
     """The producer expects no response. Such a send is not deduplicated, and completes as soon as it is appended."""
+    message_type: str | None = None
+    """The type that the topic must accept, such as "FIFO". None for a remoting send, which any topic accepts."""
 
 
 @define

@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Final
 from broker.produce.batch import BatchSender
 from broker.produce.destinations import HALF, HALF_RESERVE_BYTES, Destinations, one_queue_topic
 from broker.produce.duplicates import Duplicates
+from broker.produce.message_types import has_priorities
 from broker.produce.pending_topics import ParkedSends
 from broker.produce.properties import PropertyCompleter
 from broker.produce.quotas import Quotas
@@ -104,7 +105,11 @@ class SendService:
         # Sends to these topics depend on the consumer group and its redelivery limit.
         if name.startswith((RETRY_TOPIC_PREFIX, DLQ_TOPIC_PREFIX)) or name in self._parked or topics.is_pending(name):
             return None
-        return topics.get(name) if self._validator.validate_topic(name) is None else None
+        config = topics.get(name)
+        # The fast paths store a message in the queue that its producer chose, whatever its priority is.
+        if config is None or has_priorities(config):
+            return None
+        return config if self._validator.validate_topic(name) is None else None
 
     def begin(self, caller: Caller, request: SendRequest, done: Callback[SendResult]) -> IncomingSend:
         """Create the `IncomingSend` that `process` takes. The caller must already have checked the send quotas."""
@@ -133,7 +138,7 @@ class SendService:
         elif self._destinations.is_dead_letter(send):
             self._store_dead_letter(send)
         else:
-            self._store(send, self._destinations.of(send), config)
+            self._store(send, self._destinations.of(send, config), config)
 
     def _store_dead_letter(self, send: IncomingSend) -> None:
         """Store the message in its group's dead-letter topic, which may have to be created first."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from broker.produce.destinations import is_half
+from broker.produce.message_types import validate_type
 from broker.produce.request import IncomingSend
 from broker.produce.target import invalid_size
 from broker.service import ErrorCode, Failure
@@ -49,8 +50,10 @@ class SendValidator:
         return None
 
     def validate_message(self, send: IncomingSend, config: TopicConfig) -> Failure | None:
-        """Validate the message's queue id, size, transaction flags and delay. `config` is its topic's configuration."""
+        """Validate the message's type, queue id, size, transaction flags and delay against its topic's `config`."""
         request = send.request
+        if request.message_type is not None and (failure := validate_type(config, request.message_type)) is not None:
+            return failure
         queue_limit = max(config.write_queue_nums, config.read_queue_nums)
         if request.queue_id >= queue_limit or (request.queue_id < 0 and config.write_queue_nums <= 0):
             return Failure(
