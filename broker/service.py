@@ -28,6 +28,9 @@ class ErrorCode(Enum):
     INVALID_MESSAGE = auto()
     WRONG_MESSAGE_TYPE = auto()
     """The topic does not accept messages of this type."""
+    INVALID_DELAY = auto()
+    INVALID_TRANSACTION = auto()
+    """The transaction does not exist, belongs to another producer, or has ended with the opposite decision."""
     INVALID_FILTER = auto()
     FORBIDDEN = auto()
     TOPIC_NOT_FOUND = auto()

@@ -10,7 +10,8 @@ A send with a repeated UNIQ_KEY counts as a new message in these cases:
 - The send is one-way. Clients never retry one-way sends.
 
 For a send that a follower forwarded, the first case applies only within 2 s of the first send. After 2.5 s the follower
-may have reported a timeout to the client, which then retries.
+may have reported a timeout to the client, which then retries. It never applies to gRPC clients, which create a new id
+for every send.
 """
 
 from __future__ import annotations
@@ -175,6 +176,8 @@ class Duplicates:
 
     def _was_acknowledged(self, send: IncomingSend, original: Record) -> bool:
         """Return whether the client knew that the message `original` was stored. If so, `send` is not a retry."""
+        if send.request.never_reuses_ids:
+            return False
         client = host_to_bytes(*send.caller.peer)
         born_ms = self._acknowledged.last_born_ms(original, client, send.request.born_timestamp)
         if born_ms is None:

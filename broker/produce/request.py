@@ -40,6 +40,8 @@ class SendRequest:
     """The producer expects no response. Such a send is not deduplicated, and completes as soon as it is appended."""
     message_type: str | None = None
     """The type that the topic must accept, such as "FIFO". None for a remoting send, which any topic accepts."""
+    never_reuses_ids: bool = False
+    """The producer creates a new message id for every send, so a send with a known id is always a retry."""
 
 
 @define

@@ -25,6 +25,8 @@ RESPONSE_CODES: Final[dict[ErrorCode, ResponseCode]] = {
     ErrorCode.INVALID_ARGUMENT: ResponseCode.INVALID_PARAMETER,
     ErrorCode.INVALID_MESSAGE: ResponseCode.MESSAGE_ILLEGAL,
     ErrorCode.WRONG_MESSAGE_TYPE: ResponseCode.MESSAGE_ILLEGAL,
+    ErrorCode.INVALID_DELAY: ResponseCode.MESSAGE_ILLEGAL,
+    ErrorCode.INVALID_TRANSACTION: ResponseCode.SYSTEM_ERROR,
     ErrorCode.INVALID_FILTER: ResponseCode.SUBSCRIPTION_PARSE_FAILED,
     ErrorCode.FORBIDDEN: ResponseCode.NO_PERMISSION,
     ErrorCode.TOPIC_NOT_FOUND: ResponseCode.TOPIC_NOT_EXIST,

@@ -198,7 +198,7 @@ class DueTimes:
         longest_s = self._config.timer_max_delay_s
         if delay_ms is None or delay_ms > longest_s * 1000:
             return Failure(
-                ErrorCode.INVALID_MESSAGE,
+                ErrorCode.INVALID_DELAY,
                 f"timer message illegal, the delay time should not be bigger than the max delay {longest_s * 1000}ms; "
                 "or if set del msg, the delay time should be bigger than the current time",
             )

@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
+from broker.access.service import real_topic
 from broker.jobs import TOO_MANY_READS, Jobs
 from broker.produce.destinations import HALF
 from broker.produce.reappend import Reappend, propose_reappends
@@ -25,7 +26,7 @@ if TYPE_CHECKING:
     from broker.state.machine import BrokerState
 
 _GIVEN_UP: Final = CHECK_MAX_TIME_TOPIC.encode()
-_NOT_FOUND: Final = Failure(ErrorCode.FAILED, "Find prepared transaction message failed")
+_NOT_FOUND: Final = Failure(ErrorCode.INVALID_TRANSACTION, "Find prepared transaction message failed")
 
 
 class TransactionService:
@@ -38,20 +39,29 @@ class TransactionService:
         self.resolver = TransactionResolver(state)
 
     def end_transaction(
-        self, caller: Caller, group: str, transaction: int, position: int, decision: Decision, done: Done
+        self,
+        caller: Caller,
+        group: str,
+        transaction: int,
+        position: int,
+        decision: Decision,
+        done: Done,
+        topic: str | None = None,
     ) -> None:
         """Commit or roll back a transaction.
 
-        `group` and `position` must be the producer group and the log position of the transaction's half message. Only
-        the first decision takes effect. Repeating that decision succeeds, and requesting the opposite fails.
+        `group` and `position` must be the producer group and the log position of the transaction's half message. If
+        `topic` is given, the message must have been sent to that topic. Only the first decision takes effect. Repeating
+        that decision succeeds, and requesting the opposite fails.
         """
-        self._end(caller, caller.principal, group, transaction, position, decision, done, None)
+        self._end(caller, caller.principal, group, topic, transaction, position, decision, done, None)
 
     def _end(
         self,
         caller: Caller,
         principal: Principal | None,
         group: str,
+        topic: str | None,
         transaction: int,
         position: int,
         decision: Decision,
@@ -70,7 +80,7 @@ class TransactionService:
 
         async def read_and_retry(physical: int) -> None:
             data = await state.reader.read_message_cold(physical)
-            self._end(caller, principal, group, transaction, position, decision, done, data or b"")
+            self._end(caller, principal, group, topic, transaction, position, decision, done, data or b"")
             state.group.schedule_iteration()
 
         if not 0 <= transaction < state.queues.max_offset(HALF_TOPIC, 0):
@@ -90,10 +100,12 @@ class TransactionService:
         half = decode_record(data)
         if (denied := self._access.check_stored(principal, Action.PUB, half)) is not None:
             done(denied)
+        elif topic is not None and real_topic(half) != topic:
+            done(Failure(ErrorCode.INVALID_TRANSACTION, f"the transaction does not belong to topic {topic}"))
         elif find_property(half.properties, b"PGROUP\x01") != group.encode():
-            done(Failure(ErrorCode.FAILED, "The producer group wrong"))
+            done(Failure(ErrorCode.INVALID_TRANSACTION, "The producer group wrong"))
         elif position != (half.prepared_offset or half.physical_offset):
-            done(Failure(ErrorCode.FAILED, "The commit log offset wrong"))
+            done(Failure(ErrorCode.INVALID_TRANSACTION, "The commit log offset wrong"))
         else:
             self.resolver.settle(transaction, half, decision, resolved)
 
@@ -103,7 +115,7 @@ class TransactionService:
         if was_committed is None or was_committed is (decision is Decision.COMMIT):
             return None
         outcome = "committed" if was_committed else "rolled back or given up"
-        return Failure(ErrorCode.FAILED, f"the transaction was {outcome} before")
+        return Failure(ErrorCode.INVALID_TRANSACTION, f"the transaction was {outcome} before")
 
     def resume_check_backs(self, caller: Caller, position: int, done: Done) -> None:
         """Restart the check-backs for the half message at log `position`, by resetting their count.

@@ -103,7 +103,7 @@ async def test_only_a_committed_transaction_is_delivered(services: Services) -> 
     assert services.pop() == {}
     assert services.call(end, *kept, Decision.COMMIT) is None
     assert services.call(end, *dropped, Decision.ROLL_BACK) is None
-    assert services.call(end, *dropped, Decision.COMMIT).code is ErrorCode.FAILED
+    assert services.call(end, *dropped, Decision.COMMIT).code is ErrorCode.INVALID_TRANSACTION
     assert list(services.pop()) == [b"kept"]
 
 
