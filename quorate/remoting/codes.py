@@ -215,6 +215,7 @@ class RequestCode(IntEnum):
     ACCESS_EXPORT = 90013
     ACCESS_IMPORT = 90014
     ACCESS_DESCRIBE = 90020
+    GRPC_CALL = 90030
 
 
 class ResponseCode(IntEnum):

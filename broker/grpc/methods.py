@@ -1,0 +1,57 @@
+"""The dispatch table of the gRPC front: the handler of each RPC, and the conditions under which it runs.
+
+There are no defaults, so that no condition can be forgotten. An RPC without a row gets the gRPC status UNIMPLEMENTED.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from enum import Enum, auto
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from broker.cluster.forwarding import Retry
+from broker.grpc import permissions as needs
+from broker.grpc.rpc import Rpc
+
+if TYPE_CHECKING:
+    from broker.context import BrokerContext
+
+
+class Node(Enum):
+    """Says which nodes may serve a call. Other nodes forward the call to the leader."""
+
+    ANY = auto()
+    LEADER = auto()
+    CONFIRMED = auto()
+    """The leader, once a quorum has confirmed it. A call needs this if it can succeed without being logged."""
+
+
+ANY: Final = Node.ANY
+LEADER: Final = Node.LEADER
+CONFIRMED: Final = Node.CONFIRMED
+
+
+class Method(NamedTuple):
+    """The handler of one RPC, and the conditions under which it runs."""
+
+    request: Any
+    """The protobuf class of the request."""
+    handler: Callable[[Rpc, Any], None]
+    """Called as `handler(rpc, request)`. For Telemetry, it is called with each message of the stream."""
+    node: Node
+    retry: Retry
+    """Whether a forwarded call is forwarded again if the leader changes before responding."""
+    permission: needs.Permission
+
+
+class Handlers:
+    """Builds the handlers of all RPCs, and lists the callbacks and tasks that they need from the front."""
+
+    def __init__(self, broker: BrokerContext) -> None:
+        self.methods: dict[str, Method] = {}
+        self.tasks: list[Callable[[], Awaitable[None]]] = []
+        """Background tasks, which run as long as the node does."""
+        self.on_call: list[Callable[[Rpc], None]] = []
+        """Called on the client's node with each call that access control has admitted, before it is served."""
+        self.on_stop: list[Callable[[], None]] = []
+        """Called when a stopping node tells its clients to go elsewhere."""

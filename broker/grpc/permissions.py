@@ -1,0 +1,62 @@
+"""Defines the rights that each RPC needs, by the topics and consumer groups that its request names.
+
+A receipt handle, recall handle or transaction id grants nothing. The handler must make sure that the message to which
+it refers belongs to the topic and group in the request, or check the rights on the stored message.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from broker.access.service import AccessService
+from broker.service import Failure
+from quorate.access.control import Principal
+from quorate.access.model import Action
+
+Permission = Callable[[AccessService, Principal, Any], Failure | None]
+"""A function `(access, principal, request)` that returns why the request must be rejected, or None."""
+
+
+def route(_access: AccessService, _principal: Principal, _request: Any) -> None:
+    """Allow every active user. With the setting `open_routes`, the front needs no signature for this permission."""
+
+
+def send(access: AccessService, principal: Principal, request: Any) -> Failure | None:
+    """Require Pub on the topic of every message."""
+    for topic in dict.fromkeys(message.topic.name for message in request.messages):
+        if (failure := access.check_send(principal, topic)) is not None:
+            return failure
+    return None
+
+
+def publish(access: AccessService, principal: Principal, request: Any) -> Failure | None:
+    """Require Pub on the request's topic."""
+    return access.check(principal, access.topic_rights(Action.PUB, request.topic.name))
+
+
+def consume(access: AccessService, principal: Principal, request: Any) -> Failure | None:
+    """Require Sub on the request's consumer group and topic."""
+    return access.check_consume(principal, request.group.name, [request.topic.name])
+
+
+def receive(access: AccessService, principal: Principal, request: Any) -> Failure | None:
+    """Require Sub on the request's consumer group, and on the topic of its queue."""
+    return access.check_consume(principal, request.group.name, [request.message_queue.topic.name])
+
+
+def membership(access: AccessService, principal: Principal, request: Any) -> Failure | None:
+    """Require Sub on the request's consumer group, if it names one. Producers name none."""
+    return access.check_consume(principal, request.group.name) if request.group.name else None
+
+
+def telemetry(access: AccessService, principal: Principal, command: Any) -> Failure | None:
+    """Require the rights to send or consume what a client's settings announce."""
+    settings = command.settings
+    if settings.HasField("subscription"):
+        topics = [entry.topic.name for entry in settings.subscription.subscriptions]
+        return access.check_consume(principal, settings.subscription.group.name, topics)
+    for topic in settings.publishing.topics:
+        if (failure := access.check_send(principal, topic.name)) is not None:
+            return failure
+    return None

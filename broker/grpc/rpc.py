@@ -1,0 +1,159 @@
+"""Defines `Rpc`, through which a handler answers one gRPC call, and maps the services' failures to status codes."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Any, Final, Protocol
+
+from broker.service import Caller, ErrorCode, Failure
+from quorate.grpc import messages as pb
+from quorate.grpc.status import status_response
+
+if TYPE_CHECKING:
+    from quorate.access.control import Principal
+    from quorate.grpc.relay import Sender
+
+_STATUS_CODES: Final = {
+    ErrorCode.INVALID_OPERATION: pb.Code.BAD_REQUEST,
+    ErrorCode.INVALID_ARGUMENT: pb.Code.BAD_REQUEST,
+    ErrorCode.INVALID_MESSAGE: pb.Code.BAD_REQUEST,
+    ErrorCode.INVALID_FILTER: pb.Code.ILLEGAL_FILTER_EXPRESSION,
+    ErrorCode.FORBIDDEN: pb.Code.FORBIDDEN,
+    ErrorCode.TOPIC_NOT_FOUND: pb.Code.TOPIC_NOT_FOUND,
+    ErrorCode.GROUP_NOT_FOUND: pb.Code.CONSUMER_GROUP_NOT_FOUND,
+    ErrorCode.MESSAGE_NOT_FOUND: pb.Code.MESSAGE_NOT_FOUND,
+    ErrorCode.OFFSET_NOT_FOUND: pb.Code.OFFSET_NOT_FOUND,
+    ErrorCode.TOO_MANY_POLLS: pb.Code.TOO_MANY_REQUESTS,
+    ErrorCode.OVERLOADED: pb.Code.TOO_MANY_REQUESTS,
+    ErrorCode.UNAVAILABLE: pb.Code.HA_NOT_AVAILABLE,
+    ErrorCode.NOT_LEADER: pb.Code.HA_NOT_AVAILABLE,
+    ErrorCode.DISK_FULL: pb.Code.HA_NOT_AVAILABLE,
+    ErrorCode.OUTCOME_UNKNOWN: pb.Code.PROXY_TIMEOUT,
+}
+
+
+def code_of(failure: Failure) -> int:
+    """Return the status code that tells a gRPC client about `failure`."""
+    return _STATUS_CODES.get(failure.code, pb.Code.INTERNAL_SERVER_ERROR)
+
+
+def status_of(failure: Failure) -> Any:
+    """Return the `pb.Status` that tells a gRPC client about `failure`."""
+    return pb.Status(code=code_of(failure), message=failure.message.encode(errors="replace"))
+
+
+class Dispatcher(Protocol):
+    """The operations of the gRPC front that an `Rpc` needs to pass its call on."""
+
+    def to_leader(self, rpc: Rpc) -> None: ...
+
+    def to_group(self, rpc: Rpc, broker_name: str, body: bytes) -> None: ...
+
+    def confirm_leader(self, rpc: Rpc, then: Callable[[], None]) -> None: ...
+
+
+class Rpc(ABC):
+    """One gRPC call that a handler must answer, on the client's node or on a node that the call was forwarded to.
+
+    Only the first of `reply`, `reject` and `fail` has an effect, and none has one after the call was cancelled. The
+    response is sent at the next `BrokerState.flush_responses`.
+
+    An `Rpc` is also a `Caller` that stands for this call alone, and that counts as closed once the call has ended. Pass
+    the `Rpc` itself to a service whose wait must end with the call.
+    """
+
+    __slots__ = ("_front", "body", "deadline", "is_closed", "is_final", "method", "on_cancel", "principal", "sender")
+
+    is_forwarded = True
+
+    def __init__(
+        self, front: Dispatcher, method: str, body: bytes, sender: Sender, principal: Principal | None, deadline: float
+    ) -> None:
+        self._front = front
+        self.method = method
+        self.body = body
+        """The encoded request message."""
+        self.sender = sender
+        self.principal = principal
+        self.deadline = deadline
+        """The monotonic time at which the client stops waiting. A call without a deadline gets a default one."""
+        self.on_cancel: Callable[[], None] | None = None
+        """Called if the call ends without a response: the client has reset it, has gone, or the deadline has passed."""
+        self.is_closed = False
+        """Whether the call has been answered or cancelled."""
+        self.is_final = False
+        """Whether a broker of another Raft group has chosen this Raft group, so that the call must be served here."""
+
+    @property
+    def caller(self) -> Caller:
+        """The client's connection if the client is connected to this node, and otherwise this `Rpc`."""
+        return self
+
+    @property
+    def client_id(self) -> str:
+        return self.sender.client_id
+
+    @property
+    def language(self) -> str:
+        """The client's `x-mq-language` header, such as "JAVA"."""
+        return self.sender.language
+
+    @property
+    def peer(self) -> tuple[str, int]:
+        return self.sender.host, self.sender.port
+
+    @property
+    def peer_text(self) -> str:
+        return f"{self.sender.host}:{self.sender.port}"
+
+    @property
+    def attributes(self) -> dict[str, Any]:
+        return {}
+
+    def reply(self, *messages: Any) -> None:
+        """End the call with these response messages. Each is a protobuf message, or its encoded bytes."""
+        if not self.is_closed:
+            self.is_closed = True
+            self.on_cancel = None
+            self._respond([one if type(one) is bytes else one.SerializeToString() for one in messages])
+
+    def reject(self, code: int, text: str) -> None:
+        """End the call with a response that has only a status. `code` is a `pb.Code`."""
+        self.reply(status_response(code, text))
+
+    def fail(self, failure: Failure) -> None:
+        """End the call with the status for `failure`. After NOT_LEADER, the call is forwarded to the leader instead."""
+        if failure.code is not ErrorCode.NOT_LEADER:
+            self.reject(code_of(failure), failure.message)
+        elif not self.is_closed:
+            self.on_cancel = None
+            self._front.to_leader(self)
+
+    def forward_to_group(self, broker_name: str, request: Any = None) -> None:
+        """Let the Raft group `broker_name` answer the call. `request` replaces the client's request message."""
+        self._front.to_group(self, broker_name, self.body if request is None else request.SerializeToString())
+
+    def confirm_leader(self, then: Callable[[], None]) -> None:
+        """Call `then` once a quorum has confirmed that this node leads. Otherwise the call is forwarded or fails."""
+        self._front.confirm_leader(self, then)
+
+    def cancel(self) -> None:
+        """End the call without a response, and call `on_cancel`."""
+        if not self.is_closed:
+            self.is_closed = True
+            on_cancel, self.on_cancel = self.on_cancel, None
+            if on_cancel is not None:
+                on_cancel()
+
+    def write(self, message: Any) -> None:
+        """Send one message without ending the call. Only a Telemetry stream supports this."""
+        raise TypeError(f"{self.method} is not a stream")
+
+    def finish(self, grpc_code: int = 0, text: str = "") -> None:
+        """End a Telemetry stream with a gRPC status. This does not call `on_cancel`."""
+        raise TypeError(f"{self.method} is not a stream")
+
+    @abstractmethod
+    def _respond(self, messages: Sequence[bytes]) -> None:
+        """Send the encoded response messages towards the client."""

@@ -1,0 +1,78 @@
+"""Encodes a client's gRPC call so that a broker of any Raft group can serve it.
+
+A name server, or a broker of another Raft group, sends the call in the remoting request GRPC_CALL, which only nodes of
+the cluster may use. The response's body holds the call's encoded response messages.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Final
+
+import msgspec
+
+from quorate.grpc.signature import CLIENT_ID, LANGUAGE, Signature
+from quorate.remoting.codes import VERSION, RequestCode
+from quorate.remoting.command import Command
+from quorate.remoting.errors import BodyError
+
+
+class Sender(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """Describes the client that made a call, for a node that does not have the client's connection."""
+
+    host: str
+    port: int
+    client_id: str
+    language: str
+    user: str = ""
+    """The user whom the client's node has authenticated, or "" if that node has not authenticated the client."""
+    authorization: bytes = b""
+    """The call's signature, which is passed on only if `user` is empty. The serving node then verifies it."""
+    date: bytes = b""
+
+    @classmethod
+    def of(cls, peer: tuple[str, int], headers: Mapping[bytes, bytes], user: str = "") -> Sender:
+        """Describe the client at the address `peer` by the headers of its call."""
+        client_id, language = (headers.get(name, b"").decode(errors="replace") for name in (CLIENT_ID, LANGUAGE))
+        return cls(*peer, client_id, language, user, *(() if user else Signature.of(headers)))
+
+
+class RelayedCall(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A client's call on its way to a broker of the Raft group that must serve it."""
+
+    method: str
+    sender: Sender
+    body: bytes
+    timeout_s: float
+    is_final: bool
+    """Whether a broker has chosen the Raft group. If so, the call is not passed to yet another group."""
+
+
+_CALL: Final = msgspec.msgpack.Decoder(RelayedCall)
+_RESPONSES: Final = msgspec.msgpack.Decoder(list[bytes])
+
+
+def relay_request(call: RelayedCall) -> Command:
+    """Build the GRPC_CALL request that carries `call`."""
+    return Command(code=RequestCode.GRPC_CALL, opaque=0, version=VERSION, body=msgspec.msgpack.encode(call))
+
+
+def decode_call(body: bytes) -> RelayedCall:
+    """Parse the body of a GRPC_CALL request. Raises BodyError."""
+    try:
+        return _CALL.decode(body)
+    except (msgspec.DecodeError, UnicodeDecodeError) as error:
+        raise BodyError(f"the relayed gRPC call is malformed: {error}") from None
+
+
+def encode_responses(messages: Sequence[bytes]) -> bytes:
+    """Build the body of a successful response to GRPC_CALL from the call's encoded response messages."""
+    return msgspec.msgpack.encode(messages)
+
+
+def decode_responses(body: bytes) -> list[bytes]:
+    """Return the encoded response messages in the body of a successful response to GRPC_CALL. Raises BodyError."""
+    try:
+        return _RESPONSES.decode(body)
+    except msgspec.DecodeError as error:
+        raise BodyError(f"the response to a relayed gRPC call is malformed: {error}") from None
