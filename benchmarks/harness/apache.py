@@ -1,7 +1,10 @@
-"""Runs Apache RocketMQ's name server and brokers as a baseline for comparisons.
+"""Runs Apache RocketMQ's name server, brokers and gRPC proxy as a baseline for comparisons.
 
-Maven downloads the jars (``apache_server/pom.xml``) into ``.cache/`` once; later starts need only ``java``. ``python -m
-benchmarks.harness.apache dledger`` keeps one cluster running until Ctrl-C.
+Maven downloads the jars (``apache_server/pom.xml`` and ``apache_proxy/pom.xml``) once; later starts need only ``java``.
+``python -m benchmarks.harness.apache dledger --proxy`` keeps one cluster running until Ctrl-C.
+
+All servers advertise and dial only loopback addresses. The name server and the brokers' client ports also listen only
+on loopback. Apache has no such setting for its replication ports or for the proxy, which listen on every interface.
 """
 
 from __future__ import annotations
@@ -17,10 +20,11 @@ import time
 from collections.abc import Mapping
 from pathlib import Path
 
-from benchmarks.harness import java, kernel
+from benchmarks.harness import java, kernel, wire
 from benchmarks.harness.clusters import Cluster, Node
 from chaos.live.apache import (
     BROKER_CLASS,
+    CLUSTER_NAME,
     HEAP,
     NAMESRV_CLASS,
     broker_settings,
@@ -32,6 +36,10 @@ from quorate.runtime.system.ports import PortRange, take_ports
 
 VERSION = "5.3.3"
 _CONFIGURATION = "conf/server.conf"
+_LOOPBACK_ONLY = {"bindAddress": "127.0.0.1"}
+_PROXY_CLASS = "org.apache.rocketmq.proxy.ProxyStartup"
+_PROXY_READY = b"rocketmq-proxy startup successfully"
+_PROXY_LIMIT_S = 180.0
 
 
 class ApacheCluster(Cluster):
@@ -75,6 +83,11 @@ class ApacheCluster(Cluster):
         return f"127.0.0.1:{self._base}"
 
     @property
+    def proxy(self) -> str:
+        """The address at which the proxy serves gRPC after `start_proxy`, with and without TLS."""
+        return f"127.0.0.1:{self._base + 50}"
+
+    @property
     def nodes(self) -> list[Node]:
         return [
             Node(server.name, server.kind, pid, server.address)
@@ -91,7 +104,7 @@ class ApacheCluster(Cluster):
         folder = self._folder = Path(tempfile.mkdtemp(prefix=f"apache-{self.mode}-", dir=self._parent))
         namesrv_home = folder / "namesrv"
         namesrv_file = java.write_properties(
-            namesrv_home / _CONFIGURATION, namesrv_settings(str(namesrv_home), self._base)
+            namesrv_home / _CONFIGURATION, namesrv_settings(str(namesrv_home), self._base) | _LOOPBACK_ONLY
         )
         self._servers = [
             java.Server(
@@ -106,7 +119,7 @@ class ApacheCluster(Cluster):
         peers = {f"n{k}": f"127.0.0.1:{port + 5}" for k, port in enumerate(ports)}
         for k, port in enumerate(ports):
             home = folder / f"n{k}"
-            properties = broker_settings(str(home), self.broker_name, port, self.namesrv)
+            properties = broker_settings(str(home), self.broker_name, port, self.namesrv) | _LOOPBACK_ONLY
             if self.mode == "dledger":
                 properties |= dledger_settings(self.broker_name, f"n{k}", peers)
             file = java.write_properties(home / _CONFIGURATION, properties | self._settings)
@@ -114,6 +127,49 @@ class ApacheCluster(Cluster):
             self._servers.append(java.Server(f"n{k}", "broker", f"127.0.0.1:{port}", command, home / "out.log"))
         for server in self._servers:
             server.launch()
+
+    def start_proxy(self, settings: Mapping[str, object] | None = None) -> None:
+        """Start Apache's proxy in cluster mode in front of the started brokers, and wait until it serves gRPC.
+
+        :param settings: extra fields for the proxy's JSON configuration
+        :raises java.ToolMissing: Java or the proxy's jars are unavailable
+        :raises TimeoutError: the brokers or the proxy did not become ready
+        :raises ChildProcessError: the proxy exited
+        """
+        assert self._folder is not None
+        jars = java.class_path("apache_proxy", VERSION)
+        self.wait_until_stable(quiet=1.0)  # The proxy exits if it cannot create its system topic.
+        home = self._folder / "proxy"
+        home.mkdir()
+        file = home / "proxy.json"
+        configuration = {
+            "proxyMode": "cluster",
+            "rocketMQClusterName": CLUSTER_NAME,
+            "namesrvAddr": self.namesrv,
+            "localServeAddr": "127.0.0.1",
+            "grpcServerPort": wire.parse_address(self.proxy)[1],
+            "remotingListenPort": self._base + 51,
+        }
+        file.write_text(json.dumps({**configuration, **(settings or {})}))
+        properties = {
+            "RMQ_PROXY_HOME": str(home),
+            "java.io.tmpdir": str(home),
+            "rmq.logback.configurationFile": "rmq.proxy.logback.xml",
+            # Without this address, the clients inside the proxy would ask a public web server for one.
+            "rocketmq.namesrv.addr": self.namesrv,
+        }
+        program, *arguments = java_command(str(home), self._heap, jars, _PROXY_CLASS, str(file), option="-pc")
+        command = [program, *(f"-D{name}={value}" for name, value in properties.items()), *arguments]
+        server = java.Server("proxy", "proxy", self.proxy, command, home / "out.log")
+        self._servers.append(server)
+        server.launch()
+
+        def ready() -> bool | None:
+            if server.pid is None:
+                raise ChildProcessError(f"Apache's proxy exited: {server.log.read_text()[-1500:]}")
+            return True if _PROXY_READY in server.log.read_bytes() else None
+
+        wire.wait_until(ready, _PROXY_LIMIT_S, "Apache's proxy to start", pause=0.2)
 
     def stop(self) -> None:
         """Kill all processes and delete the data. Idempotent."""
@@ -185,6 +241,7 @@ def main() -> None:
     parser.add_argument("--data", type=Path, default=None)
     parser.add_argument("--heap", default=HEAP, help="JVM heap size of each broker")
     parser.add_argument("--set", action="append", default=[], metavar="NAME=VALUE", help="set a broker property")
+    parser.add_argument("--proxy", action="store_true", help="also start the gRPC proxy")
     arguments = parser.parse_args()
     settings = dict(line.split("=", 1) for line in arguments.set)
     signal.signal(signal.SIGTERM, lambda _number, _frame: sys.exit(0))
@@ -195,6 +252,8 @@ def main() -> None:
         first = probe.until_acknowledged(300)
         probe.close()
         cluster.wait_until_healthy()
+        if arguments.proxy:
+            cluster.start_proxy()
         nodes = [{"name": n.name, "kind": n.kind, "pid": n.pid, "listen": n.address} for n in cluster.nodes]
         summary = {"namesrv": cluster.namesrv, "first_acknowledged_s": round(first, 2), "nodes": nodes}
         print(json.dumps(summary), flush=True)

@@ -37,6 +37,7 @@ HEAP: Final = "1g"
 DIRECT_MEMORY: Final = "2g"
 DISK_BYTES: Final = 8 << 30
 POSSIBLE: Final = frozenset({"kill", "pause", "restart", "power-cut"})
+CLUSTER_NAME: Final = "ApacheCluster"
 BROKER_CLASS: Final = "org.apache.rocketmq.broker.BrokerStartup"
 NAMESRV_CLASS: Final = "org.apache.rocketmq.namesrv.NamesrvStartup"
 _PORTS_EACH: Final = 4
@@ -49,10 +50,11 @@ _JAVA_17: Final = [
 """JVM flags that let Apache's servers use JDK internals for off-heap buffers, which Java 17 forbids by default."""
 
 
-def java_command(home: str, heap: str, classes: str, main: str, configuration: str) -> list[str]:
+def java_command(home: str, heap: str, classes: str, main: str, configuration: str, option: str = "-c") -> list[str]:
     """Return the command line for an Apache RocketMQ server, which writes its diagnostic logs below `home`.
 
-    `classes` is the class path, `main` is the main class, and `configuration` is the path of the properties file.
+    `classes` is the class path, `main` is the main class, and `configuration` is the path of the configuration file,
+    which the server expects after `option`.
     """
     return [
         "java",
@@ -65,7 +67,7 @@ def java_command(home: str, heap: str, classes: str, main: str, configuration: s
         "-cp",
         classes,
         main,
-        "-c",
+        option,
         configuration,
     ]
 
@@ -81,7 +83,7 @@ def namesrv_settings(home: str, port: int) -> dict[str, str]:
 def broker_settings(home: str, group: str, port: int, namesrv: str) -> dict[str, str]:
     """Return the settings of a master without replicas: Apache's defaults, except for ports and directories."""
     return {
-        "brokerClusterName": "ApacheCluster",
+        "brokerClusterName": CLUSTER_NAME,
         "brokerName": group,
         "brokerId": "0",
         "namesrvAddr": namesrv,
