@@ -3,17 +3,11 @@
 from __future__ import annotations
 
 import zlib
-from importlib import import_module
 
 from quorate.remoting.connection import Log
 from quorate.remoting.errors import BodyError
-from quorate.remoting.message import (
-    SYSFLAG_COMPRESSED,
-    SYSFLAG_COMPRESSION_MASK,
-    SYSFLAG_LZ4,
-    SYSFLAG_ZSTD,
-    MessageExt,
-)
+from quorate.remoting.inflate import inflate_body
+from quorate.remoting.message import SYSFLAG_COMPRESSED, MessageExt
 
 BODY_LIMIT_BYTES = 64 * 1024 * 1024
 
@@ -44,23 +38,7 @@ def inflate(message: MessageExt) -> MessageExt:
     """
     if not message.sys_flag & SYSFLAG_COMPRESSED:
         return message
-    kind = message.sys_flag & SYSFLAG_COMPRESSION_MASK
-    try:
-        if kind == SYSFLAG_ZSTD:
-            body = _zstandard_inflated(message.body)
-        else:
-            inflater = (
-                import_module("lz4.frame").LZ4FrameDecompressor() if kind == SYSFLAG_LZ4 else zlib.decompressobj()
-            )
-            body = inflater.decompress(message.body, BODY_LIMIT_BYTES)
-            if not inflater.eof:
-                raise BodyError(f"body is truncated, or inflates to more than {BODY_LIMIT_BYTES} bytes")
-    except ImportError as error:
-        hint = "install 'quorate-mq[compression]' with `pip install` or `uv pip install`"
-        raise BodyError(f"the body is compressed: {hint}") from error
-    except (zlib.error, RuntimeError, ValueError) as error:
-        raise BodyError(f"body cannot be decompressed: {error}") from error
-    message.body = body
+    message.body = inflate_body(message.body, message.sys_flag, BODY_LIMIT_BYTES)
     message.sys_flag &= ~SYSFLAG_COMPRESSED
     return message
 
@@ -75,14 +53,3 @@ def inflate_if_whole(message: MessageExt, log: Log) -> MessageExt:
     except BodyError as error:
         log.warning("message delivered without decompressing it", message_id=message.message_id, reason=str(error))
         return message
-
-
-def _zstandard_inflated(data: bytes) -> bytes:
-    """Decompress a Zstandard frame. Raises ValueError if it is truncated or corrupt."""
-    zstandard = import_module("zstandard")
-    try:
-        if zstandard.frame_content_size(data) > BODY_LIMIT_BYTES:  # the declared size would be allocated up front
-            raise BodyError(f"body inflates to more than {BODY_LIMIT_BYTES} bytes")
-        return bytes(zstandard.ZstdDecompressor().decompress(data, max_output_size=BODY_LIMIT_BYTES))
-    except zstandard.ZstdError as error:
-        raise ValueError(str(error)) from error

@@ -1,0 +1,125 @@
+"""Converts stored messages to the form in which gRPC clients receive them."""
+
+from __future__ import annotations
+
+from hashlib import md5
+from typing import Any, Final
+
+from broker.storage.records import Record, time_of
+from quorate.grpc import messages as pb
+from quorate.remoting.errors import BodyError
+from quorate.remoting.inflate import inflate_body
+from quorate.remoting.message import (
+    PROPERTY_KEYS,
+    PROPERTY_ORIGIN_MESSAGE_ID,
+    PROPERTY_PRIORITY,
+    PROPERTY_RETRY_TOPIC,
+    PROPERTY_SHARDING_KEY,
+    PROPERTY_TAGS,
+    PROPERTY_TIMER_DELIVER_MS,
+    PROPERTY_TRAN_MSG,
+    PROPERTY_UNIQ_KEY,
+    RESERVED_PROPERTIES,
+    SYSFLAG_COMPRESSED,
+    WAITING_PROPERTIES,
+    bytes_to_host,
+    offset_msg_id,
+    string_to_properties,
+)
+
+INFLATED_BYTES_MAX: Final = 16 * 1024 * 1024
+"""A body that would be larger after decompression is delivered compressed."""
+SYSTEM_PROPERTIES: Final = (
+    RESERVED_PROPERTIES
+    | WAITING_PROPERTIES
+    | {PROPERTY_SHARDING_KEY, PROPERTY_PRIORITY, "__BORNHOST", "BORN_TIMESTAMP", "TRACE_CONTEXT"}
+    | {"TIMER_OUT_MS", "TIMER_ENQUEUE_MS", "CHECK_IMMUNITY_TIME_IN_SECONDS", "TRANSACTION_CHECK_TIMES"}
+)
+"""The stored properties that gRPC clients do not see among a message's user properties."""
+_TIMESTAMP_MAX_MS: Final = 253_402_300_799_999
+"""The end of the year 9999. Clients throw on later timestamps, and a remoting producer may store any number."""
+_DEAD_LETTERS: Final = b"%DLQ%"
+_INT32_MAX: Final = 2**31 - 1
+
+
+def message_of(record: Record, topic: str) -> Any:
+    """Return a stored message as a `pb.Message` of `topic`, without a receipt handle."""
+    message = pb.Message()
+    fill_message(message, record, topic)
+    return message
+
+
+def fill_message(message: Any, record: Record, topic: str, redeliveries: int = 0) -> None:
+    """Set the fields of the empty `pb.Message` to those of a stored message.
+
+    `topic` is the topic that the client sees. `redeliveries` counts earlier deliveries that the record does not show.
+    """
+    properties = string_to_properties(record.properties.decode(errors="replace"))
+    message.topic.name = topic
+    system = message.system_properties
+    body, system.body_encoding = _body_of(record)
+    message.body = body
+    # MD5 is the only digest that all stock clients format alike.
+    system.body_digest.type = pb.DigestType.MD5
+    system.body_digest.checksum = md5(body, usedforsecurity=False).hexdigest().upper()
+    system.message_id = properties.get(PROPERTY_UNIQ_KEY) or _offset_id(record, properties)
+    system.born_host = properties.get("__BORNHOST") or bytes_to_host(record.born_host)
+    system.store_host = bytes_to_host(record.store_host)
+    _set_time(system.born_timestamp, record.born_timestamp)
+    _set_time(system.store_timestamp, record.store_timestamp)
+    system.queue_id = record.queue_id
+    system.queue_offset = record.queue_offset
+    system.delivery_attempt = min(max(record.reconsume_times, 0) + redeliveries + 1, _INT32_MAX)
+    if PROPERTY_TAGS in properties:
+        system.tag = properties[PROPERTY_TAGS]
+    if PROPERTY_KEYS in properties:
+        system.keys.extend(filter(None, properties[PROPERTY_KEYS].split(" ")))
+    if "TRACE_CONTEXT" in properties:
+        system.trace_context = properties["TRACE_CONTEXT"]
+    system.message_type = _fill_type(system, properties)
+    if record.topic.startswith(_DEAD_LETTERS) and PROPERTY_RETRY_TOPIC in properties:
+        system.dead_letter_queue.topic = properties[PROPERTY_RETRY_TOPIC]
+        system.dead_letter_queue.message_id = system.message_id
+    for name in properties.keys() - SYSTEM_PROPERTIES:
+        message.user_properties[name] = properties[name]
+
+
+def _body_of(record: Record) -> tuple[bytes, int]:
+    """Return the body to deliver and its `pb.Encoding`.
+
+    The broker decompresses because no compression format is understood by all stock clients.
+    """
+    if not record.sys_flag & SYSFLAG_COMPRESSED:
+        return record.body, pb.Encoding.IDENTITY
+    try:
+        return inflate_body(record.body, record.sys_flag, INFLATED_BYTES_MAX), pb.Encoding.IDENTITY
+    except BodyError:
+        return record.body, pb.Encoding.GZIP
+
+
+def _offset_id(record: Record, properties: dict[str, str]) -> str:
+    """Return the broker-assigned id of a message, which stays the same when the message is redelivered."""
+    return properties.get(PROPERTY_ORIGIN_MESSAGE_ID) or offset_msg_id(record.store_host, record.physical_offset)
+
+
+def _fill_type(system: Any, properties: dict[str, str]) -> int:
+    """Set the fields that belong to special message types, and return the message's `pb.MessageType`."""
+    kind = pb.MessageType.NORMAL
+    if PROPERTY_PRIORITY in properties:
+        kind = pb.MessageType.PRIORITY
+        system.priority = min(time_of(properties[PROPERTY_PRIORITY].encode()), _INT32_MAX)
+    if PROPERTY_SHARDING_KEY in properties:
+        kind = pb.MessageType.FIFO
+        system.message_group = properties[PROPERTY_SHARDING_KEY]
+    due = properties.get(PROPERTY_TIMER_DELIVER_MS) or properties.get("TIMER_OUT_MS")
+    if due is not None:
+        kind = pb.MessageType.DELAY
+        _set_time(system.delivery_timestamp, time_of(due.encode()))
+    if properties.get(PROPERTY_TRAN_MSG, "").lower() == "true":
+        kind = pb.MessageType.TRANSACTION
+    return kind
+
+
+def _set_time(timestamp: Any, wall_ms: int) -> None:
+    timestamp.seconds, millis = divmod(wall_ms if 0 <= wall_ms <= _TIMESTAMP_MAX_MS else 0, 1000)
+    timestamp.nanos = millis * 1_000_000

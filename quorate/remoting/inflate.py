@@ -1,0 +1,47 @@
+"""Decompresses message bodies, with a limit on the size of the result."""
+
+from __future__ import annotations
+
+import zlib
+from importlib import import_module
+from typing import Final
+
+from quorate.remoting.errors import BodyError
+from quorate.remoting.message import SYSFLAG_COMPRESSION_MASK, SYSFLAG_LZ4, SYSFLAG_ZSTD
+
+_ZLIB_OR_GZIP: Final = zlib.MAX_WBITS | 32
+"""Remoting producers write the zlib format, and gRPC producers may write the gzip format under the same flag."""
+
+
+def inflate_body(body: bytes, sys_flag: int, limit_bytes: int) -> bytes:
+    """Decompress a body with the algorithm that the message's `sys_flag` names.
+
+    Raises BodyError if the body is corrupt, or if the result would exceed `limit_bytes`. LZ4 and Zstandard need the
+    `compression` extra.
+    """
+    kind = sys_flag & SYSFLAG_COMPRESSION_MASK
+    try:
+        if kind == SYSFLAG_ZSTD:
+            return _zstandard_inflated(body, limit_bytes)
+        is_lz4 = kind == SYSFLAG_LZ4
+        inflater = import_module("lz4.frame").LZ4FrameDecompressor() if is_lz4 else zlib.decompressobj(_ZLIB_OR_GZIP)
+        inflated: bytes = inflater.decompress(body, limit_bytes + 1)
+    except ImportError as error:
+        hint = "install 'quorate-mq[compression]' with `pip install` or `uv pip install`"
+        raise BodyError(f"the body is compressed: {hint}") from error
+    except (zlib.error, RuntimeError, ValueError) as error:
+        raise BodyError(f"body cannot be decompressed: {error}") from error
+    if not inflater.eof or len(inflated) > limit_bytes:
+        raise BodyError(f"body is truncated, or inflates to more than {limit_bytes} bytes")
+    return inflated
+
+
+def _zstandard_inflated(data: bytes, limit_bytes: int) -> bytes:
+    """Decompress a Zstandard frame. Raises ValueError if it is truncated or corrupt."""
+    zstandard = import_module("zstandard")
+    try:
+        if zstandard.frame_content_size(data) > limit_bytes:  # the declared size would be allocated up front
+            raise BodyError(f"body inflates to more than {limit_bytes} bytes")
+        return bytes(zstandard.ZstdDecompressor().decompress(data, max_output_size=limit_bytes))
+    except zstandard.ZstdError as error:
+        raise ValueError(str(error)) from error
