@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import trio
 
@@ -12,13 +12,18 @@ from quorate.remoting.connection import Connection, Limits, Log
 from quorate.remoting.frames import CutFrames, FrameReader
 from quorate.remoting.outbox import Backlog
 from quorate.remoting.requests import FrameHandler, Requests
-from quorate.remoting.shared_reader import SharedReader, ShortCut
+from quorate.remoting.shared_reader import Receiver, SharedReader, ShortCut
 from quorate.remoting.time_slices import HARD_LIMIT_S, TimeSlices
 from quorate.runtime.env import Env, Listener, Stream
 from quorate.runtime.limits import clients_max
-from quorate.runtime.net import SocketStream, negotiate
+from quorate.runtime.net import SocketStream, give_up_after, negotiate
 from quorate.runtime.readable import CAN_WATCH
 
+if TYPE_CHECKING:
+    from quorate.grpc.server import CallHandler, GrpcServer
+
+HTTP2_START = b"PRI "
+"""The first bytes of an HTTP/2 client. As the length of a remoting frame, they would exceed the limit."""
 REFUSALS_TOLD_EVERY_S = 60.0
 PARTIAL_FRAMES_REASON = "not authenticated, and such connections hold {} bytes of incomplete requests"
 
@@ -33,6 +38,7 @@ async def serve(
     further: Sequence[Listener] = (),
     cut_frames: CutFrames | None = None,
     fast_path: ShortCut | None = None,
+    grpc: Callable[[], Awaitable[CallHandler]] | None = None,
     task_status: Any = trio.TASK_STATUS_IGNORED,
 ) -> None:
     """Accept connections on `listener` and serve them until cancelled, then close them all.
@@ -43,14 +49,15 @@ async def serve(
     Two optional functions from the C extension speed the server up. `cut_frames` parses frames (see `FrameReader`).
     `fast_path` serves repeated requests without calling `handler` (see `shared_reader.ShortCut`).
 
+    With `grpc`, connections that begin as HTTP/2 are served as gRPC, under the same limits. The function is called
+    once, for the first such connection, and returns their handler.
+
     Any exception from `handler` other than RemoteProtocolError is a bug and stops the server.
     """
-    server = _Server(env, handler, log, limits or Limits(), cut_frames, fast_path)
     async with trio.open_nursery() as nursery:
+        server = _Server(env, nursery, handler, log, limits or Limits(), cut_frames, fast_path, grpc)
         nursery.start_soon(server.close_idle)
         nursery.start_soon(server.slices.run)
-        if server.reader is not None:
-            nursery.start_soon(server.reader.run)
         for each in further:
             nursery.start_soon(server.accept_from, each, nursery)
         task_status.started(listener.address)
@@ -61,13 +68,19 @@ class _Server:
     def __init__(
         self,
         env: Env,
+        nursery: trio.Nursery,
         handler: FrameHandler,
         log: Log,
         limits: Limits,
         cut_frames: CutFrames | None,
         fast_path: ShortCut | None,
+        load_grpc: Callable[[], Awaitable[CallHandler]] | None,
     ) -> None:
         self._env = env
+        self._nursery = nursery
+        self._load_grpc = load_grpc
+        self._grpc: tuple[GrpcServer, SharedReader | None] | None = None
+        self._grpc_lock = trio.Lock()
         self._handler = handler
         self._log = log
         self._limits = limits
@@ -82,11 +95,7 @@ class _Server:
         self._backlog = Backlog(limits.backlog_bytes)
         self._partial = Backlog(limits.unauthenticated_bytes, PARTIAL_FRAMES_REASON)
         self.slices = TimeSlices()
-        self.reader = (
-            SharedReader(self.slices, env.clock, limits.read_bytes, handler.on_read_done, fast_path)
-            if CAN_WATCH
-            else None
-        )
+        self.reader = self._start_reader(handler.on_read_done, fast_path)
         self._rejected = _RejectionLog(env, log, "connections refused: too many")
         self._rejected_per_address = _RejectionLog(env, log, "connections refused: too many from one address")
 
@@ -132,22 +141,93 @@ class _Server:
         stream.limit_unsent(self._limits.unsent_bytes)
         connection = Connection(self._env, stream, self._limits, self._backlog, self.slices)
         self._connections[id(connection)] = connection
+        try:
+            first = b"" if self._load_grpc is None else await _first_bytes(connection)
+            if first.startswith(HTTP2_START):
+                await self._serve_grpc(stream, connection, first)
+            elif not connection.is_closed:
+                await self._serve_remoting(stream, connection, first)
+        finally:
+            connection.close("server stopped")
+            del self._connections[id(connection)]
+
+    async def _serve_remoting(self, stream: Stream, connection: Connection, first: bytes) -> None:
         self._handler.on_open(connection)
         frames = FrameReader(self._limits.frame_bytes, self._cut_frames)
         requests = Requests(connection, frames, self._handler, self.slices, self._env.clock, self._log, self._partial)
         try:
-            if self.reader is not None and isinstance(stream, SocketStream):
-                self.reader.add(stream, requests)
-                await connection.run_writer()
-            else:
-                async with trio.open_nursery() as nursery:
-                    nursery.start_soon(connection.run_writer)
-                    await self._read(requests)
-                    nursery.cancel_scope.cancel()
+            await self._exchange(stream, requests, first, self.reader, self._handler.on_read_done)
         finally:
             requests.close("server stopped")
-            del self._connections[id(connection)]
             self._handler.on_close(connection)
+
+    async def _serve_grpc(self, stream: Stream, connection: Connection, first: bytes) -> None:
+        async with self._grpc_lock:
+            self._grpc = server, reader = self._grpc or await self._start_grpc()
+        # A connection with an open call is never closed as idle, so TCP has to detect a client host that has died.
+        give_up_after(stream, self._limits.idle_s)
+        calls = server.open(connection)
+        try:
+            await self._exchange(stream, calls, first, reader, server.handler.on_read_done)
+        finally:
+            calls.close("server stopped")
+            server.release(calls)
+
+    async def _start_grpc(self) -> tuple[GrpcServer, SharedReader | None]:
+        """Load the gRPC handler, and start the tasks that serve all gRPC connections."""
+        assert self._load_grpc is not None
+        handler = await self._load_grpc()
+        from quorate.grpc.server import GrpcServer  # only nodes with gRPC clients load HTTP/2
+
+        server = GrpcServer(handler, self._env.clock, self._log, self._limits, self._backlog, self._partial)
+        self._nursery.start_soon(server.run)
+        return server, self._start_reader(handler.on_read_done, None)
+
+    def _start_reader(self, on_read_done: Callable[[], None], fast_path: ShortCut | None) -> SharedReader | None:
+        if not CAN_WATCH:
+            return None
+        reader = SharedReader(self.slices, self._env.clock, self._limits.read_bytes, on_read_done, fast_path)
+        self._nursery.start_soon(reader.run)
+        return reader
+
+    async def _exchange(
+        self,
+        stream: Stream,
+        requests: Receiver,
+        first: bytes,
+        reader: SharedReader | None,
+        on_read_done: Callable[[], None],
+    ) -> None:
+        """Read requests and send responses until the connection closes. `first` holds the bytes read so far."""
+        connection = requests.connection
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(connection.run_writer)
+            if first:
+                await self._take(requests, first, on_read_done)
+            if reader is not None and isinstance(stream, SocketStream) and not connection.is_closed:
+                reader.add(stream, requests)
+                return
+            # epoll cannot watch this stream, which may be a simulated one.
+            while not connection.is_closed:
+                await self._take(requests, await connection.receive(), on_read_done)
+            nursery.cancel_scope.cancel()
+
+    async def _take(self, requests: Receiver, data: bytes, on_read_done: Callable[[], None]) -> None:
+        """Dispatch the requests of one read in the connection's own task, and wait out any backpressure."""
+        connection = requests.connection
+        monotonic = self._env.clock.monotonic
+        slices = self.slices
+        began = connection.last_activity = monotonic()
+        slices.begin(began)
+        if slices.spent > HARD_LIMIT_S:
+            await slices.wait()
+            began = monotonic()
+        if requests.take(data):
+            on_read_done()
+        connection.flush()
+        slices.spent += monotonic() - began
+        if requests.must_wait:
+            await requests.catch_up()
 
     def _release_address(self, address: str) -> None:
         remaining = self._by_address[address] - 1
@@ -155,26 +235,6 @@ class _Server:
             self._by_address[address] = remaining
         else:
             del self._by_address[address]
-
-    async def _read(self, requests: Requests) -> None:
-        """Read and dispatch one connection's requests. Used for streams that epoll cannot watch, such as simulated
-        ones."""
-        connection = requests.connection
-        monotonic = self._env.clock.monotonic
-        slices = self.slices
-        while not connection.is_closed:
-            data = await connection.receive()
-            began = connection.last_activity = monotonic()
-            slices.begin(began)
-            if slices.spent > HARD_LIMIT_S:
-                await slices.wait()
-                began = monotonic()
-            if requests.take(data):
-                self._handler.on_read_done()
-            connection.flush()
-            slices.spent += monotonic() - began
-            if requests.must_wait:
-                await requests.catch_up()
 
     async def close_idle(self) -> None:
         """Periodically close the connections that are idle, or whose peer has stopped reading.
@@ -193,6 +253,18 @@ class _Server:
             for stalled in self._backlog.stalled_since(oldest):
                 stalled.close(f"peer has read nothing for {idle_s:g} s")
                 await trio.lowlevel.checkpoint()
+
+
+async def _first_bytes(connection: Connection) -> bytes:
+    """Receive enough bytes to tell HTTP/2 from remoting. Closes the connection if the stream ends first."""
+    first = b""
+    while len(first) < len(HTTP2_START) and HTTP2_START.startswith(first):
+        data = await connection.receive()
+        if not data:
+            connection.close("closed by peer")
+            break
+        first += data
+    return first
 
 
 class _RejectionLog:

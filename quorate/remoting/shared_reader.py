@@ -9,11 +9,11 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, Protocol, TypeAlias
 
 import trio
 
-from quorate.remoting.requests import Requests
+from quorate.remoting.connection import Connection
 from quorate.remoting.time_slices import HARD_LIMIT_S, TimeSlices
 from quorate.runtime.env import Buffer, Clock
 from quorate.runtime.net import SocketStream
@@ -37,6 +37,26 @@ The function returns None if it served nothing. Otherwise it returns `(readable,
 """
 
 
+class Receiver(Protocol):
+    """Turns the bytes of one connection into requests, and passes them to a handler. Each protocol has its own."""
+
+    @property
+    def connection(self) -> Connection: ...
+
+    @property
+    def has_partial_frame(self) -> bool:
+        """Whether the C fast path must leave this connection alone, because its next bytes continue a frame."""
+
+    @property
+    def must_wait(self) -> bool:
+        """Whether the server must await `catch_up` before it reads from this connection again."""
+
+    def take(self, data: Buffer) -> bool:
+        """Process received bytes, or the end of the stream if `data` is empty. Return True if there were requests."""
+
+    async def catch_up(self) -> None: ...
+
+
 class SharedReader:
     """Reads and dispatches the requests of many connections until they close. Start `run` as a task."""
 
@@ -53,13 +73,13 @@ class SharedReader:
         self._read_bytes = read_bytes
         self._on_read_done = on_read_done
         self._fast_path = fast_path
-        self._streams = ReadableStreams[Requests]()
-        self._ready: list[tuple[SocketStream, Requests]] = []
+        self._streams = ReadableStreams[Receiver]()
+        self._ready: list[tuple[SocketStream, Receiver]] = []
         """Readable connections, which are served next."""
-        self._blocked: list[tuple[SocketStream, Requests]] = []
-        """Connections paused by backpressure. Each is read again only after its `Requests.catch_up` has finished."""
+        self._blocked: list[tuple[SocketStream, Receiver]] = []
+        """Connections paused by backpressure. Each is read again only after its `Receiver.catch_up` has finished."""
 
-    def add(self, stream: SocketStream, requests: Requests) -> None:
+    def add(self, stream: SocketStream, requests: Receiver) -> None:
         """Start reading from `stream`."""
         self._streams.add(stream, requests)
 
@@ -90,7 +110,7 @@ class SharedReader:
                 self._ready = self._poll()
         return True
 
-    def _poll(self) -> list[tuple[SocketStream, Requests]]:
+    def _poll(self) -> list[tuple[SocketStream, Receiver]]:
         """Return the readable connections that Python code must serve.
 
         The fast path in the C extension, if enabled, first serves the requests that it can.
@@ -111,7 +131,7 @@ class SharedReader:
         slices.spent += monotonic() - began
         return ready
 
-    def _serve(self, ready: list[tuple[SocketStream, Requests]]) -> None:
+    def _serve(self, ready: list[tuple[SocketStream, Receiver]]) -> None:
         """Remove connections from `ready` one by one, reading once from each and handling the requests received.
 
         Stops early if the time budget for client requests runs out, so that other tasks are not starved.
@@ -135,7 +155,7 @@ class SharedReader:
             self._on_read_done()
             slices.spent += monotonic() - now
 
-    def _take(self, stream: SocketStream, requests: Requests, data: Buffer | None) -> bool:
+    def _take(self, stream: SocketStream, requests: Receiver, data: Buffer | None) -> bool:
         """Pass `data`, just read from a connection, to the request handler, and flush the responses.
 
         Return True if the handler got any requests. The caller must then call `self._on_read_done`.
@@ -148,7 +168,7 @@ class SharedReader:
             self._streams.known.pop(stream.descriptor, None)
         return is_taken
 
-    async def _catch_up(self, stream: SocketStream, requests: Requests) -> None:
+    async def _catch_up(self, stream: SocketStream, requests: Receiver) -> None:
         await requests.catch_up()
         if not requests.connection.is_closed:
             self.add(stream, requests)

@@ -1,0 +1,489 @@
+"""The gRPC server. It turns the bytes of a connection into calls, and passes the calls of one read to a handler.
+
+`quorate.remoting.server` accepts and reads the connections, and imports this module when the first gRPC client arrives.
+No call has a task or timer of its own: one task ends the calls whose deadline has passed.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Container, Mapping
+from typing import Any, Final, Protocol
+from urllib.parse import quote
+
+import trio
+
+from quorate.grpc.http2 import (
+    HEADER_BYTES_MAX,
+    MESSAGE_PREFIX,
+    PREFIX_BYTES,
+    SERVICE_PATH,
+    BadMessage,
+    GrpcCode,
+    Headers,
+    Http2,
+    frame_message,
+    message_size,
+    take_message,
+)
+from quorate.remoting.connection import Connection, Limits, Log
+from quorate.remoting.outbox import Backlog
+from quorate.runtime.env import Buffer, Clock
+
+INCOMPLETE_BYTES_MAX: Final = 64 * 1024 * 1024
+"""The most bytes of incomplete messages on one connection. A call that exceeds this ends with RESOURCE_EXHAUSTED."""
+STREAMED_AT_ONCE: Final = 1024
+"""The most messages of streaming requests in one read. A call that exceeds this ends with RESOURCE_EXHAUSTED."""
+DEADLINE_STEP_S: Final = 0.05
+"""The shortest time between two searches for expired calls, and so the most by which a call outlives its deadline."""
+_TEXT_CHARS_MAX: Final = 512
+_METHODS_CACHED: Final = 32
+_METHOD_BYTES_MAX: Final = 64
+_TIMEOUT_DIGITS_MAX: Final = 20
+_TIMEOUT_UNITS: Final = {b"H": 3600.0, b"M": 60.0, b"S": 1.0, b"m": 1e-3, b"u": 1e-6, b"n": 1e-9}
+_CONTENT_TYPES: Final = frozenset({b"application/grpc", b"application/grpc+proto"})
+_RESPONSE_HEADERS: Final = ((b":status", b"200"), (b"content-type", b"application/grpc"))
+_OK_TRAILERS: Final = ((b"grpc-status", b"0"),)
+_UNESCAPED: Final = bytes(range(0x20, 0x7F)).replace(b"%", b"")
+
+_pack_prefix = MESSAGE_PREFIX.pack
+_unpack_prefix = MESSAGE_PREFIX.unpack_from
+
+
+class CallHandler(Protocol):
+    """The callbacks through which a server handles calls. All are synchronous and must not block.
+
+    The server calls `on_calls` for each read from a socket, and then flushes that connection. After one or more such
+    reads it calls `on_read_done` once. Code that responds at any other time must flush the connection itself.
+    """
+
+    @property
+    def streaming_methods(self) -> Container[str]:
+        """The RPCs whose request is a stream of messages."""
+
+    def on_open(self, connection: GrpcConnection) -> None:
+        """Prepare a new connection. A node that enforces access control clears `connection.is_authenticated` here."""
+
+    def on_calls(self, connection: GrpcConnection, calls: list[Call]) -> None:
+        """Handle the new calls of one read, in order. The handler must reject methods that it does not know."""
+
+    def on_read_done(self) -> None:
+        """Process, as one batch, whatever the preceding `on_calls` have collected."""
+
+    def on_close(self, connection: GrpcConnection) -> None:
+        """Called exactly once when a connection has closed, after its open calls have been cancelled."""
+
+
+class Call:
+    """One gRPC call. Responses are buffered until the connection is flushed, and are dropped once `is_done` is set.
+
+    A call with a streaming request reaches the handler as soon as its headers arrive, with an empty `body`. The
+    handler sets `on_message` in `on_calls`, and then receives every message there, including the first.
+    """
+
+    __slots__ = (
+        "_buffer",
+        "_headers_to_send",
+        "_id",
+        "body",
+        "connection",
+        "deadline",
+        "headers",
+        "is_done",
+        "method",
+        "on_cancel",
+        "on_message",
+    )
+
+    def __init__(self, connection: GrpcConnection, stream_id: int, headers: Mapping[bytes, bytes]) -> None:
+        self.connection = connection
+        self._id = stream_id
+        self.headers = headers
+        self.method = ""
+        """The name of the RPC, such as "SendMessage"."""
+        self.body = b""
+        """The encoded request message."""
+        self.deadline: float | None = None
+        """The monotonic time at which the client stops waiting."""
+        self.is_done = False
+        self.on_cancel: Callable[[], None] | None = None
+        """Called once if the call ends without the handler: by a reset, its deadline, a closed connection, bad input,
+        or the end of a streaming request."""
+        self.on_message: Callable[[bytes], None] | None = None
+        self._buffer: bytearray | None = None
+        """Received bytes that are not a whole request yet."""
+        self._headers_to_send: Headers | None = _RESPONSE_HEADERS
+
+    def respond(self, *messages: bytes) -> None:
+        """Write the response messages, and end the call with the gRPC status OK."""
+        if self.is_done:
+            return
+        if len(messages) == 1:
+            data = _pack_prefix(0, len(messages[0])) + messages[0]
+        else:
+            data = b"".join([part for message in messages for part in (_pack_prefix(0, len(message)), message)])
+        self.connection.http2.respond(self._id, self._headers_to_send, data, _OK_TRAILERS)
+        self.connection.forget(self)
+
+    def write(self, message: bytes) -> None:
+        """Write one response message, and leave the call open."""
+        if not self.is_done:
+            self.connection.http2.respond(self._id, self._headers_to_send, frame_message(message), None)
+            self._headers_to_send = None
+
+    def finish(self, grpc_code: int = GrpcCode.OK, text: str = "") -> None:
+        """End the call with a gRPC status. The client sees at most the first 512 characters of `text`."""
+        if self.is_done:
+            return
+        trailers = [(b"grpc-status", b"%d" % grpc_code)]
+        if text := text[:_TEXT_CHARS_MAX].strip():
+            trailers.append((b"grpc-message", quote(text, _UNESCAPED, errors="replace").encode()))
+        if self._headers_to_send is None:
+            self.connection.http2.respond(self._id, None, b"", trailers)
+        else:
+            self.connection.http2.respond_without_body(self._id, [*self._headers_to_send, *trailers])
+        self.connection.forget(self)
+
+    def cancel(self, grpc_code: int, text: str = "") -> None:
+        """End the call with a gRPC status, and notify the handler through `on_cancel`."""
+        if not self.is_done:
+            on_cancel = self.on_cancel
+            self.finish(grpc_code, text)
+            if on_cancel is not None:
+                on_cancel()
+
+
+class GrpcConnection:
+    """The server side of one gRPC connection. It implements `shared_reader.Receiver` and `http2.StreamListener`."""
+
+    is_forwarded = False
+
+    def __init__(self, server: GrpcServer, connection: Connection) -> None:
+        self.connection = connection
+        """The underlying connection, which buffers and sends the bytes."""
+        self.peer = connection.peer
+        self.peer_text = connection.peer_text
+        self.local = connection.local
+        self.attributes: dict[str, Any] = {}
+        """Free-form state that the handler and the services keep about this connection."""
+        self.principal: Any = None
+        """The authenticated sender of the call that is being handled, or None with access control off."""
+        self.is_authenticated = True
+        """False while a node that enforces access control has seen no valid signature on this connection.
+
+        The handler clears the flag in `on_open`, and sets it later. See `Limits.unauthenticated_bytes`.
+        """
+        self.http2 = Http2(self)
+        self._server = server
+        self._methods: dict[bytes | None, str] = {}
+        """The name of the RPC for each path that this client has used."""
+        self._calls: dict[int, Call] = {}
+        """The calls that have not ended, by stream id."""
+        self._receiving: dict[int, Call] = {}
+        """The calls with a single request message that the client has not finished sending."""
+        self._streaming: dict[int, Call] = {}
+        """The calls with a streaming request that the client has not ended."""
+        self._ready: list[Call] = []
+        self._streamed: list[tuple[Call, bytes | None]] = []
+        """The messages of streaming requests in the current read. None marks the end of a request."""
+        self._ended_early: set[int] = set()
+        """The streams whose response has ended before their request. They are reset once the response is sent."""
+        self._incomplete_bytes = 0
+        self._incomplete = _Share(self, server.unauthenticated)
+        self._blocked = _Share(self, server.backlog)
+        self._next_deadline = math.inf
+        """No call of this connection expires before this time."""
+
+    @property
+    def is_closed(self) -> bool:
+        return self.connection.closed_reason is not None
+
+    @property
+    def open_calls(self) -> int:
+        return len(self._calls)
+
+    # ------------------------------------------------------------------------------------------------------- receiving
+
+    has_partial_frame = False
+
+    @property
+    def must_wait(self) -> bool:
+        """Whether so many bytes are unsent that the server must await `catch_up` before it reads again."""
+        return self.connection.outbox_bytes > 0 and self.connection.is_behind
+
+    async def catch_up(self) -> None:
+        await self.connection.wait_writable()
+
+    def take(self, data: Buffer) -> bool:
+        """Process received bytes, and pass the new calls to the handler. Empty `data` means end of stream.
+
+        Returns True if the caller must call the handler's `on_read_done`.
+        """
+        if not data or self.is_closed:
+            self.close("closed by peer")
+            return False
+        self.http2.receive(data)
+        calls, self._ready = [call for call in self._ready if not call.is_done], []
+        if calls:
+            self._server.handler.on_calls(self, calls)
+        streamed = self._streamed
+        if streamed:
+            self._streamed = []
+            for call, message in streamed:
+                if message is None:
+                    call.cancel(GrpcCode.OK)
+                elif call.on_message is not None:
+                    call.on_message(message)
+        self.flush()
+        if not self.is_authenticated or self._incomplete.nbytes:
+            unfinished = len(self._receiving) + len(self._streaming)
+            held = 0 if self.is_authenticated else self._incomplete_bytes + unfinished * HEADER_BYTES_MAX
+            self._incomplete.update(held, made_progress=False)
+        return bool(calls or streamed)
+
+    def on_headers(self, stream_id: int, fields: Headers, is_last: bool) -> None:
+        headers = dict(fields)
+        call = self._calls[stream_id] = Call(self, stream_id, headers)
+        self._receiving[stream_id] = call
+        try:
+            if headers.get(b"content-type") not in _CONTENT_TYPES or headers.get(b":method") != b"POST":
+                raise BadMessage(GrpcCode.UNIMPLEMENTED, "this port serves only RocketMQ clients")
+            path = headers.get(b":path")
+            call.method = method = self._methods.get(path) or self._method_of(path)
+            timeout = headers.get(b"grpc-timeout")
+            if timeout is not None:
+                call.deadline = deadline = self.connection.last_activity + _seconds_of(timeout)
+                if deadline < self._next_deadline:
+                    self._next_deadline = deadline
+                    self._server.wake_by(deadline)
+        except BadMessage as error:
+            call.finish(error.code, str(error))
+            return
+        if method in self._server.streaming_methods:
+            self._streaming[stream_id] = self._receiving.pop(stream_id)
+            self._ready.append(call)
+        if is_last:
+            self.on_data(stream_id, b"", True)
+
+    def _method_of(self, path: bytes | None) -> str:
+        name = path[len(SERVICE_PATH) :] if path is not None and path.startswith(SERVICE_PATH) else b""
+        if not name.isalnum() or len(name) > _METHOD_BYTES_MAX:
+            raise BadMessage(GrpcCode.UNIMPLEMENTED, f"this port serves only the RPCs under {SERVICE_PATH.decode()}")
+        if len(self._methods) < _METHODS_CACHED:
+            self._methods[path] = name.decode()
+        return name.decode()
+
+    def on_data(self, stream_id: int, data: bytes, is_last: bool) -> None:
+        call = self._receiving.get(stream_id)
+        size = len(data) - PREFIX_BYTES
+        # Fast path: the whole request is in one frame.
+        if is_last and call is not None and call._buffer is None and size >= 0 and _unpack_prefix(data) == (0, size):
+            del self._receiving[stream_id]
+            call.body = data[PREFIX_BYTES:]
+            self._ready.append(call)
+            return
+        call = call or self._streaming.get(stream_id)
+        if call is None:
+            return
+        if call._buffer is None:
+            call._buffer = bytearray()
+        call._buffer += data
+        self._incomplete_bytes += len(data)
+        try:
+            if stream_id in self._streaming:
+                self._take_streamed(call, call._buffer, is_last)
+            else:
+                self._take_single(call, call._buffer, is_last)
+            if call._buffer and self._incomplete_bytes > INCOMPLETE_BYTES_MAX:
+                raise BadMessage(
+                    GrpcCode.RESOURCE_EXHAUSTED,
+                    f"this connection has over {INCOMPLETE_BYTES_MAX} bytes of incomplete requests; send fewer at once",
+                )
+        except BadMessage as error:
+            call.cancel(error.code, str(error))
+
+    def _take_single(self, call: Call, buffer: bytearray, is_last: bool) -> None:
+        """Check the bytes received so far of a request with one message, and queue the call if they are complete."""
+        size = message_size(buffer, self._server.limits.frame_bytes)
+        if size is not None and len(buffer) == PREFIX_BYTES + size:
+            if is_last:
+                call.body = bytes(memoryview(buffer)[PREFIX_BYTES:])
+                self._drop_buffer(call)
+                del self._receiving[call._id]
+                self._ready.append(call)
+        elif is_last or (size is not None and len(buffer) > PREFIX_BYTES + size):
+            raise BadMessage(GrpcCode.INTERNAL, f"a {call.method} request must consist of exactly one message")
+
+    def _take_streamed(self, call: Call, buffer: bytearray, is_last: bool) -> None:
+        """Queue the complete messages of a streaming request."""
+        while (message := take_message(buffer, self._server.limits.frame_bytes)) is not None:
+            self._incomplete_bytes -= PREFIX_BYTES + len(message)
+            if len(self._streamed) >= STREAMED_AT_ONCE:
+                raise BadMessage(GrpcCode.RESOURCE_EXHAUSTED, f"more than {STREAMED_AT_ONCE} messages arrived at once")
+            self._streamed.append((call, message))
+        if is_last:
+            if buffer:
+                raise BadMessage(GrpcCode.INTERNAL, f"the last message of the {call.method} request is incomplete")
+            del self._streaming[call._id]
+            self._streamed.append((call, None))
+
+    def _drop_buffer(self, call: Call) -> None:
+        if call._buffer is not None:
+            self._incomplete_bytes -= len(call._buffer)
+            call._buffer = None
+
+    # ---------------------------------------------------------------------------------------------------- ending calls
+
+    def forget(self, call: Call) -> None:
+        """Mark a call as done, and release what it holds."""
+        call.is_done = True
+        call.on_cancel = call.on_message = None  # they usually refer back to the call, which would need the collector
+        stream_id = call._id
+        del self._calls[stream_id]
+        if stream_id in self._receiving or stream_id in self._streaming:
+            self._receiving.pop(stream_id, None)
+            self._streaming.pop(stream_id, None)
+            self._drop_buffer(call)
+            self._ended_early.add(stream_id)
+
+    def on_stream_closed(self, stream_id: int) -> None:
+        if stream_id in self._calls:
+            self._calls[stream_id].cancel(GrpcCode.CANCELLED)
+        if self._ended_early:
+            self._ended_early.discard(stream_id)
+
+    def expire(self, now: float) -> float:
+        """End the calls whose deadline has passed, and return the time at which to check again."""
+        if self.is_authenticated and len(self._calls) > len(self._receiving):
+            self.connection.last_activity = now  # a client that waits for a response is not idle
+        if self._next_deadline <= now:
+            deadlines = [(call, call.deadline) for call in self._calls.values() if call.deadline is not None]
+            self._next_deadline = min((deadline for _, deadline in deadlines if deadline > now), default=math.inf)
+            for call, deadline in deadlines:
+                if deadline <= now:
+                    call.cancel(GrpcCode.DEADLINE_EXCEEDED, f"the deadline of the {call.method} call has passed")
+            self.flush()
+        return self._next_deadline
+
+    # --------------------------------------------------------------------------------------------- sending and closing
+
+    def flush(self) -> None:
+        """Send the buffered responses, as far as flow control and the socket allow. Never blocks or raises."""
+        connection, http2 = self.connection, self.http2
+        if connection.closed_reason is not None:
+            return
+        data = http2.output()
+        if self._ended_early:
+            for stream_id in [each for each in self._ended_early if not http2.blocked_bytes(each)]:
+                self._ended_early.discard(stream_id)
+                http2.reset(stream_id)
+            data += http2.output()
+        if data:
+            connection.write(data)
+            connection.flush()
+        if http2.error is not None:
+            self._server.log.warning("connection closed: bad bytes", peer=self.peer_text, reason=http2.error)
+            self.close(http2.error)
+        elif (blocked := http2.blocked_bytes()) > self._server.limits.outbox_close_bytes:
+            self.close(f"peer does not read: {blocked} bytes wait for it")
+        elif blocked or self._blocked.nbytes:
+            self._blocked.update(blocked, made_progress=blocked < self._blocked.nbytes)
+
+    def go_away(self) -> None:
+        """Tell the client to use another connection for new calls. Calls in progress continue."""
+        self.http2.go_away()
+        self.flush()
+
+    def close(self, reason: str) -> None:
+        """Close the connection immediately. Its calls are cancelled afterwards, in the connection's own task."""
+        self.connection.close(reason)
+        self._incomplete.update(0, made_progress=False)
+        self._blocked.update(0, made_progress=False)
+
+    def cancel_calls(self) -> None:
+        """Cancel every call that has not ended."""
+        for call in list(self._calls.values()):
+            call.cancel(GrpcCode.CANCELLED)
+
+
+class _Share:
+    """The bytes that one connection holds of a server-wide memory budget. The budget may close the connection."""
+
+    __slots__ = ("_budget", "_owner", "nbytes")
+
+    def __init__(self, owner: GrpcConnection, budget: Backlog) -> None:
+        self._owner = owner
+        self._budget = budget
+        self.nbytes = 0
+
+    def update(self, nbytes: int, *, made_progress: bool) -> None:
+        self.nbytes = 0 if self._owner.is_closed else nbytes
+        if self.nbytes:
+            self._budget.hold(self, nbytes, self._owner.connection.last_activity, made_progress=made_progress)
+        else:
+            self._budget.release(self)
+
+    def close(self, reason: str) -> None:
+        self._owner.close(reason)
+
+
+def _seconds_of(timeout: bytes) -> float:
+    """Parse the value of a grpc-timeout header. Raises BadMessage."""
+    digits, unit = timeout[:-1], _TIMEOUT_UNITS.get(timeout[-1:])
+    if unit is None or not digits.isdigit() or len(digits) > _TIMEOUT_DIGITS_MAX:
+        raise BadMessage(GrpcCode.INTERNAL, "the grpc-timeout header must be a number followed by H, M, S, m, u or n")
+    return int(digits) * unit
+
+
+class GrpcServer:
+    """The gRPC connections of one server, and what they share. Start `run` as a task.
+
+    `backlog` limits the memory of unsent responses, and `unauthenticated` that of unauthenticated connections'
+    incomplete requests. Both also count the server's remoting connections.
+    """
+
+    def __init__(
+        self, handler: CallHandler, clock: Clock, log: Log, limits: Limits, backlog: Backlog, unauthenticated: Backlog
+    ) -> None:
+        self.handler = handler
+        self.streaming_methods = handler.streaming_methods
+        self.log = log
+        self.limits = limits
+        self.backlog = backlog
+        self.unauthenticated = unauthenticated
+        self._clock = clock
+        self._connections: dict[GrpcConnection, None] = {}
+        self._wake_at = clock.monotonic()
+        self._woken = trio.Event()
+
+    def open(self, connection: Connection) -> GrpcConnection:
+        """Begin to serve gRPC on `connection`. The caller reads from it, and calls `release` in the end."""
+        opened = GrpcConnection(self, connection)
+        self._connections[opened] = None
+        self.handler.on_open(opened)
+        return opened
+
+    def release(self, connection: GrpcConnection) -> None:
+        """Cancel the calls of a connection that has closed, and notify the handler."""
+        del self._connections[connection]
+        connection.cancel_calls()
+        self.handler.on_close(connection)
+
+    def wake_by(self, deadline: float) -> None:
+        """Make sure that the server looks for expired calls at the monotonic time `deadline`."""
+        if deadline < self._wake_at:
+            self._wake_at = deadline
+            self._woken.set()
+
+    async def run(self) -> None:
+        """End the calls whose deadline has passed, until cancelled."""
+        clock = self._clock
+        while True:
+            now = clock.monotonic()
+            if now >= self._wake_at:
+                self._wake_at = now + self.limits.idle_s / 4
+                for connection in list(self._connections):
+                    self.wake_by(connection.expire(now))
+            self._woken = trio.Event()
+            with clock.move_on_at(max(self._wake_at, now + DEADLINE_STEP_S)):
+                await self._woken.wait()
