@@ -14,6 +14,7 @@ from namesrv.config import Settings
 from namesrv.registry import Change, Registry
 from namesrv.route_manager import EXPIRY_S, DeltaMismatch, Ignored, Registration, Rejected, RouteManager
 from quorate.remoting.bodies import (
+    WITH_DOWN_MEMBERS,
     DataVersion,
     GetBrokerMemberGroupResponseBody,
     KVTable,
@@ -257,6 +258,9 @@ class Processors:
                 ResponseCode.TOPIC_NOT_EXIST,
                 remark=f"No topic route info in name server for the topic: {topic}",
             )
+        if WITH_DOWN_MEMBERS in request.ext:
+            for broker in route.broker_datas:
+                broker.down_addrs = self._routes.down_members(broker.broker_name, self._now())
         if self.settings.order_message_enable:
             route.order_topic_conf = self._registry.state.kv.get(ORDER_NAMESPACE, {}).get(topic)
         strict = request.version >= VERSION_STANDARD_JSON_ROUTE or optional(

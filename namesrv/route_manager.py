@@ -22,6 +22,9 @@ from quorate.remoting.codes import MASTER_ID, PERM_READ_WRITE, PERM_WRITE, TOPIC
 
 EXPIRY_S = 120.0
 _TERMS_KEPT = 1_000
+DOWN_MEMBER_S = 3_600.0
+"""How long after its last heartbeat a broker still counts as a member of its Raft group that is down."""
+_DOWN_MEMBERS_KEPT = 4
 
 
 @frozen
@@ -123,6 +126,14 @@ class _Group:
     is_edited: bool = False
     """Whether an operator has edited this group's routes on this name server. If so, the broker must register all of
     its topics again."""
+    down: dict[str, float] = field(factory=dict)
+    """Maps the address of each member that was removed to the time of its last heartbeat, oldest first."""
+
+    def note_down(self, live: LiveBroker) -> None:
+        """Remember a broker that has left the routes."""
+        self.down[live.address] = live.last_seen
+        if len(self.down) > _DOWN_MEMBERS_KEPT:
+            del self.down[next(iter(self.down))]
 
 
 class RouteManager:
@@ -165,6 +176,10 @@ class RouteManager:
         # The same address under another id is the same process in a new role.
         for other_id in [number for number, address in group.addresses.items() if address == registration.address]:
             del group.addresses[other_id]
+        replaced = self._live.get((registration.cluster, group.addresses.get(registration.broker_id, "")))
+        if replaced is not None:
+            group.note_down(replaced)
+        group.down.pop(registration.address, None)
         group.addresses[registration.broker_id] = registration.address
 
         if registration.is_leader:
@@ -301,6 +316,7 @@ class RouteManager:
             return
         for number in [number for number, address in group.addresses.items() if address == live.address]:
             del group.addresses[number]
+        group.note_down(live)
         if not group.addresses:
             del self._groups[live.broker_name]
             self._leave_cluster(live.broker_name, group)
@@ -372,6 +388,23 @@ class RouteManager:
             enable_acting_master=group.enable_acting_master,
             zone_name=group.zone_name,
         )
+
+    def down_members(self, broker_name: str, now: float) -> list[str]:
+        """Return the addresses of the Raft group's members that have left the routes in the last hour.
+
+        The routes of gRPC clients keep listing these members, so that they do not change with a failover.
+        """
+        group = self._groups[broker_name]
+        return [
+            address
+            for address, last_seen in group.down.items()
+            if last_seen + DOWN_MEMBER_S > now and self._is_free_for(broker_name, group.cluster, address)
+        ]
+
+    def _is_free_for(self, broker_name: str, cluster: str, address: str) -> bool:
+        """Return whether no broker of another Raft group has taken over the address."""
+        live = self._live.get((cluster, address))
+        return live is None or live.broker_name == broker_name
 
     def cluster_info(self) -> ClusterInfo:
         return ClusterInfo(

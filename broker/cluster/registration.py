@@ -24,6 +24,7 @@ from attrs import define, evolve, field, frozen
 from broker.state.topics import TopicChanges
 from quorate.access.config import AccessMode
 from quorate.remoting.bodies import (
+    WITH_DOWN_MEMBERS,
     DataVersion,
     RegisterBrokerBody,
     TopicConfigSerializeWrapper,
@@ -264,7 +265,8 @@ class Registration:
 
         Raises RemotingError if no name server responds.
         """
-        command = Command(code=RequestCode.GET_ROUTEINFO_BY_TOPIC, opaque=0, version=VERSION, ext={"topic": topic})
+        ext = {"topic": topic, WITH_DOWN_MEMBERS: "true"}
+        command = Command(code=RequestCode.GET_ROUTEINFO_BY_TOPIC, opaque=0, version=VERSION, ext=ext)
         last_error: RemotingError = ConnectFailed("no name server is configured")
         for address in self._wanted:
             try:

@@ -227,6 +227,14 @@ class GroupService:
             self._state.locks.unlock(group, client_id, queues, lambda failed: done(failed and OUTCOME_UNKNOWN))
 
 
+def group_not_found(name: str) -> Failure:
+    """Return the failure for a consumer group that does not exist and is not created automatically."""
+    return Failure(
+        ErrorCode.GROUP_NOT_FOUND,
+        f"consumer group {name} does not exist: create it with `quorate group create {name}`",
+    )
+
+
 def _groups_rejected(rejected: dict[str, Failure]) -> Failure:
     names = ", ".join(name[:GROUP_NAME_LIMIT] for name in list(rejected)[:REJECTED_NAMED_MAX])
     reason = next(iter(rejected.values())).message

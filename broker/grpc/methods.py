@@ -11,7 +11,9 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from broker.cluster.forwarding import Retry
 from broker.grpc import permissions as needs
+from broker.grpc.routes import RouteCache, RouteHandlers
 from broker.grpc.rpc import Rpc
+from quorate.grpc import messages as pb
 
 if TYPE_CHECKING:
     from broker.context import BrokerContext
@@ -55,3 +57,11 @@ class Handlers:
         """Called on the client's node with each call that access control has admitted, before it is served."""
         self.on_stop: list[Callable[[], None]] = []
         """Called when a stopping node tells its clients to go elsewhere."""
+        self.routes = RouteCache(broker)
+        routes = RouteHandlers(broker, self.routes)
+        self.methods |= {
+            "QueryRoute": Method(pb.QueryRouteRequest, routes.query_route, ANY, Retry.IDEMPOTENT, needs.route),
+            "QueryAssignment": Method(
+                pb.QueryAssignmentRequest, routes.query_assignment, ANY, Retry.IDEMPOTENT, needs.consume
+            ),
+        }

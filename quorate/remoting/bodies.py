@@ -325,6 +325,10 @@ class RegisterBrokerBody(Body):
     filter_server_list: list[str] = []
 
 
+WITH_DOWN_MEMBERS = "withDownMembers"
+"""A header field of GET_ROUTEINFO_BY_TOPIC, with which a broker asks a Quorate name server for `down_addrs`."""
+
+
 class BrokerData(Body):
     """The addresses of the brokers in one Raft group, by broker id. Id 0 is the leader."""
 
@@ -333,6 +337,8 @@ class BrokerData(Body):
     broker_addrs: dict[int, str] = {}
     enable_acting_master: bool = False
     zone_name: str | None = None
+    down_addrs: list[str] | None = None
+    """The members that were registered until recently. Set only if the request has the field WITH_DOWN_MEMBERS."""
 
     def leader_address(self) -> str | None:
         return self.broker_addrs.get(0)

@@ -17,7 +17,7 @@ from quorate.runtime.clock import MisdatedClock, RealClock
 from quorate.runtime.env import Env
 from quorate.runtime.files import RealFiles
 from quorate.runtime.limits import usable_memory_bytes
-from quorate.runtime.net import TcpNet
+from quorate.runtime.net import TcpNet, numeric_host
 from quorate.runtime.write_marker import MemoryWriteMarker
 
 T = TypeVar("T")
@@ -120,4 +120,5 @@ def real_env(
         run_in_thread=_Workers(_WORKERS).run,
         wait_in_thread=_Workers(_WAITERS).run,
         write_marker=MemoryWriteMarker,
+        resolve_host=numeric_host,
     )

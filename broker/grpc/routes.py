@@ -1,0 +1,264 @@
+"""Caches the routes of topics across all Raft groups, and handles QueryRoute and QueryAssignment."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from broker.consume.groups import group_not_found
+from broker.grpc.rpc import Rpc
+from broker.service import Callback, ErrorCode, Failure
+from broker.state.topics import is_system_topic
+from quorate.grpc import messages as pb
+from quorate.grpc.routes import Address, GroupRoute, Viewer, assigned_queues, ip_version, route_queues
+from quorate.remoting.bodies import BrokerData, QueueData, TopicRouteData
+from quorate.remoting.codes import DLQ_TOPIC_PREFIX, PERM_INHERIT, RETRY_TOPIC_PREFIX, SYSTEM_TOPIC_TEMPLATE
+from quorate.remoting.errors import RemotingError
+from quorate.remoting.message_types import LITE, LITE_UNSUPPORTED, accepted_types
+from quorate.remoting.names import validate_group, validate_topic
+from quorate.remoting.pool import parse_address
+from quorate.runtime.tls_config import TlsMode
+
+if TYPE_CHECKING:
+    from broker.context import BrokerContext
+
+FRESH_S: Final = 2.0
+"""An older route is refreshed in the background when it is used."""
+USABLE_S: Final = 30.0
+"""An older route is used only if no name server responds."""
+ROUTES_MAX: Final = 10_000
+WAITING_MAX: Final = 10_000
+"""Maximum number of calls that wait for a name server."""
+RESOLVED_S: Final = 30.0
+"""How long the IP address of a broker's host name is cached."""
+RESOLVED_MAX: Final = 1_000
+NEW_TOPIC_QUEUES: Final = 4
+"""The number of queues per Raft group that a send asks for when it creates a topic, as remoting clients do."""
+
+_TOO_MANY: Final = Failure(ErrorCode.OVERLOADED, "too many calls wait for a name server: try again later")
+_OK: Final = pb.Status(code=pb.Code.OK, message="OK")
+
+
+class Route(NamedTuple):
+    """A topic's queues in all Raft groups. For a topic that does not exist yet, the queues that a send would create."""
+
+    groups: tuple[GroupRoute, ...]
+    """The Raft groups that have the topic, sorted by broker name."""
+    writable: tuple[tuple[str, int], ...]
+    """The broker name and queue id of every writable queue, in the same order on all nodes."""
+
+
+def topic_not_found(topic: str) -> Failure:
+    """Return the failure for a topic that does not exist and that no send can create."""
+    if topic.startswith(DLQ_TOPIC_PREFIX):
+        return Failure(ErrorCode.TOPIC_NOT_FOUND, f"topic {topic} does not exist until the group has a dead letter")
+    return Failure(
+        ErrorCode.TOPIC_NOT_FOUND, f"topic {topic} does not exist: create it with `quorate topic create {topic}`"
+    )
+
+
+class RouteCache:
+    """Caches the routes that the name servers report, for a bounded number of topics."""
+
+    def __init__(self, broker: BrokerContext) -> None:
+        self._broker = broker
+        self._clock = broker.env.clock
+        self._routes: dict[str, tuple[float, Route]] = {}
+        """Maps a topic to the time of its last lookup and its route, oldest first."""
+        self._waiting: dict[str, list[Callback[Route]]] = {}
+        """The callbacks of each lookup that is in flight."""
+        self._waiting_count = 0
+        self._resolved: dict[str, tuple[float, str | None]] = {}
+
+    def get(self, topic: str) -> Route | None:
+        """Return the topic's cached route, or None if the caller must use `fetch`."""
+        found = self._routes.get(topic)
+        if found is None:
+            return None
+        age_s = self._clock.monotonic() - found[0]
+        if age_s > USABLE_S:
+            return None
+        if age_s > FRESH_S:
+            self._start(topic)
+        return found[1]
+
+    def fetch(self, topic: str, done: Callback[Route]) -> None:
+        """Ask the name servers for the topic's route. The callbacks for one topic are called in order of arrival."""
+        if self._waiting_count >= WAITING_MAX or not self._start(topic):
+            done(_TOO_MANY)
+        else:
+            self._waiting[topic].append(done)
+            self._waiting_count += 1
+
+    def _start(self, topic: str) -> bool:
+        """Start a lookup unless one is in flight. Return False if too many background jobs are running."""
+        if topic not in self._waiting:
+            if not self._broker.jobs.start(partial(self._refresh, topic), partial(self._finish, topic), "name server"):
+                return False
+            self._waiting[topic] = []
+        return True
+
+    async def _refresh(self, topic: str) -> None:
+        try:
+            result = await self._look_up(topic)
+        except RemotingError as error:
+            result = Failure(ErrorCode.UNAVAILABLE, f"no name server returned the route of topic {topic}: {error}")
+        old = self._routes.pop(topic, None)
+        if old is not None and isinstance(result, Failure) and result.code is ErrorCode.UNAVAILABLE:
+            result = old[1]
+        if isinstance(result, Route):
+            if len(self._routes) >= ROUTES_MAX:
+                del self._routes[next(iter(self._routes))]
+            self._routes[topic] = self._clock.monotonic(), result
+        self._finish(topic, result)
+
+    def _finish(self, topic: str, result: Route | Failure) -> None:
+        waiting = self._waiting.pop(topic, [])
+        self._waiting_count -= len(waiting)
+        for done in waiting:
+            done(result)
+
+    async def _look_up(self, topic: str) -> Route | Failure:
+        """Build the topic's route from the name servers' data. Raises RemotingError."""
+        data = await self._route_data(topic)
+        is_new = data is None
+        topics = self._broker.state.topics
+        if is_new and topics.get(topic) is not None and topic not in topics.first_sends:
+            # A name server that has just started does not know all topics yet.
+            return Failure(ErrorCode.UNAVAILABLE, f"the name servers do not know topic {topic} yet: try again")
+        if is_new and not topic.startswith((DLQ_TOPIC_PREFIX, RETRY_TOPIC_PREFIX)):
+            data = await self._route_data(SYSTEM_TOPIC_TEMPLATE)
+        if data is None:
+            return topic_not_found(topic)
+        brokers = {broker.broker_name: broker for broker in data.broker_datas if broker.broker_addrs}
+        groups = []
+        for queues in sorted(data.queue_datas, key=lambda queues: queues.broker_name):
+            if queues.broker_name in brokers and (not is_new or queues.perm & PERM_INHERIT):
+                counts = queues.read_queue_nums, queues.write_queue_nums
+                read, write = [min(NEW_TOPIC_QUEUES, counts[1])] * 2 if is_new else counts
+                addresses = await self._addresses(brokers[queues.broker_name])
+                groups.append(GroupRoute(queues.broker_name, read, write, queues.perm, *addresses))
+        writable = tuple((group.broker_name, queue_id) for group in groups for queue_id in range(group.writable))
+        return Route(tuple(groups), writable) if groups else topic_not_found(topic)
+
+    async def _route_data(self, topic: str) -> TopicRouteData | None:
+        """Return the name servers' route of the topic. A broker without name servers describes only itself."""
+        broker = self._broker
+        if broker.config.namesrv:
+            return await broker.route_of(topic)
+        config, name = broker.state.topics.get(topic), broker.config.broker_name
+        if config is None:
+            return None
+        read, write = config.read_queue_nums, config.write_queue_nums
+        return TopicRouteData(
+            broker_datas=[BrokerData(broker_name=name, broker_addrs={0: broker.address})],
+            queue_datas=[QueueData(broker_name=name, read_queue_nums=read, write_queue_nums=write, perm=config.perm)],
+        )
+
+    async def _addresses(self, broker: BrokerData) -> tuple[tuple[Address, ...], tuple[Address, ...]]:
+        """Return the Raft group's addresses for `GroupRoute.addresses` and `GroupRoute.members`.
+
+        Clients reject a list of host names, and a list that mixes IP versions. Names are therefore resolved here.
+        """
+        live = tuple(parse_address(address) for _id, address in sorted(broker.broker_addrs.items()))
+        everyone = {*live, *map(parse_address, broker.down_addrs or ())}
+        if len(everyone) < 2:
+            return live, ()
+        resolved = {(ip, port) for host, port in sorted(everyone) if (ip := await self._resolve(host)) is not None}
+        ipv4 = {address for address in resolved if ip_version(address[0]) == 4}
+        return live, tuple(sorted(ipv4 or resolved))
+
+    async def _resolve(self, host: str) -> str | None:
+        """Return the host's IP address. If a name no longer resolves, return its last address, or None."""
+        if ip_version(host) is not None:
+            return host
+        env = self._broker.env
+        until, address = self._resolved.get(host, (0.0, None))
+        if until <= self._clock.monotonic():
+            address = await env.run_in_thread(env.resolve_host, host) or address
+            if len(self._resolved) >= RESOLVED_MAX:
+                self._resolved.clear()
+            self._resolved[host] = self._clock.monotonic() + RESOLVED_S, address
+        return address
+
+
+class RouteHandlers:
+    """Handles QueryRoute and QueryAssignment, on any node. Neither call creates a topic or a consumer group."""
+
+    def __init__(self, broker: BrokerContext, routes: RouteCache) -> None:
+        self._broker = broker
+        self._routes = routes
+        self._needs_tls = broker.config.tls is not None and broker.config.tls.mode is TlsMode.ENFORCING
+
+    def query_route(self, rpc: Rpc, request: Any) -> None:
+        """Respond with all queues of the topic. Clients keep a route for 30 s, so it is not taken from the cache."""
+
+        def respond(route: Route, types: tuple[str, ...]) -> None:
+            queues = route_queues(request.topic, route.groups, types, Viewer(rpc.language, self._needs_tls))
+            rpc.reply(pb.QueryRouteResponse(status=_OK, message_queues=queues))
+
+        topic = request.topic.name
+        if self._is_valid(rpc, topic):
+            self._routes.fetch(topic, partial(self._found, rpc, topic, respond))
+
+    def query_assignment(self, rpc: Rpc, request: Any) -> None:
+        """Respond with the queues from which a push consumer receives. All members of a group get the same queues."""
+        topic, name = request.topic.name, request.group.name
+
+        def respond(route: Route, types: tuple[str, ...]) -> None:
+            group = self._broker.state.groups.find(name)
+            if group is None:
+                rpc.fail(group_not_found(name))
+                return
+            viewer = Viewer(rpc.language, self._needs_tls)
+            queues = assigned_queues(
+                request.topic, route.groups, types, viewer, is_ordered=group.consume_message_orderly
+            )
+            if queues:
+                assignments = [pb.Assignment(message_queue=queue) for queue in queues]
+                rpc.reply(pb.QueryAssignmentResponse(status=_OK, assignments=assignments))
+            else:
+                rpc.reject(pb.Code.FORBIDDEN, f"topic {topic} has no readable queue: check the topic's permission")
+
+        if (problem := validate_group(name)) is not None:
+            rpc.reject(pb.Code.ILLEGAL_CONSUMER_GROUP, problem)
+        elif self._is_valid(rpc, topic):
+            found = partial(self._found, rpc, topic, respond)
+            if (route := self._routes.get(topic)) is not None:
+                found(route)
+            else:
+                self._routes.fetch(topic, found)
+
+    def _is_valid(self, rpc: Rpc, topic: str) -> bool:
+        """Return whether clients may use a topic with this name. If not, reject the call."""
+        if topic.startswith(DLQ_TOPIC_PREFIX):
+            problem = validate_group(topic.removeprefix(DLQ_TOPIC_PREFIX))
+        else:
+            problem = validate_topic(topic)
+        if problem is None and is_system_topic(topic, self._broker.config):
+            problem = "It is a system topic: choose another name."
+        if problem is not None:
+            rpc.reject(pb.Code.ILLEGAL_TOPIC, f"topic {topic!r} cannot be used. {problem}")
+        return problem is None
+
+    def _found(
+        self, rpc: Rpc, topic: str, respond: Callable[[Route, tuple[str, ...]], None], route: Route | Failure
+    ) -> None:
+        """Call `respond` with the route and the message types that the topic accepts.
+
+        Only the Raft groups that have the topic know its type, so any other group passes the call on.
+        """
+        if isinstance(route, Failure):
+            rpc.fail(route)
+            return
+        names = [group.broker_name for group in route.groups]
+        if self._broker.config.broker_name not in names and not rpc.is_final:
+            rpc.forward_to_group(names[0])
+            return
+        config = self._broker.state.topics.get(topic)
+        types = accepted_types(config.attributes if config is not None else {})
+        if LITE in types:
+            rpc.reject(pb.Code.NOT_IMPLEMENTED, f"cannot use topic {topic}: {LITE_UNSUPPORTED}")
+        else:
+            respond(route, types)

@@ -1,0 +1,129 @@
+"""Encodes a topic's route for gRPC clients, in the form that each client language can use.
+
+Every queue lists all members of its Raft group as one set of endpoints. A client connects to any member that is up, so
+a failover needs no new route.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from ipaddress import ip_address
+from typing import Any, Final, NamedTuple
+
+from quorate.grpc import messages as pb
+from quorate.remoting.codes import PERM_READ, PERM_WRITE
+from quorate.remoting.message_types import TRANSACTION
+
+Address = tuple[str, int]
+
+# Values of the header `x-mq-language`.
+JAVA: Final = "JAVA"
+GO: Final = "GO"
+PYTHON: Final = "PYTHON"
+NODE: Final = "HTTP"
+
+ALL_QUEUES: Final = -1
+"""The queue id that stands for all of a topic's queues in one Raft group."""
+_PERMISSIONS: Final = {
+    (True, True): pb.Permission.READ_WRITE,
+    (True, False): pb.Permission.READ,
+    (False, True): pb.Permission.WRITE,
+    (False, False): pb.Permission.NONE,
+}
+
+
+class GroupRoute(NamedTuple):
+    """A topic's queues in one Raft group, and the addresses of that group's members."""
+
+    broker_name: str
+    read_queues: int
+    write_queues: int
+    perm: int
+    addresses: tuple[Address, ...]
+    """The advertised addresses of the live members, the leader's first."""
+    members: tuple[Address, ...]
+    """The IP addresses of all members, including those that are down, in a fixed order."""
+
+    @property
+    def readable(self) -> int:
+        """The number of queues that consumers may read."""
+        return self.read_queues if self.perm & PERM_READ else 0
+
+    @property
+    def writable(self) -> int:
+        """The number of queues that producers may write to."""
+        return self.write_queues if self.perm & PERM_WRITE else 0
+
+
+class Viewer(NamedTuple):
+    """Describes the client for which a route is encoded."""
+
+    language: str
+    needs_tls: bool
+    """Whether the cluster accepts only TLS connections."""
+
+
+def ip_version(host: str) -> int | None:
+    """Return 4 or 6 if `host` is an IP address, and None if it is a host name."""
+    try:
+        return ip_address(host).version
+    except ValueError:
+        return None
+
+
+def route_queues(topic: Any, groups: Sequence[GroupRoute], types: Sequence[str], viewer: Viewer) -> list[Any]:
+    """Return one `pb.MessageQueue` for each queue of `topic`, a `pb.Resource` that accepts the message `types`."""
+    queues = []
+    for group in groups:
+        count = max(group.read_queues, group.write_queues, 1)
+        addresses = _addresses(group, viewer)
+        brokers = [_broker(group, addresses, viewer)] * count
+        if TRANSACTION in types and viewer.language in (GO, PYTHON) and count > 1 and len(addresses) > 2:
+            # These clients need minutes to reopen a lost Telemetry stream, which check-backs travel on. They keep one
+            # stream per endpoint set, to its first address, so a set without that address gives them a spare stream.
+            brokers[-1] = _broker(group, addresses[1:], viewer)
+        for queue_id, broker in enumerate(brokers):
+            permission = _PERMISSIONS[queue_id < group.readable, queue_id < group.writable]
+            queues.append(_queue(topic, queue_id, permission, broker, types))
+    return queues
+
+
+def assigned_queues(
+    topic: Any, groups: Sequence[GroupRoute], types: Sequence[str], viewer: Viewer, *, is_ordered: bool
+) -> list[Any]:
+    """Return the `pb.MessageQueue`s from which a push consumer receives, with one open call for each.
+
+    A consumer group that consumes in order gets every readable queue. Any other gets one entry per Raft group.
+    """
+    queues = []
+    for group in groups:
+        if group.readable:
+            broker = _broker(group, _addresses(group, viewer), viewer)
+            permission = _PERMISSIONS[True, group.writable > 0]
+            queue_ids = range(group.readable) if is_ordered else [ALL_QUEUES]
+            queues += [_queue(topic, queue_id, permission, broker, types) for queue_id in queue_ids]
+    return queues
+
+
+def _queue(topic: Any, queue_id: int, permission: int, broker: Any, types: Sequence[str]) -> Any:
+    return pb.MessageQueue(topic=topic, id=queue_id, permission=permission, broker=broker, accept_message_types=types)
+
+
+def _addresses(group: GroupRoute, viewer: Viewer) -> Sequence[Address]:
+    """Return the addresses of the Raft group to give to the client."""
+    # Python and Node compare the certificate with the target's name, which a list of addresses does not have.
+    is_verifying = viewer.needs_tls and viewer.language in (PYTHON, NODE)
+    return group.addresses[:1] if is_verifying or len(group.members) < 2 else group.members
+
+
+def _broker(group: GroupRoute, addresses: Sequence[Address], viewer: Viewer) -> Any:
+    """Return the `pb.Broker` with these addresses, which are either one host name or IP addresses of one version."""
+    version = ip_version(addresses[0][0])
+    scheme = {4: pb.AddressScheme.IPv4, 6: pb.AddressScheme.IPv6, None: pb.AddressScheme.DOMAIN_NAME}[version]
+    # The other clients join host and port with a colon, without adding brackets.
+    form = "[{}]" if version == 6 and viewer.language not in (JAVA, GO) else "{}"
+    listed = [pb.Address(host=form.format(host), port=port) for host, port in addresses]
+    if viewer.language == NODE and len(listed) > 1:
+        # Node joins the addresses without a scheme, and its gRPC library would take the result for one host name.
+        listed[0].host = f"ipv{version}:{listed[0].host}"
+    return pb.Broker(name=group.broker_name, id=0, endpoints=pb.Endpoints(scheme=scheme, addresses=listed))
