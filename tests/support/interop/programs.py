@@ -64,7 +64,7 @@ def _fingerprint(*files: Path) -> str:
 
 
 @contextmanager
-def _alone(what: str) -> Iterator[None]:
+def build_lock(what: str) -> Iterator[None]:
     """Lock a build, so that another test worker waits and then finds the result in the cache."""
     CACHE.mkdir(parents=True, exist_ok=True)
     with (CACHE / f"{what}.lock").open("w") as file:
@@ -76,7 +76,7 @@ def java_class_path(version: str, module: str = "java") -> str:
     """Compiled programs and the client's jars, built by Maven unless the cache has them."""
     _need("java", "the Java clients")
     _need("mvn", "the Java clients")
-    with _alone(f"{module}-{version}"):
+    with build_lock(f"{module}-{version}"):
         return _java_class_path(version, module)
 
 
@@ -103,10 +103,9 @@ def java_command(version: str, main: str, home: Path, module: str = "java") -> l
     return [*command, "-cp", java_class_path(version, module), f"quorate.interop.{main}"]
 
 
-def go_program() -> Path:
-    """The Go program, built unless the cache has it."""
+def go_program(folder: Path = SOURCES / "go") -> Path:
+    """The Go program in `folder`, built unless the cache has it."""
     _need("go", "the Go client")
-    folder = SOURCES / "go"
     program = CACHE / f"go-{_fingerprint(*folder.glob('*.go'), folder / 'go.mod', folder / 'go.sum')}"
     if not program.exists():
         CACHE.mkdir(parents=True, exist_ok=True)
@@ -114,13 +113,12 @@ def go_program() -> Path:
     return program
 
 
-def node_program() -> Path:
+def node_program(folder: Path = SOURCES / "node") -> Path:
     """The Node program beside its installed client."""
     _need("node", "the Node client")
     _need("npm", "the Node client")
-    folder = SOURCES / "node"
     installed = CACHE / f"node-{_fingerprint(folder / 'package.json', folder / 'package-lock.json')}"
-    if not (installed / "node_modules" / "ali-ons").exists():
+    if not (installed / "node_modules" / ".package-lock.json").exists():
         installed.mkdir(parents=True, exist_ok=True)
         for name in ("package.json", "package-lock.json"):
             shutil.copy(folder / name, installed / name)
@@ -133,10 +131,19 @@ def python_library() -> Path:
     """The folder with the Python client. Its wheel includes the C++ library."""
     if sys.platform != "linux" or platform.machine() != "x86_64":
         pytest.skip("the Python client's C++ library is for Linux on x86-64 only")
+    return python_package(PYTHON_CLIENT)
+
+
+def python_package(requirement: str) -> Path:
+    """Return a folder that holds a pinned Python client and its dependencies, apart from the project's packages."""
     _need("uv", "the Python client")
-    folder = CACHE / f"python-{PYTHON_CLIENT.rpartition('=')[2]}"
-    if not (folder / "rocketmq" / "client.py").exists():
-        _build(["uv", "pip", "install", "--quiet", "--target", str(folder), PYTHON_CLIENT], SOURCES)
+    folder = CACHE / f"python-{requirement.rpartition('=')[2]}-{sys.implementation.cache_tag}"
+    if not folder.exists():
+        partial = folder.with_name(f"{folder.name}.new")
+        _build(
+            ["uv", "pip", "install", "-q", "--python", sys.executable, "--target", str(partial), requirement], SOURCES
+        )
+        partial.rename(folder)
     return folder
 
 
@@ -202,7 +209,7 @@ class Programs:
 
     def command(self, client: str) -> list[str]:
         """Return the command that starts a client's program, building it unless it is cached."""
-        with _alone(f"program-{client}"):
+        with build_lock(f"program-{client}"):
             language, _, version = client.partition("-")
             if language == "java":
                 return java_command(version, "Main", self.home)
