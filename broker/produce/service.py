@@ -8,8 +8,7 @@ A send passes these steps in order:
 4. It is checked for being a retry of an earlier send (`duplicates`).
 5. It is added to the next log entry (`Proposer.append`), and completes when that entry is applied.
 
-This is the slow path, which can handle any send. Protocol handlers have a fast path for ordinary messages (see
-`cacheable_topic`).
+This is the slow path, which can handle any send. Ordinary messages take a fast path instead of steps 2 to 5 (`plain`).
 """
 
 from __future__ import annotations
@@ -23,6 +22,7 @@ from broker.produce.destinations import HALF, HALF_RESERVE_BYTES, Destinations, 
 from broker.produce.duplicates import Duplicates
 from broker.produce.message_types import has_priorities
 from broker.produce.pending_topics import ParkedSends
+from broker.produce.plain import PlainSender
 from broker.produce.properties import PropertyCompleter
 from broker.produce.quotas import Quotas
 from broker.produce.request import IncomingSend, SendRequest, SendResult
@@ -87,16 +87,39 @@ class SendService:
         self._destinations = Destinations(state, self.completer)
         self.duplicates = Duplicates(state, self.process)
         self.batches = BatchSender(state, self.completer, self.duplicates)
+        self.plain = PlainSender(state, self.completer, self.duplicates, self._cacheable_topic, self.process)
 
     def send(self, caller: Caller, request: SendRequest, done: Callback[SendResult]) -> None:
         """Store a message or a client batch. `done` is called once its log entry commits or the send fails."""
         failure = self.quotas.charge(caller, request.topic, request.body, is_batch=request.is_batch)
         if failure is not None:
             done(failure)
-        else:
+            return
+        topic = self.plain.topics.get(request.topic)
+        if topic is None:
+            self.plain.remember(request.topic)
+        if topic is None or request.is_batch or request.is_oneway or request.message_type not in topic.types:
             self.process(self.begin(caller, request, done))
+            return
+        stored = self.plain.append_plain(
+            topic,
+            request.queue_id,
+            request.flag,
+            request.sys_flag,
+            request.born_timestamp,
+            host_to_bytes(*caller.peer),
+            request.reconsume_times,
+            request.body,
+            request.properties,
+            False,
+            lambda: self.begin(caller, request, done),
+        )
+        if stored is not None:
+            staged, physical, queue_offset, unique = stored
+            result = SendResult(self._state.store_host, (physical,), request.queue_id, queue_offset, unique.decode())
+            staged.callbacks.append(lambda failure: done(failure or result))
 
-    def cacheable_topic(self, name: str) -> TopicConfig | None:
+    def _cacheable_topic(self, name: str) -> TopicConfig | None:
         """Return the topic's configuration if ordinary sends to it may bypass this service (the fast path), else None.
 
         The caller may cache the result until the `BrokerState.on_topic_outdated` callbacks are called for the topic.

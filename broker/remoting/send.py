@@ -5,7 +5,7 @@ A send is "plain" if it only needs to be appended to an existing topic. Each sen
 - The native fast path (`take_native`): the C extension stores consecutive plain sends and client batches from one
   socket read. The Python work does not grow with the number of sends. With access control, it also checks each
   signature (see `broker.remoting.native_access`).
-- The Python fast path (`handle_send`): stores one plain send. The native path must behave like this one.
+- The Python fast path (`broker.produce.plain`): stores one plain send. The native path must behave like this one.
 - The slow path (`broker.produce.service`): handles everything else, such as new topics, delays, transactions, retries
   and invalid messages.
 
@@ -15,33 +15,24 @@ append to the log entry that the leader is currently filling. Callbacks write th
 
 from __future__ import annotations
 
-import struct
-import zlib
 from collections.abc import Callable
 from functools import partial
 from itertools import groupby
 from operator import itemgetter
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
+from broker.produce.plain import SLOW_PATH_SYS_FLAGS, SendTopic
 from broker.produce.request import IncomingSend, SendRequest, SendResult
 from broker.remoting.native_access import NativeAccess
 from broker.remoting.responses import RESPONSE_CODES, Client
-from broker.service import Failure, failure_of
+from broker.service import Failure
 from broker.storage.dedup import KeyTable
-from broker.storage.key_index import topic_seed
 from broker.storage.records import (
-    HEAD,
-    MAGIC_V1,
-    MAX_V1_TOPIC_BYTES,
-    SYS_MULTI_TAGS,
-    UNIT,
-    V1_OVERHEAD_BYTES,
     are_ordinary,
 )
 from dledger.errors import NotLeader, Overloaded, TooLarge
 from quorate._native import hot
 from quorate.access.config import AccessMode
-from quorate.remoting.bodies import TopicConfig
 from quorate.remoting.codes import (
     DEFAULT_REGION,
     FLAG_ONEWAY,
@@ -61,15 +52,8 @@ if TYPE_CHECKING:
     from broker.produce.service import SendService
     from broker.state.machine import BrokerState
     from broker.state.staging import Staged
-    from broker.storage.queue_state import QueueState
 
-_pack_head = HEAD.pack
-_pack_unit = UNIT.pack
-_pack_length = struct.Struct(">H").pack
-_crc32 = zlib.crc32
 _connection_of = itemgetter(0)
-_SLOW_PATH_SYS_FLAGS: Final = ~0x703
-"""The sysFlag bits that need the slow path: all except those for compression and multiple tags."""
 
 NativeSends = Callable[[list[Frame], int, Client], int]
 """The C extension's send handler, called as `handler(frames, at, conn)`.
@@ -169,22 +153,6 @@ class SendResponses:
                 conn.write(self.failed(opaque, failure))
 
 
-class SendTopic:
-    """Precomputed values that speed up sends to one topic. The C extension reads these attributes too."""
-
-    __slots__ = ("base_bytes", "config", "index_seed", "limit", "name", "prefix", "queues", "sys_flag")
-
-    def __init__(self, config: TopicConfig, index_seed: int) -> None:
-        self.config = config
-        self.name = config.topic_name.encode()
-        self.prefix = bytes((len(self.name),)) + self.name
-        self.base_bytes = V1_OVERHEAD_BYTES + len(self.name)
-        self.limit = max(config.write_queue_nums, config.read_queue_nums)
-        self.queues: list[QueueState | None] = [None] * self.limit
-        self.sys_flag = SYS_MULTI_TAGS if config.topic_filter_type == "MULTI_TAG" else 0
-        self.index_seed = index_seed
-
-
 class SendProcessor:
     """Handles send requests. Simple appends take a fast path, and all other sends go to the send service."""
 
@@ -196,20 +164,14 @@ class SendProcessor:
         self._state = state
         self._access = NativeAccess(access) if hot is not None and access is not None and access.is_on else None
         self._service = service
-        self._group = state.group
-        self._dedup = state.dedup
-        self._facts = state.facts
-        self._store_host = state.store_host
         self._max_body = state.config.max_message_bytes
         self._max_properties = service.max_properties
         self.completer = service.completer
         self._suffix = self.completer.suffix
         self.responses = SendResponses(state)
-        self.has_fast_path = len(state.store_host) == 8
-        """Whether sends may take a fast path. False on a node with an IPv6 address, whose record layout differs."""
-        self.topics: dict[str, SendTopic] = {}
+        self._plain = service.plain
+        self.topics = service.plain.topics
         """The topics whose sends may take a fast path."""
-        state.on_topic_outdated.append(self._forget_topic)
         self._batch: Staged | None = None
         """The uncommitted log entry that holds the sends in `_waiters`."""
         self._waiters: list[_Waiter] = []
@@ -227,132 +189,57 @@ class SendProcessor:
         except HeaderError as error:
             self._reject_unreadable(frame, conn, str(error))
             return
-        # Validate. Anything but a plain message goes to the service.
         body = frame[2]
         topic = self.topics.get(header.topic)
         if topic is None:
-            self._remember_topic(header.topic)
+            self._plain.remember(header.topic)
             self._service.process(self._begin(header, body, conn))
             return
         if self._access is not None:
             self._access.remember_send(conn, header.topic)
-        queue_id = header.queue_id
-        properties = header.properties.encode()
-        body_bytes = len(body)
-        sys_flag = header.sys_flag
-        born_host = host_to_bytes(*conn.peer)
-        if (
-            not 0 <= queue_id < topic.limit
-            or not 0 < body_bytes <= self._max_body
-            or sys_flag & _SLOW_PATH_SYS_FLAGS
-            or len(born_host) != 8
-        ):
-            self._service.process(self._begin(header, body, conn))
-            return
         if header.batch:
-            # Bypass the `facts` cache: these properties may hold a unique key, which would fill it.
-            if len(properties) <= self._max_properties and are_ordinary(properties):
-                self._service.batches.send(self._begin(header, body, conn), topic.config)
-                # The C path reads the queue from this cache.
-                topic.queues[queue_id] = self._state.queues.pending.get(topic.name, {}).get(queue_id)
-            else:
-                self._service.process(self._begin(header, body, conn))
+            self._send_batch(topic, header, body, conn)
             return
-
-        state = self._state
-        group = self._group
-        # Consecutive sends usually differ only in their unique key, so the last parsed properties can be reused.
-        before_key, key_start, after_key, key_end, facts = self._facts.shape
-        unique = properties[key_start:key_end]
-        if properties[:key_start] != before_key or properties[key_end:] != after_key or not unique.isalnum():
-            properties, unique, facts = self.completer.keyed(properties)
-        tags_code, words, is_ordinary = facts
-        suffix = self._suffix
-        properties_bytes = len(properties) + len(suffix)
-        if not is_ordinary or properties_bytes > 32_767 or not unique:
-            self._service.process(self._begin(header, body, conn))
-            return
-
-        # Deduplicate.
-        body_crc = _crc32(body) & 0x7FFFFFFF
-        reconsumed = header.reconsume_times
-        key_hash = _crc32(unique, topic.index_seed)
-        dedup = self._dedup
-        key = 0
-        is_oneway = header.flag & FLAG_ONEWAY
-        if dedup.enabled and not reconsumed and not is_oneway:
-            key = key_hash << 31 | body_crc  # dedup_key, inlined
-            earlier = dedup.current.get(key)
-            if earlier is None:
-                earlier = dedup.previous.get(key)
-            if earlier is not None:
-                keys = [(unique, body_crc)]
-                send = self._begin(header, body, conn)
-                if self._service.duplicates.complete_retry(send, topic.name, keys, key, earlier):
-                    return
-                key = dedup.free_key(key)
-
-        # Append to the open batch.
-        size = topic.base_bytes + body_bytes + properties_bytes
-        try:
-            physical = group.reserve(size)
-        except (NotLeader, Overloaded, TooLarge) as error:
-            self._respond(header, conn, failure_of(error))
-            return
-        staged = group.staged_of_open_batch() or state.proposer.open_staged(physical)
-        queue = topic.queues[queue_id]
-        if queue is None:
-            queue = topic.queues[queue_id] = state.queues.pending_queue(topic.name, queue_id)
-        queue_offset = queue.next_offset
-        queue.next_offset = queue_offset + 1
-        store_ms = staged.store_ms
-        group.add_record(
-            b"".join(
-                (
-                    _pack_head(
-                        size,
-                        MAGIC_V1,
-                        body_crc,
-                        queue_id,
-                        header.message_flag,
-                        queue_offset,
-                        physical,
-                        sys_flag | topic.sys_flag,
-                        header.born_timestamp,
-                        born_host,
-                        store_ms,
-                        self._store_host,
-                        reconsumed,
-                        0,
-                        body_bytes,
-                    ),
-                    body,
-                    topic.prefix,
-                    _pack_length(properties_bytes),
-                    properties,
-                    suffix,
-                )
-            )
+        queue_id = header.queue_id
+        is_oneway = header.flag & FLAG_ONEWAY != 0
+        stored = self._plain.append_plain(
+            topic,
+            queue_id,
+            header.message_flag,
+            header.sys_flag,
+            header.born_timestamp,
+            host_to_bytes(*conn.peer),
+            header.reconsume_times,
+            body,
+            header.properties.encode(),
+            is_oneway,
+            lambda: self._begin(header, body, conn),
         )
-
-        units = staged.by_queue.get(queue)
-        if units is None:
-            units = staged.by_queue[queue] = []
-        units.append(_pack_unit(physical, size, tags_code))
-        staged.count += 1
-        staged.hashes.append(key_hash)
-        staged.positions.append(physical)
-        for word in words:
-            staged.hashes.append(_crc32(word, topic.index_seed))
-            staged.positions.append(physical)
-        if key:
-            dedup.current[key] = physical
-            staged.dedup_rows.extend((key, physical))
         # The response is written when the entry is applied.
-        if not is_oneway:
+        if stored is not None and not is_oneway:
+            staged, physical, queue_offset, unique = stored
             if staged is not self._batch:
                 self._await_batch(staged)
             self._waiters.append((conn, header.opaque, physical, queue_id, queue_offset, unique.decode()))
+
+    def _send_batch(self, topic: SendTopic, header: SendHeader, body: bytes, conn: Client) -> None:
+        """Store a client batch. A plain one skips the send service's validation."""
+        send = self._begin(header, body, conn)
+        queue_id, properties = header.queue_id, send.request.properties
+        # Bypass the `facts` cache: these properties may hold a unique key, which would fill it.
+        if (
+            0 <= queue_id < topic.limit
+            and 0 < len(body) <= self._max_body
+            and not header.sys_flag & SLOW_PATH_SYS_FLAGS
+            and len(host_to_bytes(*conn.peer)) == 8
+            and len(properties) <= self._max_properties
+            and are_ordinary(properties)
+        ):
+            self._service.batches.send(send, topic.config)
+            # The C path reads the queue from this cache.
+            topic.queues[queue_id] = self._state.queues.pending.get(topic.name, {}).get(queue_id)
+        else:
+            self._service.process(send)
 
     def _await_batch(self, staged: Staged) -> None:
         """Reset `_waiters` to an empty list, which collects the sends that are stored in the log entry `staged`.
@@ -374,7 +261,7 @@ class SendProcessor:
 
         The extension requires an IPv4 address, and the default settings for the region id and message tracing.
         """
-        if hot is None or not self.responses.has_default_fields or not self.has_fast_path:
+        if hot is None or not self.responses.has_default_fields or not self._plain.is_available:
             return None
         state, respond, access = self._state, self.responses.write_native, self._access
         if access is None and state.config.access.mode is not AccessMode.OFF:
@@ -426,18 +313,6 @@ class SendProcessor:
                     return at
 
         return take
-
-    def _remember_topic(self, name: str) -> None:
-        """Enable the send fast paths for a topic, if the topic is eligible.
-
-        A topic is not eligible if its name is too long for RocketMQ's V1 record format.
-        """
-        config = self._service.cacheable_topic(name) if self.has_fast_path else None
-        if config is not None and len(name.encode()) <= MAX_V1_TOPIC_BYTES:
-            self.topics[name] = SendTopic(config, topic_seed(name.encode()))
-
-    def _forget_topic(self, name: str) -> None:
-        self.topics.pop(name, None)
 
     def handle_with_quotas(self, frame: Frame, conn: Client) -> None:
         """Count a send against the quotas, and then handle it, or reject it if a quota is exceeded.

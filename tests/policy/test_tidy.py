@@ -36,7 +36,7 @@ FUNCTION_LINES = 80
 
 # Functions that are longer on purpose, by name, with the reason.
 LONG_ON_PURPOSE = {
-    "handle_send": "runs for each message: every call that it saves is time that producers get",
+    "append_plain": "runs for each message: every call that it saves is time that producers get",
 }
 
 

@@ -109,7 +109,7 @@ def test_all_four_places_that_stage_a_message_give_the_same_bytes_and_rows(tmp_p
         with_topic(node, "T")
         node.send_now("T", b"warm", "UNIQ_KEY\x01w\x02")
         if way == "slow":
-            node.send.has_fast_path = False
+            node.send._plain.is_available = False
             node.send.topics.clear()
         if way == "batch":
             node.put(
