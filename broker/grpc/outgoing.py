@@ -36,7 +36,7 @@ SYSTEM_PROPERTIES: Final = (
     | {"TIMER_OUT_MS", "TIMER_ENQUEUE_MS", "CHECK_IMMUNITY_TIME_IN_SECONDS", "TRANSACTION_CHECK_TIMES"}
 )
 """The stored properties that gRPC clients do not see among a message's user properties."""
-_TIMESTAMP_MAX_MS: Final = 253_402_300_799_999
+TIMESTAMP_MAX_MS: Final = 253_402_300_799_999
 """The end of the year 9999. Clients throw on later timestamps, and a remoting producer may store any number."""
 _DEAD_LETTERS: Final = b"%DLQ%"
 _INT32_MAX: Final = 2**31 - 1
@@ -121,5 +121,5 @@ def _fill_type(system: Any, properties: dict[str, str]) -> int:
 
 
 def _set_time(timestamp: Any, wall_ms: int) -> None:
-    timestamp.seconds, millis = divmod(wall_ms if 0 <= wall_ms <= _TIMESTAMP_MAX_MS else 0, 1000)
+    timestamp.seconds, millis = divmod(wall_ms if 0 <= wall_ms <= TIMESTAMP_MAX_MS else 0, 1000)
     timestamp.nanos = millis * 1_000_000

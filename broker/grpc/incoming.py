@@ -1,0 +1,213 @@
+"""Converts the messages of a SendMessage call into a request for the send service.
+
+gRPC has a field for each system property, while a stored message keeps all properties in one string with separator
+characters. The checks here ensure that no text from a client can add a separator or set a system property.
+"""
+
+from __future__ import annotations
+
+import re
+import zlib
+from collections.abc import Sequence
+from typing import Any, Final
+
+from broker.grpc.outgoing import SYSTEM_PROPERTIES, TIMESTAMP_MAX_MS
+from broker.produce.request import SendRequest
+from broker.storage.records import SYS_TRANSACTION_PREPARED
+from quorate.grpc import messages as pb
+from quorate.remoting.message import PROPERTY_PRIORITY, PROPERTY_SHARDING_KEY
+from quorate.remoting.message_codec import encode_batch_item
+from quorate.remoting.message_types import DELAY, FIFO, LITE, NORMAL, PRIORITY, TRANSACTION
+
+BATCH_MESSAGES_MAX: Final = 4_096
+USER_PROPERTIES_MAX: Final = 128
+PROPERTIES_BYTES_MAX: Final = 20 * 1024
+"""Limit on a message's stored properties: RocketMQ's 16 KiB for tag, keys and user properties, plus other fields."""
+MESSAGE_ID_LENGTH_MAX: Final = 128
+MESSAGE_GROUP_BYTES_MAX: Final = 63
+RECOVERY_S_MAX: Final = 3_600
+"""The longest time for which a producer can postpone the first check-back of a transaction."""
+
+_RESERVED_NAMES: Final = SYSTEM_PROPERTIES | {"__transactionId__"}
+_GZIP_OR_ZLIB: Final = zlib.MAX_WBITS | 32
+_GZIP: Final = pb.Encoding.GZIP.value
+_TRANSACTIONAL: Final = pb.MessageType.TRANSACTION.value
+_find_control = re.compile(r"[\x00-\x1f\x7f-\x9f]").search
+
+
+class InvalidMessage(Exception):
+    """A message cannot be stored. `code` is the status code for the producer, and the text says why."""
+
+    def __init__(self, code: pb.Code, text: str) -> None:
+        super().__init__(text)
+        self.code = code
+
+
+def read_send(messages: Sequence[Any], body_bytes_max: int) -> tuple[SendRequest, list[str], str]:
+    """Convert the messages of one call. Raises InvalidMessage.
+
+    Returns (the request without a queue id, the message ids, the FIFO message group or "").
+    """
+    if len(messages) != 1:
+        return _read_batch(messages, body_bytes_max)
+    request, message_id, group = _read_message(messages[0], body_bytes_max)
+    return request, [message_id], group
+
+
+def _read_batch(messages: Sequence[Any], body_bytes_max: int) -> tuple[SendRequest, list[str], str]:
+    """Convert several messages into one batch, which is stored atomically in one queue. See `read_send`."""
+    if not 0 < len(messages) <= BATCH_MESSAGES_MAX:
+        text = f"a call must have 1 to {BATCH_MESSAGES_MAX} messages, not {len(messages)}"
+        raise InvalidMessage(pb.Code.MESSAGE_CORRUPTED, text)
+    batch, first_id, batch_group = _read_message(messages[0], body_bytes_max)
+    if batch.message_type in (DELAY, TRANSACTION):
+        text = f"a batch for topic {batch.topic:.127} has delayed or transactional messages: send them one at a time"
+        raise InvalidMessage(pb.Code.MESSAGE_CORRUPTED, text)
+    ids, body = [first_id], bytearray(encode_batch_item(0, batch.body, batch.properties))
+    for message in messages[1:]:
+        request, message_id, group = _read_message(message, body_bytes_max)
+        if (request.topic, request.message_type, group) != (batch.topic, batch.message_type, batch_group):
+            text = "the messages of a batch must have the same topic, type and message group: send them separately"
+            raise InvalidMessage(pb.Code.MESSAGE_CORRUPTED, text)
+        ids.append(message_id)
+        body += encode_batch_item(0, request.body, request.properties)
+        if len(body) > body_bytes_max:
+            text = f"the batch is larger than {body_bytes_max} bytes: send fewer messages in one call"
+            raise InvalidMessage(pb.Code.MESSAGE_BODY_TOO_LARGE, text)
+    batch.body, batch.properties, batch.is_batch = bytes(body), b"", True
+    return batch, ids, batch_group
+
+
+def _read_message(message: Any, body_bytes_max: int) -> tuple[SendRequest, str, str]:
+    """Convert one message. Returns (the request, the message id, the FIFO message group or "")."""
+    system = message.system_properties
+    message_id = system.message_id
+    if not message_id.isalnum() or len(message_id) > MESSAGE_ID_LENGTH_MAX:
+        _check_message_id(message_id)
+    body = message.body
+    if system.body_encoding == _GZIP:
+        body = _decompressed(body, body_bytes_max)
+    if not body:
+        raise InvalidMessage(pb.Code.MESSAGE_BODY_EMPTY, f"the body of message {message_id} is empty")
+    if len(body) > body_bytes_max:
+        text = f"the body of message {message_id} is larger than {body_bytes_max} bytes: send it in parts"
+        raise InvalidMessage(pb.Code.MESSAGE_BODY_TOO_LARGE, text)
+    group = system.message_group
+    message_type, of_type = _type_properties(system, group)
+    # The id comes last, so that the properties of consecutive messages usually begin alike and are parsed only once.
+    properties = f"{_descriptive_properties(message, system)}{of_type}UNIQ_KEY\x01{message_id}\x02".encode()
+    if len(properties) > PROPERTIES_BYTES_MAX:
+        text = f"the properties of message {message_id} exceed {PROPERTIES_BYTES_MAX} bytes: move data into the body"
+        raise InvalidMessage(pb.Code.MESSAGE_PROPERTIES_TOO_LARGE, text)
+    request = SendRequest(message.topic.name, body, properties)
+    request.born_timestamp = _milliseconds(system.born_timestamp)
+    request.message_type = message_type
+    request.never_reuses_ids = True
+    if message_type == TRANSACTION:
+        # gRPC producers have no group. As in RocketMQ, any producer of the topic may be asked for the outcome.
+        request.producer_group = request.topic
+        request.sys_flag = SYS_TRANSACTION_PREPARED
+    return request, message_id, group
+
+
+def _check_message_id(message_id: str) -> None:
+    # A recall handle separates its fields, including the id, with spaces.
+    if not 0 < len(message_id) <= MESSAGE_ID_LENGTH_MAX or " " in message_id or not message_id.isprintable():
+        text = f"a message id must have 1 to {MESSAGE_ID_LENGTH_MAX} printable characters and no spaces"
+        raise InvalidMessage(pb.Code.ILLEGAL_MESSAGE_ID, text)
+
+
+def _decompressed(body: bytes, bytes_max: int) -> bytes:
+    """Decompress a gzip or zlib body, stopping one byte past `bytes_max`. Remoting consumers cannot read gzip."""
+    inflater = zlib.decompressobj(_GZIP_OR_ZLIB)
+    try:
+        plain = inflater.decompress(body, bytes_max + 1)
+    except zlib.error as error:
+        raise InvalidMessage(pb.Code.MESSAGE_CORRUPTED, f"the body is not valid gzip or zlib data: {error}") from error
+    if len(plain) <= bytes_max and (not inflater.eof or inflater.unused_data):
+        raise InvalidMessage(pb.Code.MESSAGE_CORRUPTED, "the body is not exactly one gzip or zlib stream")
+    return plain
+
+
+def _descriptive_properties(message: Any, system: Any) -> str:
+    """Encode the tag, keys, user properties, trace context and producer's host name of a message."""
+    text = ""
+    if tag := system.tag:
+        if "|" in tag:
+            raise InvalidMessage(pb.Code.ILLEGAL_MESSAGE_TAG, "a tag cannot contain '|', which is a filter operator")
+        text = f"TAGS\x01{_checked(tag, 'a tag', pb.Code.ILLEGAL_MESSAGE_TAG)}\x02"
+    if keys := system.keys:
+        words = " ".join([_checked(key, "a key", pb.Code.ILLEGAL_MESSAGE_KEY) for key in keys if key])
+        text += f"KEYS\x01{words}\x02" if words else ""
+    if user_properties := message.user_properties:
+        text += _user_properties(user_properties)
+    if trace_context := system.trace_context:
+        text += f"TRACE_CONTEXT\x01{_checked(trace_context, 'the trace context', pb.Code.BAD_REQUEST)}\x02"
+    # Applications do not choose the host name, so an unusable one is dropped. Consumers then see the client's address.
+    if (born_host := system.born_host) and born_host.isprintable():
+        text += f"__BORNHOST\x01{born_host}\x02"
+    return text
+
+
+def _user_properties(properties: Any) -> str:
+    """Encode user properties. As in RocketMQ, those with an empty name or value are dropped."""
+    if len(properties) > USER_PROPERTIES_MAX:
+        text = f"a message can have {USER_PROPERTIES_MAX} user properties, not {len(properties)}"
+        raise InvalidMessage(pb.Code.MESSAGE_PROPERTIES_TOO_LARGE, text)
+    parts = []
+    for name in properties:
+        value = properties[name]
+        if name in _RESERVED_NAMES or name.startswith("TIMER_DEL"):
+            text = f"the property name {name[:64]!r} is reserved for the broker: use another name"
+            raise InvalidMessage(pb.Code.ILLEGAL_MESSAGE_PROPERTY_KEY, text)
+        if _find_control(name + value):
+            text = f"the name or value of property {name[:64]!r} has a control character: encode it as Base64"
+            raise InvalidMessage(pb.Code.ILLEGAL_MESSAGE_PROPERTY_KEY, text)
+        if name and value:
+            parts.append(f"{name}\x01{value}\x02")
+    return "".join(parts)
+
+
+def _type_properties(system: Any, group: str) -> tuple[str, str]:
+    """Return the message's type, and the encoded properties that order, delay or prioritise it or begin a transaction.
+
+    As in RocketMQ, the type follows from the fields that are set, and only TRANSACTION must be declared.
+    """
+    message_type, text = NORMAL, ""
+    if system.HasField("priority"):
+        if system.priority < 0:
+            raise InvalidMessage(pb.Code.BAD_REQUEST, f"a priority must be 0 or more, not {system.priority}")
+        message_type, text = PRIORITY, f"{PROPERTY_PRIORITY}\x01{system.priority}\x02"
+    if group:
+        if len(group.encode()) > MESSAGE_GROUP_BYTES_MAX:
+            reason = f"a message group can have at most {MESSAGE_GROUP_BYTES_MAX} bytes"
+            raise InvalidMessage(pb.Code.ILLEGAL_MESSAGE_GROUP, reason)
+        message_type = FIFO
+        text += f"{PROPERTY_SHARDING_KEY}\x01{_checked(group, 'a message group', pb.Code.ILLEGAL_MESSAGE_GROUP)}\x02"
+    if system.HasField("delivery_timestamp"):
+        message_type = DELAY
+        text += f"TIMER_DELIVER_MS\x01{_milliseconds(system.delivery_timestamp)}\x02"
+    if system.message_type == _TRANSACTIONAL:
+        message_type = TRANSACTION
+        text += "TRAN_MSG\x01true\x02"
+        recovery_s = system.orphaned_transaction_recovery_duration.seconds
+        if not 0 <= recovery_s <= RECOVERY_S_MAX:
+            reason = f"a transaction's recovery duration must be 0 to {RECOVERY_S_MAX} s, not {recovery_s} s"
+            raise InvalidMessage(pb.Code.BAD_REQUEST, reason)
+        text += f"CHECK_IMMUNITY_TIME_IN_SECONDS\x01{recovery_s}\x02" if recovery_s else ""
+    return LITE if system.lite_topic else message_type, text
+
+
+def _checked(text: str, what: str, code: pb.Code) -> str:
+    """Return `text`, or raise InvalidMessage with `code` if the text is blank or has a control character."""
+    if text.isspace() or _find_control(text):
+        raise InvalidMessage(code, f"{what} cannot be blank or contain control characters: {text[:64]!r}")
+    return text
+
+
+def _milliseconds(timestamp: Any) -> int:
+    """Convert a protobuf timestamp to milliseconds since the Unix epoch, clamped to the years 1970 to 9999."""
+    milliseconds: int = timestamp.seconds * 1000 + timestamp.nanos // 1_000_000
+    if 0 <= milliseconds <= TIMESTAMP_MAX_MS:
+        return milliseconds
+    return 0 if milliseconds < 0 else TIMESTAMP_MAX_MS
