@@ -13,6 +13,8 @@ from broker.cluster.forwarding import Retry
 from broker.grpc import permissions as needs
 from broker.grpc.routes import RouteCache, RouteHandlers
 from broker.grpc.rpc import Rpc
+from broker.grpc.send import SendHandler
+from broker.grpc.transactions import TransactionHandler
 from quorate.grpc import messages as pb
 
 if TYPE_CHECKING:
@@ -64,4 +66,10 @@ class Handlers:
             "QueryAssignment": Method(
                 pb.QueryAssignmentRequest, routes.query_assignment, ANY, Retry.IDEMPOTENT, needs.consume
             ),
+        }
+        sends, ends = SendHandler(broker, self.routes), TransactionHandler(broker)
+        self.methods |= {
+            "SendMessage": Method(pb.SendMessageRequest, sends.handle, LEADER, Retry.DEDUPLICATED, needs.send),
+            "EndTransaction": Method(pb.EndTransactionRequest, ends.end, LEADER, Retry.IDEMPOTENT, needs.publish),
+            "RecallMessage": Method(pb.RecallMessageRequest, ends.recall, LEADER, Retry.IDEMPOTENT, needs.publish),
         }

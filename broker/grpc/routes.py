@@ -21,6 +21,7 @@ from quorate.remoting.pool import parse_address
 from quorate.runtime.tls_config import TlsMode
 
 if TYPE_CHECKING:
+    from broker.config import BrokerConfig
     from broker.context import BrokerContext
 
 FRESH_S: Final = 2.0
@@ -56,6 +57,19 @@ def topic_not_found(topic: str) -> Failure:
     return Failure(
         ErrorCode.TOPIC_NOT_FOUND, f"topic {topic} does not exist: create it with `quorate topic create {topic}`"
     )
+
+
+def is_usable_topic(rpc: Rpc, topic: str, config: BrokerConfig) -> bool:
+    """Return whether clients may use a topic with this name. If not, reject the call."""
+    if topic.startswith(DLQ_TOPIC_PREFIX):
+        problem = validate_group(topic.removeprefix(DLQ_TOPIC_PREFIX))
+    else:
+        problem = validate_topic(topic)
+    if problem is None and is_system_topic(topic, config):
+        problem = "It is a system topic: choose another name."
+    if problem is not None:
+        rpc.reject(pb.Code.ILLEGAL_TOPIC, f"topic {topic!r} cannot be used. {problem}")
+    return problem is None
 
 
 class RouteCache:
@@ -199,7 +213,7 @@ class RouteHandlers:
             rpc.reply(pb.QueryRouteResponse(status=_OK, message_queues=queues))
 
         topic = request.topic.name
-        if self._is_valid(rpc, topic):
+        if is_usable_topic(rpc, topic, self._broker.config):
             self._routes.fetch(topic, partial(self._found, rpc, topic, respond))
 
     def query_assignment(self, rpc: Rpc, request: Any) -> None:
@@ -223,24 +237,12 @@ class RouteHandlers:
 
         if (problem := validate_group(name)) is not None:
             rpc.reject(pb.Code.ILLEGAL_CONSUMER_GROUP, problem)
-        elif self._is_valid(rpc, topic):
+        elif is_usable_topic(rpc, topic, self._broker.config):
             found = partial(self._found, rpc, topic, respond)
             if (route := self._routes.get(topic)) is not None:
                 found(route)
             else:
                 self._routes.fetch(topic, found)
-
-    def _is_valid(self, rpc: Rpc, topic: str) -> bool:
-        """Return whether clients may use a topic with this name. If not, reject the call."""
-        if topic.startswith(DLQ_TOPIC_PREFIX):
-            problem = validate_group(topic.removeprefix(DLQ_TOPIC_PREFIX))
-        else:
-            problem = validate_topic(topic)
-        if problem is None and is_system_topic(topic, self._broker.config):
-            problem = "It is a system topic: choose another name."
-        if problem is not None:
-            rpc.reject(pb.Code.ILLEGAL_TOPIC, f"topic {topic!r} cannot be used. {problem}")
-        return problem is None
 
     def _found(
         self, rpc: Rpc, topic: str, respond: Callable[[Route, tuple[str, ...]], None], route: Route | Failure
