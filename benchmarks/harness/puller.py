@@ -5,6 +5,7 @@ from __future__ import annotations
 import socket
 import struct
 from collections import Counter
+from functools import lru_cache
 
 import msgspec
 from attrs import define
@@ -13,6 +14,7 @@ from benchmarks.harness import wire
 from benchmarks.harness.tls import BufferedTls
 
 _BUFFER_BYTES = 4 << 20
+_CACHED_REQUESTS = 65_536
 _MARK = 987_654_321
 _LENGTH = struct.Struct(">I")
 _PREFIX = struct.Struct(">II")
@@ -62,6 +64,8 @@ class Puller:
         self.errors: Counter[str] = Counter()
         self._keys = keys
         self._requests = [_templates(topic, number, queue, count, keys) for number, queue in enumerate(queues)]
+        # Each pass over a queue repeats the requests of the first, so the generator encodes and signs them only once.
+        self._request_at = lru_cache(_CACHED_REQUESTS)(self._encode)
         self._buffer = bytearray(_BUFFER_BYTES)
         self._view = memoryview(self._buffer)
         self._fill = 0
@@ -97,8 +101,10 @@ class Puller:
         return messages
 
     def _request(self, number: int) -> bytes:
+        return self._request_at(number, self.queues[number].at)
+
+    def _encode(self, number: int, offset: int) -> bytes:
         header, signed_text = self._requests[number]
-        offset = self.queues[number].at
         header %= offset if self._keys is None else (offset, self._keys.signature(signed_text % offset))
         return _PREFIX.pack(4 + len(header), len(header)) + header
 
