@@ -36,7 +36,7 @@ static int read_number(Text text, int bits, int64_t *number)
 }
 
 /* Store one header field; a repeated name keeps its last value. Returns 0 if the field needs the Python decoder. */
-static int note_field(Request *request, Text name, Value value)
+__attribute__((always_inline)) static inline int note_field(Request *request, Text name, Value value)
 {
     int64_t ignored;
     if (value.has_escapes && !is_text(name, "i", 1))
@@ -136,7 +136,7 @@ static inline int read_string(Input *input, Value *value)
     return 0;
 }
 
-static int read_value(Input *input, Value *value)
+static inline int read_value(Input *input, Value *value)
 {
     if (input->at < input->end && *input->at == '"')
         return read_string(input, value);
@@ -274,9 +274,11 @@ static inline int compare_names(Text one, Text other)
 static int sort_fields(Field *fields, size_t count)
 {
     for (size_t sorted = 0; sorted < count; sorted++) {
-        Field field = fields[sorted];
-        if (!field.name.length)
+        if (!fields[sorted].name.length)
             return 0;
+        if (!sorted || compare_names(fields[sorted].name, fields[sorted - 1].name) >= 0)
+            continue;
+        Field field = fields[sorted];
         size_t at = sorted;
         for (; at && compare_names(field.name, fields[at - 1].name) < 0; at--)
             fields[at] = fields[at - 1];

@@ -305,31 +305,58 @@ static const SigningKey *key_for(Run *run, Text access_key, Text topic)
     return last->key;
 }
 
-/* Return whether a send is correctly signed by a user who may send to its topic. Returns 0 on error. */
-static int is_authorized(Run *run, const Request *request, Text properties, Text body)
+/* A send request that has been parsed, but not authenticated or validated. */
+typedef struct {
+    Request request;
+    Field fields[FIELDS_MAX];
+    Text properties, body;
+    SignedText signed_text;
+} Parsed;
+
+/* The sends that are parsed before the first of them is stored, so that their signatures can be verified together. */
+typedef struct {
+    Parsed sends[CLAIMS_MAX];
+    Claim claims[CLAIMS_MAX];
+    size_t count;
+    uint8_t decoded[PROPERTIES_MAX]; /* the properties that had escapes */
+    size_t decoded_length;
+} Window;
+
+/* Parse a frame and add it to the window. Returns 0 if it does not fit, if it needs the slow path, and on error. With
+   access control, the slow path gets every send whose user has no cached right to the topic. */
+static int add_to_window(Run *run, Window *window, PyObject *frame)
 {
-    SignedText text;
-    if (!read_signed_text(request, properties, body, &text))
+    Parsed *send = &window->sends[window->count];
+    const Request *request = &send->request;
+    if (!read_send(frame, &send->request, run->grants ? send->fields : NULL, &send->body))
         return 0;
-    const SigningKey *key = key_for(run, text.access_key, request->topic);
-    return key && is_signature_of(text.signature, key, text.parts, text.count);
+    send->properties = request->properties;
+    if (send->properties.length > sizeof window->decoded - window->decoded_length || !send->body.length
+        || send->body.length > (size_t)run->fixed.body_max)
+        return 0;
+    if (request->has_escapes) {
+        uint8_t *decoded = window->decoded + window->decoded_length;
+        send->properties = (Text){decoded, decode_text(send->properties, decoded)};
+        if (!send->properties.length)
+            return 0;
+        window->decoded_length += send->properties.length;
+    }
+    if (run->grants) {
+        const SignedText *text = &send->signed_text;
+        const SigningKey *key = read_signed_text(request, send->properties, send->body, &send->signed_text)
+            ? key_for(run, text->access_key, request->topic) : NULL;
+        if (!key)
+            return 0;
+        window->claims[window->count] = (Claim){text->signature, key, text->parts, text->count, 0};
+    }
+    window->count++;
+    return 1;
 }
 
 /* Store a request unless it needs the slow path, is a duplicate or does not fit. Returns 0 in those cases, and on
    error. */
-static int take_send(Run *run, const Request *request, Text body)
+static int take_send(Run *run, const Request *request, Text properties, Text body)
 {
-    uint8_t decoded[PROPERTIES_MAX];
-    Text properties = request->properties;
-    if (properties.length > sizeof decoded || !body.length || body.length > (size_t)run->fixed.body_max)
-        return 0;
-    if (request->has_escapes) {
-        properties = (Text){decoded, decode_text(properties, decoded)};
-        if (!properties.length)
-            return 0;
-    }
-    if (run->grants && !is_authorized(run, request, properties, body))
-        return 0;
     Send send = {.request = request, .queue = queue_of(run, request)};
     if (!send.queue)
         return 0;
@@ -347,6 +374,32 @@ static int take_send(Run *run, const Request *request, Text body)
         return 0;
     }
     return !store(run, &send);
+}
+
+/* Store the next few sends, starting with `frames[first]`. Returns 0 if this call must end, and on error. */
+static int take_window(Run *run, PyObject *frames, Py_ssize_t first)
+{
+    Window window;
+    window.count = window.decoded_length = 0;
+    size_t most = run->grants ? CLAIMS_MAX : 1;
+    for (Py_ssize_t at = first; at < PyList_GET_SIZE(frames) && window.count < most; at++)
+        if (!add_to_window(run, &window, PyList_GET_ITEM(frames, at)))
+            break;
+    if (run->grants) {
+        if (PyErr_Occurred())
+            return 0;
+        verify_together(window.claims, window.count);
+    }
+    for (size_t number = 0; number < window.count; number++) {
+        const Parsed *send = &window.sends[number];
+        const Claim *claim = &window.claims[number];
+        if (run->grants && !claim->is_verified && !is_signature_of(claim->signature, claim->key, claim->parts, claim->count))
+            return 0;
+        if (!take_send(run, &send->request, send->properties, send->body))
+            return 0;
+        run->requests++;
+    }
+    return window.count > 0;
 }
 
 PyObject *take_sends(PyObject *Py_UNUSED(module), PyObject *args)
@@ -382,15 +435,8 @@ PyObject *take_sends(PyObject *Py_UNUSED(module), PyObject *args)
     run.store_ms = store_ms;
     run.room = room;
 
-    for (Py_ssize_t at = first; at < PyList_GET_SIZE(frames); at++) {
-        Request request;
-        Field fields[FIELDS_MAX];
-        Text body;
-        if (!read_send(PyList_GET_ITEM(frames, at), &request, run.grants ? fields : NULL, &body)
-            || !take_send(&run, &request, body))
-            break;
-        run.requests++;
-    }
+    while (take_window(&run, frames, first + run.requests))
+        ;
     Py_CLEAR(run.validated.bytes);
     PyObject *by_queue = take_units(run.queues, run.queue_count);
     PyObject *all = take_all(

@@ -243,6 +243,32 @@ async def test_each_send_of_one_read_is_checked_with_its_own_user_and_topic(tmp_
     assert codes == dict(enumerate(expected))
 
 
+@pytest.mark.parametrize("shortest", [1, 900, 4_270])
+async def test_signatures_that_are_verified_together_cover_every_byte(
+    shortest: int, tmp_path: Path, admitted: list[Any]
+) -> None:
+    """The sizes cross SHA-1's block boundaries, and the limit up to which eight sends are hashed at once."""
+    rig, rng = secured_rig(tmp_path), random.Random(shortest)
+    rig.broker.access.set_table(TABLES[0])
+    users = [(ALICE, "T"), (BOB, "U")]
+    for user, topic in users:
+        rig.ask(RequestCode.SEND_MESSAGE_V2, signed(rig.send_ext(topic), user, topic.encode()), topic.encode())
+    admitted.clear()
+    forged = {9 * place * (place + 1) // 2 + place for place in range(8)}
+    frames = []
+    for number in range(300):
+        (user, topic), body = rng.choice(users), bytearray(rng.randbytes(shortest + number % 140))
+        fields = signed(rig.send_ext(topic) | {"i": f"UNIQ_KEY\x01K{number}\x02"}, user, bytes(body))
+        body[rng.choice([0, -1])] ^= number in forged
+        header = json_header(RequestCode.SEND_MESSAGE_V2, number, [*fields.items()], "")
+        frames.append((SERIALIZE_JSON, header, bytes(body)))
+    assert rig.router.on_frames(rig.conn, frames) is None
+    rig.group.commit()
+    codes = {response.opaque: response.code for response in rig.conn.received()}
+    assert codes == {n: ResponseCode.NO_PERMISSION if n in forged else ResponseCode.SUCCESS for n in range(300)}
+    assert len(admitted) < 100, "most sends take the fast path"
+
+
 @pytest.mark.parametrize("serialization", ["JSON", "ROCKETMQ"])
 @pytest.mark.parametrize("name", ["Java 4.9.8", "Java 5.3.3"])
 async def test_recorded_java_requests_take_the_fast_paths(
