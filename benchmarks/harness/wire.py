@@ -21,11 +21,13 @@ from attrs import define, field, frozen
 SEND_MESSAGE_V2 = 310
 SEND_BATCH_MESSAGE = 320
 PULL_MESSAGE = 11
+UPDATE_CONSUMER_OFFSET = 15
 UPDATE_AND_CREATE_TOPIC = 17
 GET_MAX_OFFSET = 30
 GET_MIN_OFFSET = 31
 HEART_BEAT = 34
 GET_ROUTEINFO_BY_TOPIC = 105
+UPDATE_AND_CREATE_SUBSCRIPTIONGROUP = 200
 AUTH_CREATE_USER = 3001
 AUTH_CREATE_ACL = 3006
 
@@ -255,6 +257,27 @@ def create_topic(broker: str, topic: str, queues: int, keys: Keys | None = None)
         response = connection.request(UPDATE_AND_CREATE_TOPIC, ext)
     if response.code != SUCCESS:
         raise Rejected(f"creating topic {topic}", response)
+
+
+def create_group(connection: Connection, group: str) -> None:
+    """Create a consumer group with default settings.
+
+    :raises Rejected: the broker rejected the request
+    """
+    response = connection.request(UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, {}, json.dumps({"groupName": group}).encode())
+    if response.code != SUCCESS:
+        raise Rejected(f"creating consumer group {group}", response)
+
+
+def commit_offset(connection: Connection, group: str, topic: str, queue_id: int, offset: int) -> None:
+    """Set the offset at which a consumer group continues in a queue.
+
+    :raises Rejected: the broker rejected the request
+    """
+    fields = {"consumerGroup": group, "topic": topic, "queueId": str(queue_id), "commitOffset": str(offset)}
+    response = connection.request(UPDATE_CONSUMER_OFFSET, fields)
+    if response.code != SUCCESS:
+        raise Rejected(f"committing the offset of {group} in {topic}/{queue_id}", response)
 
 
 def send_fields(topic: str, queue_id: int, properties: str, broker_name: str, *, batch: bool = False) -> dict[str, str]:
