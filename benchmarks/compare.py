@@ -26,6 +26,7 @@ from benchmarks import losses
 from benchmarks.harness import kernel
 from benchmarks.harness.apache import ApacheCluster
 from benchmarks.harness.clusters import REPOSITORY, Cluster, QuorateCluster
+from benchmarks.harness.grpc_generator import AckCheck
 from benchmarks.harness.java import ToolMissing
 from benchmarks.harness.report import log_progress, print_comparison, run_metadata
 from benchmarks.harness.secured import SecuredCluster
@@ -52,6 +53,9 @@ GENERATOR_LIMIT = 0.5
 """CPU usage of the generator, in cores, above which a figure is marked: the brokers could have used that CPU."""
 _QUEUES = 8
 _QUIET_LOAD = 0.7
+_FOLLOWER = "_follower"
+"""The suffix of the gRPC rows in which Quorate's clients connect to a follower."""
+_GRPC_WARM_CYCLE_S = 10.0
 
 
 @frozen
@@ -81,6 +85,11 @@ ROWS = (
     Row("latency", "one send in flight, p50", "ms", False, 0.35, digits=3),
     Row("latency99", "one send in flight, p99", "ms", False, 1.0, digits=3),
     Row("pull", "pull, 32 per request, messages", "/s", True, 2.5),
+    *(
+        Row(f"grpc_{key}{suffix}", f"gRPC, {title}, {where}", "/s", True, goal, systems=(OURS, DLEDGER))
+        for key, title, goal in (("sends", "acknowledged sends", 4.0), ("receive", "received and acknowledged", 3.0))
+        for suffix, where in (("", "at the leader"), (_FOLLOWER, "through a follower"))
+    ),
     Row("startup", "startup to first acknowledged send", "s", False, 4.0, absolute=True, digits=2),
     Row("memory", "memory per broker, idle, unique set", "MB", False, 60.0, absolute=True),
     Row("memory_loaded", "memory per broker right after load, without mapped files", "MB", False, 1.0),
@@ -116,6 +125,7 @@ ROWS = (
     ),
 )
 _LOAD_ROWS = frozenset({"sends", "cpu", "batch", "latency", "latency99", "pull", "memory_loaded"})
+_GRPC_ROWS = frozenset(row.key for row in ROWS if row.key.startswith("grpc_"))
 _IDLE_ROWS = frozenset({"memory", "idle"})
 _KILL_ROWS = frozenset({"failover", "failover_client", "losses"})
 
@@ -167,7 +177,7 @@ class Comparison:
     load_before: float = field(factory=lambda: os.getloadavg()[0])
 
     def run(self) -> Results:
-        """Run the startup, load and failover stages that the selected rows need."""
+        """Run the startup, load, gRPC and failover stages that the selected rows need."""
         if self.load_before > _QUIET_LOAD:
             self.results.note(f"the machine was busy: load average {self.load_before:.1f} before the run")
         kept: dict[str, ApacheCluster] = {}
@@ -175,6 +185,8 @@ class Comparison:
             self._cold_stage(kept)
             if self.rows & _LOAD_ROWS:
                 self._load_stage(kept)
+            if self.rows & _GRPC_ROWS:
+                self._grpc_stage(kept.get(DLEDGER))
             if self.rows & _KILL_ROWS:
                 self._kill_stage(kept)
         finally:
@@ -219,7 +231,7 @@ class Comparison:
             if system in VARIANTS:
                 continue
             keep = system != OURS and bool(
-                self.rows & (_LOAD_ROWS | (_KILL_ROWS if system == DLEDGER else frozenset()))
+                self.rows & (_LOAD_ROWS | (_KILL_ROWS | _GRPC_ROWS if system == DLEDGER else frozenset()))
             )
             if not keep and not self.rows & (_IDLE_ROWS | {"startup"}):
                 continue
@@ -257,23 +269,30 @@ class Comparison:
             self._generate(mode, cluster, address, topic, seconds=self.warm_seconds * share)
 
     def _load_stage(self, kept: Mapping[str, ApacheCluster]) -> None:
+        self._interleave(self.systems, kept, self._load)
+
+    def _interleave(
+        self, systems: Sequence[str], kept: Mapping[str, ApacheCluster], measure: Callable[[str, Cluster, int], None]
+    ) -> None:
+        """Call `measure` with each system, its running cluster and the round's number, one cluster at a time."""
         for number in range(1, self.rounds + 1):
             # Rotate the order each round, so that no system always runs after the same one.
-            order = [self.systems[(number - 1 + k) % len(self.systems)] for k in range(len(self.systems))]
+            order = [systems[(number - 1 + k) % len(systems)] for k in range(len(systems))]
             for system in order:
                 log_progress(f"round {number} of {self.rounds}: {system}")
                 held = kept.get(system)
                 if held is not None:
                     held.thaw()
-                    self._load(system, held, f"load{number}")
+                    measure(system, held, number)
                     held.freeze()
                     continue
                 with self._make(system) as cluster:
                     self._start(system, cluster)
-                    self._load(system, cluster, f"load{number}")
+                    measure(system, cluster, number)
                 os.sync()  # Otherwise deleting the logs would keep the disk busy in the next measurement.
 
-    def _load(self, system: str, cluster: Cluster, topic: str) -> None:
+    def _load(self, system: str, cluster: Cluster, number: int) -> None:
+        topic = f"load{number}"
         address = cluster.make_topic(topic, _QUEUES)
         wanted = self.rows
         if wanted & {"sends", "cpu", "pull", "memory_loaded"}:
@@ -305,10 +324,15 @@ class Comparison:
     def _generate(
         self, mode: str, cluster: Cluster, address: str, topic: str, *, seconds: float
     ) -> dict[str, Any] | None:
-        pids = ",".join(str(pid) for pid in cluster.broker_pids)
-        command = [sys.executable, "-m", "benchmarks.harness.generator", mode, "--address", address, "--topic", topic]
-        command += ["--broker-name", cluster.broker_name, "--queues", str(_QUEUES), "--seconds", str(seconds)]
-        command += [*cluster.generator_options, *([f"--prefault={self.data}"] if self.fills_page_cache else [])]
+        options = ["--address", address, "--topic", topic, "--seconds", str(seconds), *cluster.generator_options]
+        return self._run_generator("generator", mode, cluster, options)
+
+    def _run_generator(self, module: str, mode: str, cluster: Cluster, options: Sequence[str]) -> dict[str, Any] | None:
+        """Run a load generator and return its result. If it fails, add a note and return None."""
+        pids = ",".join(str(node.pid) for node in cluster.nodes if node.kind != "namesrv")
+        command = [sys.executable, "-m", f"benchmarks.harness.{module}", mode, *options]
+        command += ["--broker-name", cluster.broker_name, "--queues", str(_QUEUES)]
+        command += [f"--prefault={self.data}"] if self.fills_page_cache else []
         done = subprocess.run([*command, "--pids", pids], capture_output=True, text=True, check=False)
         if done.returncode != 0:
             self.results.note(f"{cluster.title}, {mode}: {done.stderr.strip()[-300:]}")
@@ -321,6 +345,73 @@ class Comparison:
         figure = found.get("per_second", found.get("p50_ms"))
         log_progress(f"{cluster.title}: {mode} {figure:,.2f}, generator {found['generator_cpu'] * 100:.0f} % of a core")
         return found
+
+    def _grpc_stage(self, apache: ApacheCluster | None) -> None:
+        """Measure the gRPC rows. Apache's proxy runs only during this stage, so that it affects no other row."""
+        systems = [system for system in self.systems if system in (OURS, DLEDGER)]
+        if apache is None:
+            self._interleave(systems, {}, self._grpc_round)
+            return
+        apache.thaw()
+        apache.start_proxy()
+        self._warm_proxy(apache)
+        apache.freeze()
+        self._interleave(systems, {DLEDGER: apache}, self._grpc_round)
+        apache.stop_proxy()
+
+    def _warm_proxy(self, cluster: ApacheCluster) -> None:
+        """Alternate between sending and consuming for `warm_seconds`, then wait until the acks have been processed."""
+        log_progress(f"{cluster.title}: {self.warm_seconds:.0f} s of gRPC load to warm up")
+        cycles = max(1, round(self.warm_seconds / (2 * _GRPC_WARM_CYCLE_S)))
+        for number in range(1, cycles + 1):
+            seconds = self.warm_seconds / cycles / 2
+            self._grpc_load(cluster, cluster.proxy, f"grpc_warm{number}", seconds, verify=number == cycles)
+
+    def _grpc_round(self, system: str, cluster: Cluster, number: int) -> None:
+        if isinstance(cluster, ApacheCluster):
+            # Apache does much of the work for an ack later. Verifying keeps that work out of the next measurement.
+            results = self._grpc_load(cluster, cluster.proxy, f"grpc{number}", self.seconds, verify=True)
+            for suffix in ("", _FOLLOWER):
+                self._record_grpc(system, suffix, results)
+            return
+        leader = cluster.wait_until_healthy()
+        follower = next(node for node in cluster.brokers if node != leader)
+        for suffix, node in (("", leader), (_FOLLOWER, follower)):
+            if self.rows & {f"grpc_sends{suffix}", f"grpc_receive{suffix}"}:
+                topic = f"grpc{number}{suffix}"
+                results = self._grpc_load(cluster, node.address, topic, self.seconds, verify=number == 1)
+                self._record_grpc(system, suffix, results)
+
+    def _record_grpc(self, system: str, suffix: str, results: Mapping[str, Mapping[str, Any] | None]) -> None:
+        for mode, found in results.items():
+            if found is not None and (row := f"grpc_{mode}{suffix}") in self.rows:
+                self._record(row, system, found["per_second"], found)
+
+    def _grpc_load(
+        self, cluster: Cluster, address: str, topic: str, seconds: float, *, verify: bool
+    ) -> dict[str, dict[str, Any] | None]:
+        """Send to a new topic and then consume it, and return the generator's result for each of the two modes.
+
+        :param verify: check afterwards that the acks took effect, and add a note if they did not
+        """
+        options = ["--address", address, "--topic", topic, "--broker", cluster.make_topic(topic, _QUEUES)]
+        results = {"sends": self._run_generator("grpc_generator", "sends", cluster, [*options, f"--seconds={seconds}"])}
+        if self.rows & {"grpc_receive", f"grpc_receive{_FOLLOWER}"}:
+            options += ["--verify"] if verify else []
+            found = results["receive"] = self._run_generator("grpc_generator", "receive", cluster, options)
+            if found is not None and verify:
+                self._report_acks(cluster, AckCheck(**found["ack_check"]))
+        return results
+
+    def _report_acks(self, cluster: Cluster, check: AckCheck) -> None:
+        text = (
+            f"{cluster.title}: {check.withheld_redelivered} of {check.withheld} messages without an ack and "
+            f"{check.acknowledged_redelivered} acknowledged messages were redelivered within {check.seconds:.0f} s"
+        )
+        if check.withheld_redelivered == check.withheld and not check.acknowledged_redelivered:
+            log_progress(text)
+        else:
+            self.results.note(text)
 
     def _kill_stage(self, kept: Mapping[str, ApacheCluster]) -> None:
         for system in self.systems:
@@ -529,7 +620,11 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=float, default=8.0, help="length of each measurement")
     parser.add_argument("--warm", type=float, default=180.0, help="seconds of warm-up load for each Apache cluster")
-    parser.add_argument("--only", default="", help="comma-separated rows: " + ", ".join(row.key for row in ROWS))
+    parser.add_argument(
+        "--only",
+        default="",
+        help="comma-separated rows, or grpc for all gRPC rows: " + ", ".join(row.key for row in ROWS),
+    )
     parser.add_argument("--systems", default=",".join(SYSTEMS), help="any of " + ", ".join([*SYSTEMS, *VARIANTS]))
     parser.add_argument(
         "--quick", action="store_true", help="run one short round as a smoke test; the figures are unreliable"
@@ -543,7 +638,8 @@ def main() -> None:
     )
     options = parser.parse_args()
     keys = [row.key for row in ROWS]
-    rows = _chosen(options.only, keys, parser) or keys
+    rows = _chosen(options.only, [*keys, "grpc"], parser) or keys
+    rows += _GRPC_ROWS if "grpc" in rows else []
     kernel.exit_on_sigterm()
     with tempfile.TemporaryDirectory(prefix="quorate-compare-", dir=options.data) as data:
         comparison = Comparison(

@@ -171,6 +171,10 @@ class ApacheCluster(Cluster):
 
         wire.wait_until(ready, _PROXY_LIMIT_S, "Apache's proxy to start", pause=0.2)
 
+    def stop_proxy(self) -> None:
+        """Kill the proxy, and leave the other servers as they are."""
+        java.kill([server for server in self._servers if server.kind == "proxy"])
+
     def stop(self) -> None:
         """Kill all processes and delete the data. Idempotent."""
         java.kill(self._servers)
