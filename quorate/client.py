@@ -35,7 +35,7 @@ from quorate._session.lifetime import connecting, joining
 from quorate.access.credentials import Credentials, resolve_credentials
 from quorate.errors import InvalidArgument, NoRoute, RequestRefused, Unavailable
 from quorate.hooks import Hooks
-from quorate.producer import Producer, set_due
+from quorate.producer import Producer, set_due, set_priority
 from quorate.remoting.message import Message, MessageExt, MessageQueue
 from quorate.runtime.env import Env
 
@@ -143,6 +143,7 @@ class Client:
         queue: MessageQueue | None = None,
         selector: Callable[[Sequence[MessageQueue], Message], MessageQueue] | None = None,
         order_key: Text | None = None,
+        priority: int | None = None,
         timeout: float = 3.0,
     ) -> SendReceipt:
         """Send one message and return its receipt once a broker has stored it. Retries for up to `timeout` seconds.
@@ -153,6 +154,8 @@ class Client:
           delivered early.
         - `queue` or `selector` chooses the queue.
         - Messages with the same `order_key` go to the same queue and are stored in call order, even across failures.
+        - `priority` (0 is the lowest) chooses the queue in a topic of the type PRIORITY, whose consumers get higher
+          priorities first if they subscribe with `pop=True`. Other topics ignore it.
 
         Retries keep the message's id (UNIQ_KEY), so a Raft group does not store the message twice. Any number of
         tasks may send concurrently. Once 1,024 messages or 16 MiB are in flight, further sends wait for capacity. That
@@ -163,12 +166,13 @@ class Client:
         """
         if order_key is not None:
             choice = (queue, selector, order_key)
-            return await self._intake.send(
-                topic, body, tag, key, keys, properties, delay_level, flag, *choice, timeout=timeout, delay=delay, at=at
-            )
+            content = (topic, body, tag, key, keys, properties, delay_level, flag)
+            return await self._intake.send(*content, *choice, timeout=timeout, delay=delay, at=at, priority=priority)
         message = self.producer.message(topic, body, tag, key, keys, properties, delay_level, flag)
         if delay is not None or at is not None:
             set_due(message, delay, at)
+        if priority is not None:
+            set_priority(message, priority)
         return await self.producer.send(message, queue=queue, selector=selector, timeout=timeout)
 
     async def send_soon(
@@ -187,6 +191,7 @@ class Client:
         queue: MessageQueue | None = None,
         selector: Callable[[Sequence[MessageQueue], Message], MessageQueue] | None = None,
         order_key: Text | None = None,
+        priority: int | None = None,
         timeout: float = 30.0,
     ) -> PendingReceipt:
         """Buffer one message to be sent in a batch, without waiting for the broker. This gives the highest throughput.
@@ -221,6 +226,7 @@ class Client:
             timeout,
             delay,
             at,
+            priority,
         )
 
     async def flush(self) -> None:
@@ -255,12 +261,15 @@ class Client:
         keys: Sequence[Text] = (),
         properties: Mapping[str, str] | None = None,
         queue: MessageQueue | None = None,
+        priority: int | None = None,
     ) -> None:
         """Send a message without waiting for an acknowledgement. The message may be lost.
 
         Raises SendFailed if no broker is reachable. Cancel-safe.
         """
         message = self.producer.message(topic, body, tag, key, keys, properties, 0, 0)
+        if priority is not None:
+            set_priority(message, priority)
         await self.producer.send_oneway(message, queue=queue)
 
     async def request(
@@ -338,7 +347,7 @@ class Client:
         - `max_reconsume_times` overrides the group's number of redeliveries before the dead-letter queue.
         - `rebalance_interval` is the time between periodic rebalances, in seconds.
         - `pop` makes the broker hand each message to whichever member asks next, so that any number of members can
-          share a queue. All members of a group must use the same mode.
+          share a queue. All members of a group must use the same mode. Only this mode follows message priorities.
         - `invisible_time` (default 30 s) is how long a popped message stays hidden from other members if this process
           dies. It is renewed while the process runs.
         - `stop_on_signals` makes the first SIGTERM or Ctrl-C call `inbox.stop()` on every inbox with this option, so

@@ -387,10 +387,20 @@ class Inbox:
                 if state.waiting and not self.orderly:
                     assignment.queued = True
                     ready.append(assignment)
+                    if assignment.priority:
+                        self._overtake_lower_priorities(assignment)
                 if ready:
                     self._wake_receiver()
                 return message
         return None
+
+    def _overtake_lower_priorities(self, source: MessageSource) -> None:
+        """Move the ready buffers that have the same topic as `source` but a lower priority behind `source`."""
+        topic = source.state.queue.topic
+        for each in [each for each in self._ready if each.priority < source.priority]:
+            if each.state.queue.topic == topic:
+                self._ready.remove(each)
+                self._ready.append(each)
 
     def _wake_receiver(self) -> None:
         """Wake one task that waits for a message. That task wakes the next one if more messages are ready."""
@@ -434,6 +444,8 @@ class Inbox:
         if not assignment.queued and self._deliverable(assignment):
             assignment.queued = True
             self._ready.append(assignment)
+            if assignment.priority:
+                self._overtake_lower_priorities(assignment)
             self._wake_receiver()
 
     def _close(self, message: ReceivedMessage) -> None:

@@ -43,6 +43,7 @@ from quorate.remoting.message import (
     PROPERTIES_LIMIT_BYTES,
     PROPERTY_DELAY,
     PROPERTY_KEYS,
+    PROPERTY_PRIORITY,
     PROPERTY_SEPARATOR,
     PROPERTY_SHARDING_KEY,
     PROPERTY_TAGS,
@@ -58,6 +59,7 @@ from quorate.remoting.message import (
     properties_to_string,
 )
 from quorate.remoting.message_codec import encode_batch
+from quorate.remoting.message_types import PRIORITY_MAX
 from quorate.remoting.names import validate_topic
 
 if TYPE_CHECKING:
@@ -650,6 +652,13 @@ def set_due(message: Message, delay: float | timedelta | None, at: datetime | No
         raise InvalidArgument("delay_level cannot be combined with delay or at")
     name, value = due_of(delay, at)
     message.properties[name] = value
+
+
+def set_priority(message: Message, priority: int) -> None:
+    """Set the message's priority. Raises InvalidArgument."""
+    if isinstance(priority, bool) or not isinstance(priority, int) or not 0 <= priority <= PRIORITY_MAX:
+        raise InvalidArgument(f"priority must be a whole number from 0 to {PRIORITY_MAX}, not {priority!r}")
+    message.properties[PROPERTY_PRIORITY] = f"{priority:d}"
 
 
 def is_without_queue(answer: Command | Exception) -> bool:

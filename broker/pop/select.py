@@ -15,13 +15,17 @@ from broker.pop.batcher import Opened, PopBatcher
 from broker.pop.long_poll import PopWaits
 from broker.pop.order import Window
 from broker.pop.table import RELEASED_MS, Batch, BatchKey, QueueKey
+from broker.produce.message_types import has_priorities
 from broker.sql92.filters import Filter
 from broker.state.machine import BrokerState
-from broker.storage.records import UNIT, UNIT_BYTES
+from broker.storage.records import UNIT, UNIT_BYTES, int_or_zero
+from quorate.remoting.bodies import TopicConfig
 from quorate.remoting.codes import RETRY_TOPIC_PREFIX
 
 _OFFSETS: Final = struct.Struct(">I16xqq")
 """Unpacks the size, queue offset and physical offset of a record."""
+PRIORITY_FACTOR: Final = "priority.factor"
+"""The consumer group attribute that sets which percentage of the group's pops follow priorities. The default is 100."""
 
 
 @frozen
@@ -90,6 +94,26 @@ class Selector:
         self._queues = state.queues
         self._batcher = batcher
         self._resets = resets
+        self._rng = state.env.rng("broker.pop_priority")
+
+    def priority_order(self, group: str, config: TopicConfig, *, from_end: bool) -> range | None:
+        """Return the topic's queue ids from the highest priority to the lowest, or None if this pop ignores priorities.
+
+        If the consumer group is new to the topic, this also stores the group's initial offset in every queue.
+        """
+        if not has_priorities(config):
+            return None
+        queue_ids = range(config.read_queue_nums - 1, -1, -1)
+        if from_end and not self._state.topics.is_being_deleted(config.topic_name):
+            # Pops may not reach a low priority for a long time, and must not skip what arrives there meanwhile.
+            for queue_id in queue_ids:
+                if self._batcher.next_offset(group, config.topic_name, queue_id) is None:
+                    self._start_offset(group, config.topic_name, queue_id, from_end=True)
+        settings = self._state.groups.find(group)
+        factor = settings.attributes.get(PRIORITY_FACTOR, "") if settings is not None else ""
+        if factor.isdecimal() and self._rng.randrange(100) >= int_or_zero(factor.encode()):
+            return None
+        return queue_ids
 
     def _start_offset(self, group: str, topic: str, queue_id: int, *, from_end: bool) -> int:
         """Return the offset at which the group's next pop starts in this queue.

@@ -228,16 +228,19 @@ class PopService:
         """
         request, topics = pop.request, self._state.topics
         new = [(request.topic, request.queue_id)]
+        by_priority = None
         if request.queue_id == ANY_QUEUE:
             config = topics.get_pending(request.topic)
+            if config is not None and not request.is_ordered:
+                by_priority = self._selector.priority_order(request.group, config, from_end=request.from_end)
             count = config.read_queue_nums if config is not None else 0
             first = self._rng.randrange(count) if count else 0
-            new = [(request.topic, (first + number) % count) for number in range(count)]
+            new = [(request.topic, number % count) for number in by_priority or range(first, first + count)]
         retries: list[tuple[str, int]] = []
         if not request.is_ordered:
             for name in retry_topics_of(self._state, request.group, request.topic):
                 retries += [(name, queue_id) for queue_id in range(topics.committed[name].read_queue_nums)]
-        order = retries + new if retries and self._rng.random() < RETRY_FIRST else new + retries
+        order = retries + new if retries and not by_priority and self._rng.random() < RETRY_FIRST else new + retries
         selections: list[Selection] = []
         bytes_left = self._settings.pull_max_bytes
         for topic, queue_id in order:

@@ -8,11 +8,10 @@ from broker.service import ErrorCode, Failure
 from broker.storage.records import find_property
 from quorate.remoting.bodies import TopicConfig
 from quorate.remoting.message import PROPERTY_PRIORITY, PROPERTY_SHARDING_KEY
-from quorate.remoting.message_types import LITE, LITE_UNSUPPORTED, PRIORITY, accepted_types, topic_type
+from quorate.remoting.message_types import LITE, LITE_UNSUPPORTED, PRIORITY, accepted_types, parse_priority, topic_type
 
 _PRIORITY = PROPERTY_PRIORITY.encode() + b"\x01"
 _SHARDING_KEY = PROPERTY_SHARDING_KEY.encode() + b"\x01"
-_PRIORITY_DIGITS_MAX = 10
 
 
 def validate_type(config: TopicConfig, message_type: str) -> Failure | None:
@@ -46,9 +45,9 @@ def priority_queue(config: TopicConfig, messages: Iterable[bytes]) -> int | None
     for properties in messages:
         if find_property(properties, _SHARDING_KEY) is not None:
             return None
-        text = find_property(properties, _PRIORITY)
-        if text is not None and text.isdigit() and len(text) <= _PRIORITY_DIGITS_MAX:
-            highest = max(highest, int(text))
+        priority = parse_priority(find_property(properties, _PRIORITY))
+        if priority is not None:
+            highest = max(highest, priority)
     # No consumer would read a queue that is only writable.
     queues = min(config.write_queue_nums, config.read_queue_nums) or config.write_queue_nums
     return min(highest, queues - 1) if highest >= 0 and queues > 0 else None

@@ -20,6 +20,7 @@ from quorate.remoting.codes import (
     TOPIC_UNIT_SUBSCRIPTION,
 )
 from quorate.remoting.codes import TRACE_TOPIC as TRACE_TOPIC
+from quorate.remoting.message_types import LITE, LITE_UNSUPPORTED, TYPE_ATTRIBUTE, topic_type
 from quorate.remoting.topic_versions import version_text
 
 if TYPE_CHECKING:
@@ -88,6 +89,8 @@ def validate_attributes(old: TopicConfig | None, new: TopicConfig) -> str | None
         value = new.attributes.get(name, harmless)
         if value != harmless and (old is None or old.attributes.get(name) != value):
             return f"{name}={value} is not supported: {reason}"
+    if topic_type(new.attributes) == LITE and (old is None or topic_type(old.attributes) != LITE):
+        return f"{TYPE_ATTRIBUTE}={LITE} is not supported for topic {new.topic_name}: {LITE_UNSUPPORTED}"
     return None
 
 

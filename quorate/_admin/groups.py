@@ -160,6 +160,7 @@ class GroupAdmin(TopicAdmin):
         max_reconsume_times: int | None = None,
         retry_queues: int | None = None,
         consume_enable: bool | None = None,
+        orderly: bool | None = None,
         cluster: str | None = None,
     ) -> None:
         """Create or update a consumer group on every Raft group, or on those of `cluster`.
@@ -170,6 +171,8 @@ class GroupAdmin(TopicAdmin):
         - `max_reconsume_times` is the number of redeliveries before a message becomes a dead letter (default 16).
         - `retry_queues` is the number of queues in the group's retry topic (default 1).
         - `consume_enable=False` suspends consumption.
+        - `orderly=True` makes gRPC consumers receive each queue's messages in order. Remoting consumers, such as this
+          client, choose that for themselves when they subscribe.
 
         Omitted settings are reset to their defaults, even if the group exists.
         """
@@ -179,10 +182,15 @@ class GroupAdmin(TopicAdmin):
             "retry_max_times": max_reconsume_times,
             "retry_queue_nums": retry_queues,
             "consume_enable": consume_enable,
+            "consume_message_orderly": orderly,
         }
         config = msgspec.structs.replace(config, **{name: each for name, each in given.items() if each is not None})
         body = encode_body(config)
         await self._on_each_group(RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, None, body, cluster=cluster)
+
+    async def group_config(self, group: str) -> SubscriptionGroupConfig:
+        """Return a consumer group's settings. Raises NoGroup."""
+        return await self._config_of(group)
 
     async def delete_group(self, group: str, *, clean_offsets: bool = True) -> None:
         """Delete a consumer group on all brokers. Its dead letters are kept.

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from quorate._admin.requests import AdminRequests
-from quorate.errors import NoRoute
+from quorate.errors import InvalidArgument, NoRoute
 from quorate.remoting.bodies import TopicConfig, TopicList, TopicStatsTable, decode_body, decode_topic_stats
 from quorate.remoting.codes import PERM_READ, PERM_READ_WRITE, SYSTEM_TOPIC_TEMPLATE, RequestCode
 from quorate.remoting.command import Command
+from quorate.remoting.message_types import LITE, LITE_UNSUPPORTED, TOPIC_TYPES, TYPE_ATTRIBUTE
 
 REGISTERED_WITHIN_S = 3.0
 
@@ -29,9 +30,14 @@ class TopicAdmin(AdminRequests):
         queues: int = 4,
         perm: int = PERM_READ_WRITE,
         order: bool = False,
+        message_type: str | None = None,
         cluster: str | None = None,
     ) -> None:
         """Create or update a topic on every Raft group, or on those of `cluster`.
+
+        `message_type` is "mixed" (the default for a new topic), "normal", "fifo", "delay", "transaction" or "priority".
+        gRPC producers may send only messages of that type. In a "priority" topic, each queue is one priority level. An
+        existing topic keeps its type if `message_type` is omitted.
 
         Brokers register the route asynchronously, so this waits up to 3 s for it to reach a name server.
         """
@@ -45,6 +51,8 @@ class TopicAdmin(AdminRequests):
             "topicSysFlag": 0,
             "order": order,
         }
+        if message_type is not None:
+            fields["attributes"] = f"+{TYPE_ATTRIBUTE}={_type_of(message_type)}"
         await self._on_each_group(RequestCode.UPDATE_AND_CREATE_TOPIC, fields, cluster=cluster)
         names = list(await self._leaders(cluster))
         clock = self._client.clock
@@ -87,3 +95,13 @@ class TopicAdmin(AdminRequests):
         for response in (await self._ask_each_group(ask, unavailable, route.members)).values():
             merged.offset_table |= decode_topic_stats(response.body).offset_table
         return merged
+
+
+def _type_of(message_type: str) -> str:
+    """Return the value of a topic's type attribute for a type name in either case. Raises InvalidArgument."""
+    name = str(message_type).upper()
+    if name == LITE:
+        raise InvalidArgument(LITE_UNSUPPORTED)
+    if name not in TOPIC_TYPES:
+        raise InvalidArgument(f"{message_type!r} is not a topic type: use one of {', '.join(TOPIC_TYPES).lower()}")
+    return name

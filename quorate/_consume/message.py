@@ -11,7 +11,8 @@ import trio
 from quorate._consume.iteration import Left
 from quorate._produce.request_reply import send_reply
 from quorate._session.arguments import Body, level_of
-from quorate.remoting.message import MessageExt, MessageQueue
+from quorate.remoting.message import PROPERTY_PRIORITY, MessageExt, MessageQueue
+from quorate.remoting.message_types import parse_priority
 
 if TYPE_CHECKING:
     from quorate._consume.source import MessageSource
@@ -156,6 +157,11 @@ class ReceivedMessage:
     def reconsume_times(self) -> int:
         """The number of earlier deliveries of this message."""
         return self.raw.reconsume_times
+
+    @property
+    def priority(self) -> int | None:
+        """The priority that the message was sent with, if any."""
+        return parse_priority(self.raw.properties.get(PROPERTY_PRIORITY))
 
     @property
     def _is_passed(self) -> bool:

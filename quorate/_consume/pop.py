@@ -17,8 +17,9 @@ from quorate.remoting.bodies import BatchAck, BatchAckMessageRequestBody, Subscr
 from quorate.remoting.codes import RequestCode, ResponseCode
 from quorate.remoting.errors import BodyError, HeaderError
 from quorate.remoting.headers import require
-from quorate.remoting.message import PROPERTY_POP_CK, MessageExt, MessageQueue
+from quorate.remoting.message import PROPERTY_POP_CK, PROPERTY_PRIORITY, MessageExt, MessageQueue
 from quorate.remoting.message_codec import decode_stored_many
+from quorate.remoting.message_types import parse_priority
 from quorate.remoting.pop_info import PopInfo, kind_of, normal_topic, stored_topic
 
 if TYPE_CHECKING:
@@ -254,6 +255,7 @@ class PopBatch:
         "in_flight",
         "last_consumed_at",
         "paused_until",
+        "priority",
         "queue",
         "queued",
         "topic",
@@ -271,6 +273,7 @@ class PopBatch:
         self.broker_name = self.queue.broker_name
         self.queued = False
         self.waiting = deque(lease.popped.message for lease in leases)
+        self.priority = max(parse_priority(each.properties.get(PROPERTY_PRIORITY)) or 0 for each in self.waiting)
         self.in_flight = 0
         self.paused_until = 0.0
         self.last_consumed_at = 0

@@ -56,6 +56,7 @@ class QueuePuller:
         "queued",
         "state",
     )
+    priority = 0
 
     def __init__(
         self,

@@ -66,6 +66,10 @@ class MessageSource(Protocol):
     """Whether the consumer has already listed this object as having messages ready for delivery."""
 
     @property
+    def priority(self) -> int:
+        """The priority of these messages. The consumer delivers them before a topic's messages of lower priority."""
+
+    @property
     def state(self) -> QueueState: ...
 
     def acknowledge(self, offset: int) -> None:

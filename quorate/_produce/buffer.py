@@ -1,7 +1,7 @@
 """The send buffer: batches the messages that accumulate while earlier requests are in flight.
 
 Messages that can be sent in the same request wait in the same FIFO, called a lane:
-- Messages that may go to any queue use one lane per topic, with several requests in flight.
+- Messages that may go to any queue use one lane per topic and priority, with several requests in flight.
 - Messages for a specific queue use one lane per queue, with only one request in flight. This preserves their order
   across retries and leader changes.
 """
@@ -18,7 +18,7 @@ import trio
 from quorate._produce.receipt import BufferedMessage, Stored
 from quorate.errors import AccessDenied, CertificateError, FlushFailed, SendFailed
 from quorate.producer import Producer, is_without_queue
-from quorate.remoting.message import WAITING_PROPERTIES, MessageQueue
+from quorate.remoting.message import PROPERTY_PRIORITY, WAITING_PROPERTIES, MessageQueue
 
 if TYPE_CHECKING:
     from quorate._session.instance import ClientInstance
@@ -92,15 +92,18 @@ class _Lane:
         return len(self.waiting) >= self.batch_messages or self.nbytes >= BATCH_BYTES
 
     def take(self) -> list[BufferedMessage]:
-        """Remove and return the next batch. All of its messages have the same timeout."""
+        """Remove and return the next batch. All of its messages have the same timeout and priority."""
         waiting = self.waiting
         first = waiting.popleft()
         batch = [first]
         nbytes, timeout = first._nbytes, first._timeout
+        priority = first._message.properties.get(PROPERTY_PRIORITY)
         while waiting and len(batch) < self.batch_messages:
             following = waiting[0]
             if nbytes + following._nbytes > BATCH_BYTES or following._timeout != timeout:
                 break
+            if following._message.properties.get(PROPERTY_PRIORITY) != priority:
+                break  # a broker stores a whole batch in one queue
             nbytes += following._nbytes
             batch.append(waiting.popleft())
         self.nbytes -= nbytes
@@ -171,6 +174,8 @@ class SendBuffer:
             self._choose(topic, [pending])
         elif message.properties and not WAITING_PROPERTIES.isdisjoint(message.properties):
             self._join((topic, queue), topic, queue, pending)
+        elif queue is None and PROPERTY_PRIORITY in message.properties:
+            self._join(f"{topic} {message.properties[PROPERTY_PRIORITY]}", topic, None, pending)
         else:
             self._join(topic if queue is None else queue, topic, queue, pending)
 

@@ -15,7 +15,7 @@ from quorate._produce.receipt import BufferedMessage, Choice, PendingReceipt, Se
 from quorate._produce.window import InFlight, Signal, Waiter
 from quorate._session.arguments import Body, Text, text_of
 from quorate.errors import InvalidArgument
-from quorate.producer import Selector, in_order_of, set_due
+from quorate.producer import Selector, in_order_of, set_due, set_priority
 from quorate.remoting.message import MessageQueue
 
 if TYPE_CHECKING:
@@ -66,6 +66,7 @@ class Intake(Generic[B]):
         timeout: float = 30.0,
         delay: float | timedelta | None = None,
         at: datetime | None = None,
+        priority: int | None = None,
     ) -> B:
         """Build a buffered message from the arguments of `Client.send_soon`. Raises InvalidArgument.
 
@@ -74,6 +75,10 @@ class Intake(Generic[B]):
         message = self._producer.message(topic, body, tag, key, keys, properties, delay_level, flag)
         if delay is not None or at is not None:
             set_due(message, delay, at)
+        if priority is not None:
+            if order_key is not None:
+                raise InvalidArgument("priority and order_key each choose the queue: give only one of them")
+            set_priority(message, priority)
         self._producer.check_topic(message.topic)
         if not message.body:
             raise InvalidArgument("the body must not be empty")

@@ -35,6 +35,7 @@ Examples:
 @click.option("--count", type=click.IntRange(1), metavar="N", help="Exit after N messages.")
 @click.option("--from-start", is_flag=True, help="Start a new group at the oldest message, not at the end.")
 @click.option("--filter", "expression", default="*", show_default=True, help='Tag filter, such as "new || paid".')
+@click.option("--pop", is_flag=True, help="Consume in POP mode, which delivers higher priorities first.")
 @click.option("--timeout", type=click.FloatRange(0.01), help="Exit after this many seconds without a message.")
 @remote_options
 @click.option("--json", "as_json", is_flag=True, help="Print each message as one line of JSON.")
@@ -44,6 +45,7 @@ def consume(
     count: int | None,
     from_start: bool,
     expression: str,
+    pop: bool,
     timeout: float | None,
     namesrv: str | None,
     data_path: str | None,
@@ -60,7 +62,7 @@ def consume(
         _consume,
         topic,
         group,
-        {"filter": expression, "start": "first" if from_start else "last"},
+        {"filter": expression, "start": "first" if from_start else "last", "pop": pop},
         (count, timeout),
         (namesrv, data_path, config_path),
         as_json,

@@ -1,4 +1,4 @@
-"""`quorate group`: list and describe consumer groups, and reset their offsets."""
+"""`quorate group`: create, list and describe consumer groups, and reset their offsets."""
 
 from __future__ import annotations
 
@@ -30,6 +30,7 @@ RESET_FIELDS = ("topic", "broker_name", "queue_id", "from_offset", "to_offset", 
     epilog="""\b
 Examples:
   quorate group list
+  quorate group create billing --ordered
   quorate group describe billing
   quorate group reset billing orders --to 2h --preview
   quorate group reset billing orders --to earliest --yes
@@ -37,10 +38,56 @@ Examples:
 """,
 )
 def group() -> None:
-    """List consumer groups, show their lag, and reset their offsets."""
+    """Create and list consumer groups, show their lag, and reset their offsets."""
 
 
 group_argument = click.argument("name", metavar="GROUP", callback=given)
+
+
+@group.command()
+@group_argument
+@click.option(
+    "--ordered/--unordered",
+    default=None,
+    help="Whether gRPC consumers receive FIFO messages in order [default: unordered, or the current setting].",
+)
+@click.option(
+    "--max-retries",
+    type=click.IntRange(0, 1_000_000),
+    metavar="N",
+    help="Redeliveries before a message becomes a dead letter [default: 16, or the current setting].",
+)
+@remote_options
+@json_option
+def create(
+    name: str,
+    ordered: bool | None,
+    max_retries: int | None,
+    namesrv: str | None,
+    data_path: str | None,
+    config_path: str | None,
+    as_json: bool,
+) -> None:
+    """Create consumer group GROUP in all Raft groups, or change its settings."""
+    run(_create, name, ordered, max_retries, (namesrv, data_path, config_path), as_json)
+
+
+async def _create(name: str, ordered: bool | None, max_retries: int | None, target: Target, as_json: bool) -> None:
+    import quorate
+    from quorate.remoting.bodies import SubscriptionGroupConfig
+
+    async with connected(target) as mq:
+        try:
+            old = await mq.admin.group_config(name)
+        except quorate.NoGroup:
+            old = SubscriptionGroupConfig(group_name=name)
+        ordered = old.consume_message_orderly if ordered is None else ordered
+        max_retries = old.retry_max_times if max_retries is None else max_retries
+        await mq.admin.create_group(old, orderly=ordered, max_reconsume_times=max_retries)
+    if as_json:
+        print_json({"group": name, "ordered": ordered, "max_retries": max_retries})
+    else:
+        click.echo(f"group {name}, {'ordered' if ordered else 'unordered'}, at most {max_retries} retries")
 
 
 @group.command("list")

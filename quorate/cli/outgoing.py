@@ -29,7 +29,7 @@ input.
 
 These fields describe how a message was delivered, not its content.
 """
-_FIELDS: Final = ("key", "keys", "tag", "properties", "body", "body_hex")
+_FIELDS: Final = ("key", "keys", "tag", "priority", "properties", "body", "body_hex")
 
 
 @frozen
@@ -148,7 +148,10 @@ def message_in(line: bytes) -> tuple[bytes, dict[str, Any]]:
         "keys": keys or str(properties.get(PROPERTY_KEYS, "")).split(),
         "properties": {name: value for name, value in properties.items() if name not in RESERVED_PROPERTIES},
     }
-    return _body_of(document), {name: value for name, value in fields.items() if value}
+    fields = {name: value for name, value in fields.items() if value}
+    if document.get("priority") is not None:
+        fields["priority"] = document["priority"]
+    return _body_of(document), fields
 
 
 def _body_of(document: Mapping[str, Any]) -> bytes:

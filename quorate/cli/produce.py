@@ -19,6 +19,7 @@ from quorate.cli.outgoing import BODY_BYTES_MAX, Given, Lines, Outgoing, Source,
 from quorate.cli.run import as_failure, run
 from quorate.cli.target import json_option, remote_options
 from quorate.remoting.codes import ResponseCode
+from quorate.remoting.message_types import PRIORITY_MAX, parse_priority
 from quorate.runtime.real import real_env
 
 if TYPE_CHECKING:
@@ -52,7 +53,7 @@ Examples:
     "--json-lines",
     "are_json",
     is_flag=True,
-    help="Each line of standard input is a message: key or keys, tag, properties, and body or body_hex.",
+    help="Each line of standard input is a message: key or keys, tag, priority, properties, and body or body_hex.",
 )
 @click.option("--count", type=click.IntRange(1), metavar="N", help="Send N messages, repeating the given bodies.")
 @click.option(
@@ -60,6 +61,12 @@ Examples:
 )
 @click.option("--tag", help="Tag of each message.")
 @click.option("--key", "keys", multiple=True, help="Key for looking up the message. May be repeated.")
+@click.option(
+    "--priority",
+    type=click.IntRange(0, PRIORITY_MAX),
+    metavar="N",
+    help="Priority of each message, for a topic of the type priority. 0 is the lowest.",
+)
 @click.option("--rate", type=click.FloatRange(0.001), metavar="PER_S", help="At most this many messages a second.")
 @click.option(
     "--timeout", type=click.FloatRange(0.01), default=3.0, show_default=True, help="Timeout per send, in seconds."
@@ -75,6 +82,7 @@ def produce(
     size: int | None,
     tag: str | None,
     keys: tuple[str, ...],
+    priority: int | None,
     rate: float | None,
     timeout: float,
     namesrv: str | None,
@@ -106,7 +114,10 @@ def produce(
         contents = [body_in(file)] if file is not None else [body.encode() for body in bodies]
         source = Given(messages_of(contents, count, size or 0))
         count = None
-    sending = Sending(topic, {"tag": tag, "keys": keys, "timeout": timeout}, count, rate, as_json=as_json)
+    options: dict[str, Any] = {"tag": tag, "keys": keys, "timeout": timeout}
+    if priority is not None:
+        options["priority"] = priority
+    sending = Sending(topic, options, count, rate, as_json=as_json)
     run(_produce, sending, source, (namesrv, data_path, config_path))
     return DONE if sending.stopped_by is None else 128 + sending.stopped_by
 
@@ -232,7 +243,7 @@ class Sending:
         """
         from quorate.producer import Preferred
 
-        return Preferred.of(self._next_queue(queues))
+        return Preferred.of(self._next_queue(_queues_for(message, queues)))
 
     def _queue_of_line(self, queues: Sequence[MessageQueue], message: Message) -> MessageQueue:
         """Select a queue round-robin for a line of standard input, skipping queues whose Raft group has no leader.
@@ -241,6 +252,7 @@ class Sending:
         """
         assert self._routes is not None
         route = self._routes.known(self._topic)
+        queues = _queues_for(message, queues)
         queue = self._next_queue(queues)
         for _ in queues:
             if route is None or route.leader(queue.broker_name) is not None:
@@ -321,6 +333,20 @@ class Sending:
         """With --json, print the closing bracket of the receipt array. This keeps the output valid after an error."""
         if self._as_json:
             click.echo("]" if self._sent else "[]")
+
+
+def _queues_for(message: Message, queues: Sequence[MessageQueue]) -> Sequence[MessageQueue]:
+    """Return the queues of the message's priority, or all `queues` if the message has no priority.
+
+    Brokers would move the message there anyway, but messages keep their order only if they are sent to the same queue.
+    """
+    from quorate.remoting.message import PROPERTY_PRIORITY
+
+    priority = parse_priority(message.properties.get(PROPERTY_PRIORITY))
+    if priority is None:
+        return queues
+    level = min(priority, max(queue.queue_id for queue in queues))
+    return [queue for queue in queues if queue.queue_id == level]
 
 
 def _named(lines: Sequence[int]) -> str:

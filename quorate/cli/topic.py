@@ -16,6 +16,7 @@ from quorate.cli.run import run
 from quorate.cli.target import json_option, remote_options
 from quorate.cli.unavailable import incomplete_text, unregistered_groups
 from quorate.cluster.hints import command
+from quorate.remoting.message_types import MIXED, topic_type
 
 if TYPE_CHECKING:
     import quorate
@@ -30,6 +31,7 @@ QUEUES = 4
 Examples:
   quorate topic list
   quorate topic create orders --queues 8
+  quorate topic create jobs --type priority --queues 3
   quorate topic route orders --json
   quorate topic delete orders --yes
 """,
@@ -86,27 +88,55 @@ def is_system(name: str) -> bool:
     metavar="N",
     help="Queues per Raft group [default: 4, or the topic's current number].",
 )
+@click.option(
+    "--type",
+    "message_type",
+    metavar="TYPE",
+    help="mixed, normal, fifo, delay, transaction or priority [default: mixed, or the topic's current type].",
+)
 @remote_options
 @json_option
 def create(
-    name: str, queues: int | None, namesrv: str | None, data_path: str | None, config_path: str | None, as_json: bool
+    name: str,
+    queues: int | None,
+    message_type: str | None,
+    namesrv: str | None,
+    data_path: str | None,
+    config_path: str | None,
+    as_json: bool,
 ) -> None:
-    """Create topic NAME in all Raft groups, or change its number of queues."""
-    run(_create, name, queues, (namesrv, data_path, config_path), as_json)
+    """Create topic NAME in all Raft groups, or change its number of queues or its type.
+
+    gRPC producers may send only messages of the topic's type; a mixed topic accepts every type except priority. In a
+    priority topic, each queue is one priority level.
+    """
+    run(_create, name, queues, message_type, (namesrv, data_path, config_path), as_json)
 
 
-async def _create(name: str, queues: int | None, target: Target, as_json: bool) -> None:
+async def _create(name: str, queues: int | None, message_type: str | None, target: Target, as_json: bool) -> None:
+    is_change = queues is not None or message_type is not None
     async with connected(target) as mq:
-        known = await _queues_of(mq, name) if queues is None else {}
-        queues = queues or max(known.values(), default=QUEUES)
+        known = await _queues_of(mq, name)
         lacking = sorted(set((await mq.admin.cluster()).broker_addr_table) - set(known)) if known else []
-        if not known:
-            await mq.admin.create_topic(name, queues=queues)
+        settings: dict[str, Any] = {} if message_type is None else {"message_type": message_type}
+        if known and queues is None and message_type is not None:
+            old = await mq.admin.topic_config(name)
+            settings |= {"perm": old.perm, "order": old.order}
+        elif lacking and queues is not None and message_type is None:
+            # The Raft groups that are new to the topic need the type that it has in the others.
+            kind = topic_type((await mq.admin.topic_config(name)).attributes)
+            settings = {} if kind == MIXED else {"message_type": kind}
+        queues = queues or max(known.values(), default=QUEUES)
+        is_untouched = bool(known) and not is_change
+        if not is_untouched:
+            await mq.admin.create_topic(name, queues=queues, **settings)
+    typed = {} if message_type is None else {"type": message_type.lower()}
     if as_json:
-        print_json({"topic": name, "queues": queues})
+        print_json({"topic": name, "queues": queues, **typed})
     else:
-        click.echo(f"topic {name}{' already exists' if known else ''}, {queues} queues per Raft group")
-        if lacking:
+        details = f"{queues} queues per Raft group" + (f", type {typed['type']}" if typed else "")
+        click.echo(f"topic {name}{' already exists' if is_untouched else ''}, {details}")
+        if lacking and is_untouched:
             again = command("topic", "create", name, "--queues", str(queues))
             click.echo(f"not in {', '.join(lacking)} yet; `{again}` creates it there too")
 
@@ -120,6 +150,25 @@ async def _queues_of(mq: quorate.Client, name: str) -> Mapping[str, int]:
     except quorate.NoTopic:
         return {}
     return {} if found.provisional else Counter(queue.broker_name for queue in found.writable)
+
+
+@topic.command()
+@click.argument("name")
+@remote_options
+@json_option
+def describe(name: str, namesrv: str | None, data_path: str | None, config_path: str | None, as_json: bool) -> None:
+    """Show the type of topic NAME and its number of queues."""
+    run(_describe, name, (namesrv, data_path, config_path), as_json)
+
+
+async def _describe(name: str, target: Target, as_json: bool) -> None:
+    async with connected(target) as mq:
+        config = await mq.admin.topic_config(name)
+    kind = topic_type(config.attributes).lower()
+    if as_json:
+        print_json({"topic": name, "queues": config.write_queue_nums, "type": kind})
+    else:
+        click.echo(f"topic {name}, {config.write_queue_nums} queues per Raft group, type {kind}")
 
 
 @topic.command()

@@ -18,10 +18,11 @@ LITE: Final = "LITE"
 MIXED: Final = "MIXED"
 """The type of a topic that accepts normal, FIFO, delayed and transactional messages. This is the default."""
 TOPIC_TYPES: Final = (MIXED, NORMAL, FIFO, DELAY, TRANSACTION, PRIORITY)
-"""The values that `message.type` can be set to."""
+"""The values of `message.type` that Quorate supports."""
 LITE_UNSUPPORTED: Final = (
     "Quorate has no lite topics: use an ordinary topic, and select messages by tag or SQL92 filter"
 )
+PRIORITY_MAX: Final = (1 << 31) - 1
 
 _ACCEPTED: Final[dict[str, tuple[str, ...]]] = {
     MIXED: (NORMAL, FIFO, DELAY, TRANSACTION),
@@ -38,3 +39,10 @@ def topic_type(attributes: Mapping[str, str]) -> str:
 def accepted_types(attributes: Mapping[str, str]) -> tuple[str, ...]:
     """Return the message types that gRPC producers may send to the topic that has these attributes."""
     return _ACCEPTED[topic_type(attributes)]
+
+
+def parse_priority(text: str | bytes | None) -> int | None:
+    """Return the priority in the value of a message's priority property, or None if the value is missing or invalid."""
+    if text is None or len(text) > 10 or not (text.isascii() and text.isdigit()):
+        return None
+    return int(text)

@@ -122,3 +122,30 @@ async def test_mistakes_get_one_sentence(tmp_path: Path) -> None:
             result = await command(*arguments)
             assert (result.exit_code, text in result.stderr) == (code, True), result.output
             assert len(result.stderr.strip().splitlines()) <= 4
+
+
+async def test_a_group_keeps_the_settings_that_are_not_given(tmp_path: Path) -> None:
+    async with commands(tmp_path) as (mq, command):
+        await mq.admin.create_group("billing", retry_queues=2)
+        assert (await command("group", "create", "billing", "--ordered")).exit_code == 0
+        changed = await command("group", "create", "billing", "--max-retries", "3", "--json")
+        assert json.loads(changed.stdout) == {"group": "billing", "ordered": True, "max_retries": 3}
+        config = await mq.admin.group_config("billing")
+        assert (config.consume_message_orderly, config.retry_max_times, config.retry_queue_nums) == (True, 3, 2)
+        assert (await command("group", "create", "new")).stdout == "group new, unordered, at most 16 retries\n"
+
+
+async def test_a_topic_gets_a_type_and_keeps_it(tmp_path: Path) -> None:
+    async with commands(tmp_path) as (_, command):
+
+        async def described() -> object:
+            return json.loads((await command("topic", "describe", "orders", "--json")).stdout)
+
+        assert await described() == {"topic": "orders", "queues": 2, "type": "mixed"}
+        assert (await command("topic", "create", "orders", "--type", "fifo")).exit_code == 0
+        assert await described() == {"topic": "orders", "queues": 2, "type": "fifo"}
+        assert (await command("topic", "create", "orders", "--queues", "3")).exit_code == 0
+        for name, reason in (("lite", "no lite topics"), ("loud", "use one of mixed, normal")):
+            rejected = await command("topic", "create", "orders", "--type", name)
+            assert rejected.exit_code != 0 and reason in rejected.output
+        assert await described() == {"topic": "orders", "queues": 3, "type": "fifo"}

@@ -272,10 +272,10 @@ class ProcessorRig:
         """`where` as for `send_ext`."""
         return self.ask(RequestCode.SEND_MESSAGE_V2, self.send_ext(topic, **where), body)
 
-    def create_topic(self, topic: str, queues: int = 4, perm: int = 6, order: str = "false") -> None:
+    def create_topic(self, topic: str, queues: int = 4, perm: int = 6, order: str = "false", **more: str) -> None:
         ext = {
             "topic": topic, "defaultTopic": "TBW102", "readQueueNums": queues, "writeQueueNums": queues,
-            "perm": perm, "topicFilterType": "SINGLE_TAG", "topicSysFlag": 0, "order": order,
+            "perm": perm, "topicFilterType": "SINGLE_TAG", "topicSysFlag": 0, "order": order, **more,
         }  # fmt: skip
         assert self.ask(RequestCode.UPDATE_AND_CREATE_TOPIC, ext).code == ResponseCode.SUCCESS
 
