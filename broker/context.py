@@ -13,6 +13,7 @@ from broker.consume.groups import GroupService
 from broker.consume.long_poll import LongPollTable
 from broker.consume.offsets import OffsetService
 from broker.consume.pull import PullService
+from broker.consume.sessions import SessionTable
 from broker.jobs import Jobs
 from broker.monitoring.stats import BrokerStats
 from broker.pop.ack import AckService
@@ -80,6 +81,7 @@ class BrokerContext:
         self.pop_batcher = PopBatcher(state)
         self.consumers = GroupService(state, self.settings, self.pop_waits, self.authorizer, log)
         self.clients = self.consumers.clients
+        self.sessions = SessionTable(state, self.consumers, self.authorizer)
         self.offsets = OffsetService(state, self.settings, self.clients, self.long_poll, self.pop_waits, self.jobs)
         shared, host = (state, self.settings, self.consumers, self.offsets), config.advertised[0]
         self.pulls = PullService(*shared, self.long_poll, self.stats, self.authorizer, host)
@@ -143,6 +145,7 @@ class BrokerContext:
         """Free memory: drop the state of disconnected clients, and old data that only admin tools display."""
         for listener in self.on_evict:
             listener()
+        self.sessions.evict()
         self.quotas.evict()
         self.offsets.evict()
 

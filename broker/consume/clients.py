@@ -2,12 +2,13 @@
 
 The table is built from client heartbeats and is not replicated. Clients send heartbeats to every node they know, so
 each node keeps its own table. A member is removed when it disconnects, unregisters, or sends no heartbeat for 120 s.
+gRPC clients talk to one node only, so `broker.consume.sessions` enters them into the tables of all nodes.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import Final
+from typing import Any, Final
 
 from attrs import Factory, define
 
@@ -25,6 +26,28 @@ CLIENTS_GONE_MAX: Final = 16
 _MEMBERSHIP: Final = "memberships"
 
 
+class Session:
+    """The `Caller` that represents a gRPC client in the table, whichever node the client is connected to.
+
+    Remoting requests cannot be sent to such a client.
+    """
+
+    __slots__ = ("attributes", "client_id", "peer", "principal")
+
+    is_closed = False
+    is_forwarded = False
+
+    def __init__(self, client_id: str) -> None:
+        self.client_id = client_id
+        self.peer = ("", 0)
+        self.principal: Principal | None = None
+        self.attributes: dict[str, Any] = {}
+
+    @property
+    def peer_text(self) -> str:
+        return f"{self.peer[0]}:{self.peer[1]}"
+
+
 @define(eq=False)
 class Member:
     """A client's membership in a group, through one connection."""
@@ -39,6 +62,10 @@ class Member:
     """Wall time of the last heartbeat, for display."""
     principal: Principal | None
     """The sender of the last heartbeat."""
+
+    @property
+    def is_grpc(self) -> bool:
+        return isinstance(self.conn, Session)
 
 
 @define(eq=False)
@@ -65,6 +92,10 @@ class ConsumerGroup:
     def client_ids(self) -> list[str]:
         """Return the distinct client ids, in order of arrival."""
         return list(dict.fromkeys(member.client_id for member in self.members.values()))
+
+    def rebalancing_ids(self) -> list[str]:
+        """Return the ids of the clients that divide the queues among themselves, which gRPC clients never do."""
+        return list(dict.fromkeys(member.client_id for member in self.members.values() if not member.is_grpc))
 
     def version_known_of(self, conn: Caller, topic: str) -> int:
         """Return the version of the subscription to `topic` that the client on `conn` last reported.
@@ -267,7 +298,7 @@ class ClientTable:
             for name in list(own.consumers):
                 if self._consumers[name].members[conn].last_seen < limit:
                     self._leave_consumers(own, name, conn)
-        return list(silent)
+        return [conn for conn in silent if not isinstance(conn, Session)]
 
     def _leave_producers(self, own: _Memberships, name: str, conn: Caller) -> None:
         del own.producers[name]

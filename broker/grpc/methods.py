@@ -14,6 +14,7 @@ from broker.grpc import permissions as needs
 from broker.grpc.routes import RouteCache, RouteHandlers
 from broker.grpc.rpc import Rpc
 from broker.grpc.send import SendHandler
+from broker.grpc.sessions import SessionHandlers
 from broker.grpc.transactions import TransactionHandler
 from quorate.grpc import messages as pb
 
@@ -61,7 +62,14 @@ class Handlers:
         """Called when a stopping node tells its clients to go elsewhere."""
         self.routes = RouteCache(broker)
         routes = RouteHandlers(broker, self.routes)
+        sessions = SessionHandlers(broker)
+        self.on_call.append(sessions.note_call)
         self.methods |= {
+            "Telemetry": Method(pb.TelemetryCommand, sessions.telemetry, ANY, Retry.IDEMPOTENT, needs.telemetry),
+            "Heartbeat": Method(pb.HeartbeatRequest, sessions.heartbeat, ANY, Retry.IDEMPOTENT, needs.membership),
+            "NotifyClientTermination": Method(
+                pb.NotifyClientTerminationRequest, sessions.terminate, ANY, Retry.IDEMPOTENT, needs.membership
+            ),
             "QueryRoute": Method(pb.QueryRouteRequest, routes.query_route, ANY, Retry.IDEMPOTENT, needs.route),
             "QueryAssignment": Method(
                 pb.QueryAssignmentRequest, routes.query_assignment, ANY, Retry.IDEMPOTENT, needs.consume

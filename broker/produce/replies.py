@@ -163,6 +163,7 @@ class Requesters:
             member.client_id: _Requester(member.conn, member.principal)
             for members in self._clients.producer_groups().values()
             for member in members
+            if not member.is_grpc
         }
         return self._usable(self._producers, client_id)
 

@@ -76,7 +76,7 @@ class AssignmentProcessor:
 
     def _assign(self, request: Command, wanted: QueryAssignmentRequestBody, queues: list[MessageQueue]) -> bytes:
         group = self._broker.clients.consumer_group(wanted.consumer_group)
-        members = group.client_ids() if group is not None else []
+        members = group.rebalancing_ids() if group is not None else []
         body = QueryAssignmentResponseBody(message_queue_assignments=None)
         pop = None
         if wanted.message_model != "BROADCASTING":

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final, cast
 import trio
 
 from broker.access.service import READ
+from broker.consume.clients import Session
 from broker.remoting.responses import Client, failure_response, start_job
 from broker.service import Caller
 from broker.storage.records import decode_record
@@ -37,7 +38,7 @@ STATUS_TIMEOUT_S: Final = 3.0
 
 
 def connection_of(member: Caller) -> Connection:
-    """Return the connection of a consumer or producer.
+    """Return the connection of a remoting consumer or producer.
 
     The client is always connected to this node itself, because the heartbeats that register clients are not forwarded.
     """
@@ -45,9 +46,10 @@ def connection_of(member: Caller) -> Connection:
 
 
 def push(member: Caller, command: Command) -> None:
-    """Send a one-way request to a registered client, unless it has just disconnected."""
-    with suppress(ConnectionLost):
-        connection_of(member).send_oneway(command)
+    """Send a one-way request to a registered client, unless it has just disconnected or is a gRPC client."""
+    if not isinstance(member, Session):
+        with suppress(ConnectionLost):
+            connection_of(member).send_oneway(command)
 
 
 class ClientCallProcessor:
@@ -116,6 +118,9 @@ class ClientCallProcessor:
         if member is None:
             remark = f"The Consumer <{group_name}> <{client_id}> not online"
             return encode_response(request, ResponseCode.SYSTEM_ERROR, remark=remark)
+        if member.is_grpc:
+            remark = f"The Consumer <{client_id}> is a gRPC client, which does not support this request"
+            return encode_response(request, ResponseCode.SYSTEM_ERROR, remark=remark)
         if member.version < VERSION_RUNNING_INFO:
             remark = (
                 f"The Consumer <{client_id}> Version <{version_name(member.version)}> too low to finish, "
@@ -148,7 +153,9 @@ class ClientCallProcessor:
         if group is None:
             remark = f"No Any Consumer online in the consumer group: [{group_name}]"
             return encode_response(request, ResponseCode.SYSTEM_ERROR, remark=remark)
-        members = [member for member in group.members.values() if not wanted or member.client_id == wanted]
+        members = [
+            member for member in group.members.values() if not member.is_grpc and wanted in ("", member.client_id)
+        ]
         for member in members:
             if member.version < VERSION_RESET_OFFSET_PUSH:
                 remark = f"the client does not support this feature. version={version_name(member.version)}"

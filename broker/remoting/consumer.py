@@ -73,7 +73,7 @@ class ConsumerProcessor:
         group = self._groups.clients.consumer_group(name)
         if group is None:
             return encode_response(request, ResponseCode.SYSTEM_ERROR, {}, remark=f"no consumer for this group, {name}")
-        body = encode_names("consumerIdList", group.client_ids())
+        body = encode_names("consumerIdList", group.rebalancing_ids())
         return encode_response(request, ResponseCode.SUCCESS, {}, body=body)
 
     def check_client_config(self, request: Command, conn: Client) -> bytes:

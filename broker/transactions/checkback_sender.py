@@ -16,6 +16,7 @@ import trio
 import trio.lowlevel
 
 from broker.cluster.peer_messages import CHECK_BACKS, CHECK_BACKS_SENT
+from broker.consume.clients import Session
 from broker.service import Caller
 from broker.storage.records import Record, find_property
 
@@ -66,7 +67,10 @@ class CheckBackSender:
         for _ in members:
             self._next_member += 1
             producer = members[self._next_member % len(members)].conn
-            if self._push(producer, self._broker.config.broker_name, transaction, times, half):
+            if isinstance(producer, Session):
+                if self._broker.sessions.push_check_back(producer.client_id, transaction, half):
+                    return True
+            elif self._push(producer, self._broker.config.broker_name, transaction, times, half):
                 return True
         return False
 

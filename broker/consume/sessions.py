@@ -1,0 +1,191 @@
+"""Tracks the gRPC clients of the whole Raft group, on every node.
+
+A gRPC client talks to one member of a Raft group. That member reports the client's heartbeats to the other members. Any
+node can therefore list the client for admin tools, and a new leader knows which consumers are alive. The reports are
+not logged: a lost report is replaced by the next heartbeat.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from enum import IntEnum
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from broker.cluster.peer_messages import CLIENT_REPORT
+from broker.consume.clients import Session
+from broker.consume.groups import ClientInfo, ConsumerInfo, GroupService
+from broker.consume.subscriptions import Subscription
+from broker.service import Caller, ErrorCode, Failure
+from quorate.access.control import Principal
+from quorate.remoting.codes import LANGUAGE_CODES, VERSION
+
+if TYPE_CHECKING:
+    from broker.access.service import AccessService
+    from broker.state.machine import BrokerState
+    from broker.storage.records import Record
+
+RECONNECT_S: Final = 15.0
+"""How long a client counts as alive after its connection has closed. Clients send a heartbeat every 10 s."""
+REPORT_BYTES_MAX: Final = 256 * 1024
+SESSION_BYTES: Final = 1_024
+"""The estimated memory of a session, in addition to its report."""
+TABLE_BYTES_MAX: Final = 64 * 1024 * 1024
+_CONSUMER_SETTINGS: Final = ("CONSUME_POP", "CLUSTERING", "CONSUME_FROM_LAST_OFFSET")
+_TOO_LARGE: Final = Failure(
+    ErrorCode.INVALID_ARGUMENT, f"a client's topics and filters may take at most {REPORT_BYTES_MAX} bytes"
+)
+_FULL: Final = Failure(ErrorCode.OVERLOADED, "this Raft group has too many gRPC clients: close unused clients")
+
+
+class Event(IntEnum):
+    """The reason for a report about a client."""
+
+    ALIVE = 0
+    DISCONNECTED = 1
+    TERMINATED = 2
+
+
+class Report(msgspec.Struct, frozen=True, array_like=True):
+    """Describes a gRPC client. `user` is empty if the client is not authenticated."""
+
+    client_id: str
+    language: str
+    peer: tuple[str, int]
+    user: str
+    group: str = ""
+    """The consumer group, or "" for a producer."""
+    subscriptions: tuple[tuple[str, str, str], ...] = ()
+    """The topic, filter expression and filter type of each subscription."""
+    topics: tuple[str, ...] = ()
+    """The topics that a producer has announced. Each is also the name of a producer group, as in Apache's proxy."""
+
+
+class _Row:
+    """The state of one client."""
+
+    __slots__ = ("connection", "nbytes", "report", "session", "until")
+
+    def __init__(self, report: Report) -> None:
+        self.report = report
+        self.session = Session(report.client_id)
+        self.nbytes = 0
+        self.until = 0.0
+        """The monotonic time at which the client counts as gone."""
+        self.connection: Caller | None = None
+        """The connection of the last heartbeat, if this node received that heartbeat."""
+
+
+_DECODER: Final = msgspec.msgpack.Decoder(tuple[Event, Report])
+
+
+def _encode(event: Event, report: Report) -> bytes:
+    return bytes((CLIENT_REPORT,)) + msgspec.msgpack.encode((event, report))
+
+
+class SessionTable:
+    """Knows which gRPC clients are alive, and keeps them registered in their consumer and producer groups."""
+
+    def __init__(self, state: BrokerState, groups: GroupService, access: AccessService) -> None:
+        self._state = state
+        self._clock = state.env.clock
+        self._groups = groups
+        self._access = access
+        self._rows: dict[str, _Row] = {}
+        self._bytes = 0
+        self.on_gone: list[Callable[[str], None]] = []
+        """Callbacks that get the id of each client that has terminated or timed out. They run on every node."""
+        self.push_check_back: Callable[[str, int, Record], bool] = lambda _client_id, _transaction, _half: False
+        """Sends a check-back to a producer, and returns False if the producer has no Telemetry stream to this node."""
+        state.peer_messages.subscribe(self._receive, CLIENT_REPORT)
+
+    def is_alive(self, client_id: str) -> bool:
+        """Return whether any node has recently heard from the client."""
+        row = self._rows.get(client_id)
+        return row is not None and row.until > self._clock.monotonic()
+
+    def report_of(self, client_id: str) -> Report | None:
+        """Return the last report about the client, or None if the client is unknown."""
+        row = self._rows.get(client_id)
+        return None if row is None else row.report
+
+    def heartbeat(self, report: Report, principal: Principal | None, connection: Caller) -> Failure | None:
+        """Register a client that is connected to this node, and tell the other nodes. A failure changes nothing."""
+        payload = _encode(Event.ALIVE, report)
+        if len(payload) > REPORT_BYTES_MAX:
+            return _TOO_LARGE
+        failure = self._access.claim_client_id(principal, report.client_id)
+        failure = failure or self._register(report, principal, len(payload), connection)
+        if failure is None:
+            self._broadcast(payload)
+        return failure
+
+    def leave(self, client_id: str, user: str, event: Event) -> None:
+        """Record that the user's client has disconnected from this node or has terminated, and tell the other nodes."""
+        row = self._rows.get(client_id)
+        if row is not None and row.report.user == user:
+            self._broadcast(_encode(event, row.report))
+            self._leave(row, event)
+
+    def evict(self) -> None:
+        """Notice closed connections, and remove the clients that have timed out."""
+        now = self._clock.monotonic()
+        for client_id, row in list(self._rows.items()):
+            if row.until <= now:
+                self._leave(row, Event.TERMINATED)
+            elif row.connection is not None and row.connection.is_closed:
+                self.leave(client_id, row.report.user, Event.DISCONNECTED)
+
+    def _register(
+        self, report: Report, principal: Principal | None, nbytes: int, connection: Caller | None
+    ) -> Failure | None:
+        row = self._rows.get(report.client_id) or _Row(report)
+        growth = nbytes + SESSION_BYTES - row.nbytes
+        if self._bytes + growth > TABLE_BYTES_MAX:
+            return _FULL
+        self._rows[report.client_id] = row
+        self._bytes += growth
+        session = row.session
+        if (report.group, report.topics) != (row.report.group, row.report.topics):
+            self._groups.clients.disconnected(session)
+        row.report, row.connection, row.nbytes = report, connection, row.nbytes + growth
+        row.until = self._clock.monotonic() + self._state.config.client_expiry_s
+        session.peer, session.principal = report.peer, principal
+        # Without settings the subscriptions are unknown, which must not erase those of the group's other members.
+        subscriptions = [Subscription.of(topic, text, 0, kind) for topic, text, kind in report.subscriptions] or None
+        consumers = [ConsumerInfo(report.group, _CONSUMER_SETTINGS, subscriptions)] if report.group else []
+        language = report.language if report.language in LANGUAGE_CODES else "OTHER"
+        # A client that has lost its rights is alive, but stays out of its group. Its calls report the missing right.
+        self._groups.heartbeat(session, ClientInfo(report.client_id, language, VERSION), consumers, report.topics)
+        return None
+
+    def _leave(self, row: _Row, event: Event) -> None:
+        if event is Event.DISCONNECTED:
+            row.until, row.connection = min(row.until, self._clock.monotonic() + RECONNECT_S), None
+            return
+        client_id = row.report.client_id
+        del self._rows[client_id]
+        self._bytes -= row.nbytes
+        self._groups.clients.disconnected(row.session)
+        for listener in self.on_gone:
+            listener(client_id)
+
+    def _broadcast(self, payload: bytes) -> None:
+        group = self._state.group
+        for peer in group.members.all if group.is_serving else ():
+            if peer != group.node_id:
+                group.send_app(peer, payload)
+
+    def _receive(self, peer: str, payload: bytes) -> None:
+        try:
+            event, report = _DECODER.decode(payload[1:])
+        except (msgspec.DecodeError, UnicodeDecodeError) as error:
+            self._state.log.warning("a report about a client cannot be read", peer=peer, reason=str(error))
+            return
+        if event is Event.ALIVE:
+            principal = Principal(report.user, report.peer[0]) if self._access.is_on else None
+            if self._access.claim_client_id(principal, report.client_id) is None:
+                self._register(report, principal, len(payload), None)
+        elif (row := self._rows.get(report.client_id)) is not None and row.report.user == report.user:
+            self._leave(row, event)

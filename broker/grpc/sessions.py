@@ -1,0 +1,164 @@
+"""Handles Telemetry, Heartbeat and NotifyClientTermination, and sends check-backs to gRPC producers.
+
+No call depends on a Telemetry stream, because some clients take minutes to reopen the stream after a failover.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from msgspec.structs import replace
+
+from broker.access.service import real_topic
+from broker.consume.groups import group_not_found
+from broker.consume.sessions import Event, Report
+from broker.consume.subscriptions import SQL92, TAG
+from broker.grpc.outgoing import message_of
+from broker.grpc.rpc import Rpc
+from broker.grpc.transactions import transaction_id
+from broker.service import Failure
+from broker.storage.records import Record
+from quorate.grpc import messages as pb
+from quorate.grpc.http2 import GrpcCode
+from quorate.grpc.settings import consumer_settings, producer_settings
+from quorate.grpc.status import OK_RESPONSE
+from quorate.remoting.bodies import SubscriptionGroupConfig
+from quorate.remoting.message_types import LITE_UNSUPPORTED
+from quorate.remoting.names import validate_group, validate_subscription, validate_topic
+
+if TYPE_CHECKING:
+    from broker.context import BrokerContext
+
+
+class SessionHandlers:
+    """Registers the gRPC clients that are connected to this node, and holds their Telemetry streams."""
+
+    def __init__(self, broker: BrokerContext) -> None:
+        self._broker = broker
+        self._sessions = broker.sessions
+        self._streams: dict[str, dict[Rpc, Report]] = {}
+        """Maps a client id to the client's open streams, oldest first, each with the last settings sent on it."""
+        broker.sessions.push_check_back = self._push_check_back
+
+    def telemetry(self, rpc: Rpc, command: Any) -> None:
+        """Respond to a client's settings. Other commands are replies to requests that this server never makes."""
+        if command.WhichOneof("command") != "settings":
+            return
+        settings = command.settings
+        report = _report_of(rpc, settings)
+        # A name server relays each message of its streams as a call of its own.
+        is_relayed = rpc.caller is rpc
+        if (problem := _validate(settings, report)) is not None:
+            if is_relayed:
+                rpc.reject(pb.Code.BAD_REQUEST, problem)
+            else:
+                self._end(rpc, GrpcCode.INVALID_ARGUMENT, problem)
+        elif is_relayed:
+            rpc.reply(self._response(settings, report))
+        elif (failure := self._sessions.heartbeat(report, rpc.principal, rpc.caller)) is not None:
+            self._end(rpc, GrpcCode.RESOURCE_EXHAUSTED, failure.message)
+        else:
+            self._streams.setdefault(rpc.client_id, {})[rpc] = report
+            rpc.on_cancel = partial(self._forget, rpc)
+            rpc.write(self._response(settings, report))
+
+    def _response(self, settings: Any, report: Report) -> Any:
+        if not report.group:
+            return producer_settings(settings, self._broker.config.max_message_bytes)
+        # Some clients wait for settings forever, so a missing group is reported by their next call instead.
+        group = self._broker.state.groups.find(report.group) or SubscriptionGroupConfig(group_name=report.group)
+        return consumer_settings(settings, group, report.language)
+
+    def _end(self, rpc: Rpc, grpc_code: int, text: str) -> None:
+        rpc.finish(grpc_code, text)
+        self._forget(rpc)
+
+    def _forget(self, rpc: Rpc) -> None:
+        """Drop a Telemetry stream that has ended."""
+        streams = self._streams.get(rpc.client_id, {})
+        if streams.pop(rpc, None) is not None and not streams:
+            del self._streams[rpc.client_id]
+            self._sessions.leave(rpc.client_id, _user_of(rpc), Event.DISCONNECTED)
+
+    def heartbeat(self, rpc: Rpc, request: Any) -> None:
+        """Keep the client registered, whether or not this node has seen its settings."""
+        group = request.group.name
+        if group and (problem := validate_group(group)) is not None:
+            rpc.reject(pb.Code.ILLEGAL_CONSUMER_GROUP, problem)
+        elif group and self._broker.state.groups.find(group) is None:
+            rpc.fail(group_not_found(group))
+        # A client that sends heartbeats to a name server sends them to the brokers too.
+        elif rpc.caller is not rpc and (failure := self._keep_alive(rpc, group)) is not None:
+            rpc.fail(failure)
+        else:
+            rpc.reply(OK_RESPONSE)
+
+    def note_call(self, rpc: Rpc) -> None:
+        """Count a receive as a sign of life of a consumer that has not sent a heartbeat yet."""
+        if rpc.method == "ReceiveMessage" and rpc.caller is not rpc and not self._sessions.is_alive(rpc.client_id):
+            self._keep_alive(rpc, "")
+
+    def _keep_alive(self, rpc: Rpc, group: str) -> Failure | None:
+        """Register the client again, with its last known settings if they fit the caller and the consumer `group`."""
+        user = _user_of(rpc)
+        known = [self._sessions.report_of(rpc.client_id), *self._streams.get(rpc.client_id, {}).values()]
+        fitting = [each for each in known if each is not None and each.user == user and group in ("", each.group)]
+        # A node that has just started reports the client without settings, which a stream here may still have.
+        last = next((each for each in fitting if each.topics or each.subscriptions), fitting[0] if fitting else None)
+        report = replace(last, peer=rpc.peer) if last else Report(rpc.client_id, rpc.language, rpc.peer, user, group)
+        return self._sessions.heartbeat(report, rpc.principal, rpc.caller)
+
+    def terminate(self, rpc: Rpc, _request: Any) -> None:
+        """Remove a client that is shutting down from its groups."""
+        self._sessions.leave(rpc.client_id, _user_of(rpc), Event.TERMINATED)
+        rpc.reply(OK_RESPONSE)
+
+    def _push_check_back(self, client_id: str, transaction: int, half: Record) -> bool:
+        """Ask a producer for a transaction's outcome. Return False if it has no suitable stream to this node."""
+        access, topic = self._broker.authorizer, real_topic(half)
+        for rpc, report in reversed(self._streams.get(client_id, {}).items()):
+            if rpc.is_closed or topic not in report.topics:
+                continue
+            # The stream may be older than the user's current key, or belong to an earlier owner of the client id.
+            if access.is_enforcing and not access.may_receive_check_back(rpc.principal, half):
+                continue
+            position = half.prepared_offset or half.physical_offset
+            command = pb.RecoverOrphanedTransactionCommand(
+                message=message_of(half, topic),
+                transaction_id=transaction_id(self._broker.config.broker_name, transaction, position),
+            )
+            rpc.write(pb.TelemetryCommand(recover_orphaned_transaction_command=command))
+            self._broker.state.flush_responses()
+            return True
+        return False
+
+
+def _user_of(rpc: Rpc) -> str:
+    return "" if rpc.principal is None else rpc.principal.user
+
+
+def _report_of(rpc: Rpc, settings: Any) -> Report:
+    """Describe the client that has sent these settings."""
+    subscriptions = tuple(
+        (entry.topic.name, entry.expression.expression, SQL92 if entry.expression.type == pb.FilterType.SQL else TAG)
+        for entry in settings.subscription.subscriptions
+    )
+    topics = tuple(sorted({topic.name for topic in settings.publishing.topics}))
+    group = settings.subscription.group.name
+    return Report(rpc.client_id, rpc.language, rpc.peer, _user_of(rpc), group, subscriptions, topics)
+
+
+def _validate(settings: Any, report: Report) -> str | None:
+    """Return an error message if a client's settings are invalid, and otherwise None."""
+    if settings.client_type in (pb.ClientType.LITE_PUSH_CONSUMER, pb.ClientType.LITE_SIMPLE_CONSUMER):
+        return LITE_UNSUPPORTED
+    if settings.HasField("subscription"):
+        if (problem := validate_group(report.group)) is not None:
+            return problem
+        problems = ((topic, validate_subscription(report.group, topic)) for topic, _text, _kind in report.subscriptions)
+    elif settings.HasField("publishing"):
+        problems = ((topic, validate_topic(topic)) for topic in report.topics)
+    else:
+        return "the settings describe neither a producer nor a consumer"
+    return next((f"topic {topic!r}: {problem}" for topic, problem in problems if problem is not None), None)
