@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
+from importlib import import_module
+from typing import TYPE_CHECKING
 
 import trio
 from attrs import evolve
@@ -22,6 +25,9 @@ from quorate.remoting.connection import Connection
 from quorate.remoting.frames import Frame, decode_frame
 from quorate.remoting.server import serve
 from quorate.runtime.env import Env
+
+if TYPE_CHECKING:
+    from quorate.grpc.server import CallHandler
 
 CHANGES_WAITING_MAX = 1_000
 """Maximum number of queued control-plane changes. Further ones are rejected with SYSTEM_BUSY."""
@@ -86,15 +92,23 @@ class NameServer:
                     nursery.start_soon(self._drop_silent_brokers, processors)
                     nursery.start_soon(self._change_control_plane, registry)
                     handler = _Frames(processors, self.routes, self._submit, self._log.info, self._config.access.mode)
-                    await nursery.start(
-                        lambda task_status: serve(self._env, listener, handler, log=self._log, task_status=task_status)
-                    )
+                    grpc = partial(self._start_access_point, nursery)
+                    await nursery.start(partial(serve, self._env, listener, handler, log=self._log, grpc=grpc))
                     self.address = listener.address
                     self._log.info("name server started", listen=listener.address)
                     task_status.started(listener.address)
             finally:
                 with trio.CancelScope(shield=True):
                     await listener.aclose()
+
+    async def _start_access_point(self, nursery: trio.Nursery) -> CallHandler:
+        """Load and start the handler of gRPC calls. The import runs in a thread, so that it stalls no other client."""
+        await self._env.run_in_thread(import_module, "namesrv.access_point")
+        from namesrv.access_point import AccessPoint
+
+        access_point = AccessPoint(self._env, self._config, self.routes, self.access, self._log)
+        await nursery.start(access_point.run)
+        return access_point
 
     def _make_registry(self) -> Registry:
         mirror = Mirror(self._env.files, f"{self._config.data_dir}/control.cbor")
