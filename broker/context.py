@@ -18,6 +18,8 @@ from broker.jobs import Jobs
 from broker.monitoring.stats import BrokerStats
 from broker.pop.ack import AckService
 from broker.pop.batcher import PopBatcher
+from broker.pop.dead_letters import DeadLetterService
+from broker.pop.lease_service import LeaseService
 from broker.pop.long_poll import PopWaits
 from broker.pop.service import PopService
 from broker.produce.recall import RecallService
@@ -87,6 +89,9 @@ class BrokerContext:
         self.pulls = PullService(*shared, self.long_poll, self.stats, self.authorizer, host)
         self.pops = PopService(*shared, self.pop_batcher, self.pop_waits, self.stats, self.jobs, self.authorizer, host)
         self.acks = AckService(state, self.pop_batcher, self.pop_waits)
+        self.leases = LeaseService(
+            state, self.pops, self.acks, self.pop_batcher, self.pop_waits, self.jobs, self.authorizer
+        )
         self.address = f"{config.advertised[0]}:{config.advertised[1]}"
         self.master_address = ""
         """The leader's address, as the name servers reported it to this follower."""
@@ -102,6 +107,7 @@ class BrokerContext:
         self.sends = SendService(state, self.requesters.note)
         self.quotas = self.sends.quotas
         self.send_backs = SendBackService(state, self.clients, self.stats, self.jobs, self.authorizer)
+        self.dead_letters = DeadLetterService(state, self.acks, self.send_backs)
         relay = ReplyRelay(state, self.requesters, decode_reply)
         self.replies = ReplyService(state, self.settings, self.sends.completer, relay)
         self.recalls = RecallService(state)

@@ -244,6 +244,7 @@ class BrokerNode:
             nursery.start_soon(CheckBackScheduler(self.broker, self.check_backs).run)
             nursery.start_soon(self.check_backs.run)
             nursery.start_soon(PopReviver(self.broker).run)
+            nursery.start_soon(self.broker.leases.run)
             await nursery.start(TimerService(self.state).run)
             nursery.start_soon(self.broker.forwarder.run)
             await nursery.start(self.broker.replies.relay.run)

@@ -116,7 +116,7 @@ class AckService:
         logged_ms = RELEASED_MS if suspend and invisible_ms == 0 else invisible_ms
         failure = self._validate(caller, key, offset) or validate_invisible_time(invisible_ms)
         bit = bit_of(key, offset)
-        is_in_flight = self._is_ordered_in_flight(key, offset) if is_ordered else self._batcher.in_flight(key) & bit
+        is_in_flight = self.is_in_flight(receipt)
         # A client repeats the request if the response was late or lost.
         given_ms = None if is_in_flight or is_ordered else self._batcher.renewed_pop_ms(key, offset)
         if failure is None and not is_in_flight and given_ms is None:
@@ -155,7 +155,11 @@ class AckService:
         later = ("pop_ordered_later", *queue, key.pop_ms, receipt.offset, invisible_ms)
         self._batcher.log((), (), logged, ordered=[later])
 
-    def _is_ordered_in_flight(self, key: BatchKey, offset: int) -> bool:
+    def is_in_flight(self, receipt: Receipt) -> bool:
+        """Return whether the message was neither acknowledged nor redelivered since the receipt was issued."""
+        key, offset, is_ordered = receipt
+        if not is_ordered:
+            return bool(self._batcher.in_flight(key) & bit_of(key, offset))
         if key[:3] in self._batcher.held:
             return False  # its time has expired, and the next pop is about to get it
         window = self._state.tables.pop_order.get(key[:3])

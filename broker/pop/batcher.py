@@ -146,7 +146,8 @@ class PopBatcher:
         """Add pops and acknowledgements to the next log entry, and call `done` once that entry is committed.
 
         `opened` holds the newly popped messages. `closed` holds the finished messages, such as acknowledged ones, as
-        (batch key, bitmap). `ordered` holds ready-made log operations for ordered consumption.
+        (batch key, bitmap). `ordered` holds ready-made log operations for ordered consumption and for leases, whose
+        first two arguments are the group and the topic.
         """
         for key, batch, next_offset in opened:
             self._opening[key] = batch.bits.bit_count()

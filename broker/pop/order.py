@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from attrs import define
 
-from broker.pop.table import QueueKey
+from broker.pop.table import BatchKey, QueueKey
 from broker.state.offsets import OffsetTable
 from broker.state.table import Operation
 
@@ -62,13 +62,23 @@ class PopOrder:
     """Tracks the latest ordered pop of each (group, topic, queue id), until all of that pop's messages are
     acknowledged."""
 
-    def __init__(self, offsets: OffsetTable, monotonic: Callable[[], float]) -> None:
+    def __init__(
+        self, offsets: OffsetTable, monotonic: Callable[[], float], on_finished: Callable[[BatchKey], None]
+    ) -> None:
+        """`on_finished` is called with the batch key of each pop that is removed or replaced."""
+        self._on_finished = on_finished
         self._offsets = offsets
         self._monotonic = monotonic
         self._windows: dict[QueueKey, Window] = {}
 
     def get(self, key: QueueKey) -> Window | None:
         return self._windows.get(key)
+
+    def expire(self, key: QueueKey) -> None:
+        """End the invisible time of the queue's latest pop now, on this node only."""
+        window = self._windows.get(key)
+        for message in window.messages if window is not None else ():
+            message.visible_at = self._monotonic()
 
     # ------------------------------------------------------------------------------------------------ state machine
 
@@ -103,6 +113,7 @@ class PopOrder:
         rows: list[list[Any]],
     ) -> None:
         self._offsets.move(group, topic, queue_id, next_offset)
+        self._drop((group, topic, queue_id))
         self._windows[group, topic, queue_id] = self._window(pop_ms, attempt_id, rows)
 
     def _window(self, pop_ms: int, attempt_id: str, rows: list[list[Any]]) -> Window:
@@ -130,7 +141,7 @@ class PopOrder:
         window = self._windows[key]
         self._offsets.move(group, topic, queue_id, window.next_offset)
         if all(message.is_acknowledged for message in window.messages):
-            del self._windows[key]
+            self._drop(key)
 
     def _postpone(
         self, _term: int, group: str, topic: str, queue_id: int, pop_ms: int, offset: int, invisible_ms: int
@@ -143,11 +154,16 @@ class PopOrder:
     def _forget(self, keys: Iterable[list[Any]]) -> None:
         if self._windows:
             for group, topic, queue_id in keys:
-                self._windows.pop((group, topic, queue_id), None)
+                self._drop((group, topic, queue_id))
 
     def _remove(self, part: int, name: str) -> None:
         for key in [key for key in self._windows if key[part] == name]:
-            del self._windows[key]
+            self._drop(key)
+
+    def _drop(self, key: QueueKey) -> None:
+        window = self._windows.pop(key, None)
+        if window is not None:
+            self._on_finished(BatchKey(*key, window.messages[0].offset, window.pop_ms))
 
     def snapshot(self) -> list[list[Any]]:
         return [

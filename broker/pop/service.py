@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from attrs import Factory, define, frozen
 
@@ -22,6 +22,7 @@ from broker.jobs import Jobs
 from broker.monitoring.stats import BrokerStats
 from broker.pop.ack import validate_invisible_time
 from broker.pop.batcher import PopBatcher
+from broker.pop.leases import LEASES_SINCE, Receiver
 from broker.pop.long_poll import ANY_QUEUE, PopWaits, Waiting, WaitKey
 from broker.pop.request_modes import MODES_MAX
 from broker.pop.retry_limits import RETRY_LIMITS_SINCE
@@ -47,6 +48,8 @@ FORWARDED_WAIT_MS: Final = 400
 
 The follower gives up after 2.5 s, and may have spent 2 s of that waiting for a leader.
 """
+UNLEASED_MS: Final = 60_000
+"""The invisible time of an auto-renewed pop while some member of the Raft group is too old to keep leases."""
 MESSAGES_REMOVED: Final = Failure(ErrorCode.MESSAGE_NOT_FOUND, "MESSAGE_WAS_REMOVING")
 """The failure for a pop whose messages were selected but cannot be read.
 
@@ -80,6 +83,12 @@ class PopRequest:
     """Identifies an ordered pop, so that a retry after a lost response gets the same messages."""
     retry_limit: int | None = None
     """The redelivery limit that the consumer requests. It applies only if it is higher than the group's limit."""
+    receiver: Receiver | None = None
+    """If set, the messages are leased to this client (see `broker.pop.lease_service`)."""
+    auto_renew: bool = False
+    """Whether the invisible time ends early when the client of `receiver` has gone."""
+    is_cancellable: bool = False
+    """Whether the caller counts as closed once its client stops waiting. If so, a forwarded pop may wait in full."""
 
 
 class PoppedBatch(NamedTuple):
@@ -285,12 +294,14 @@ class PopService:
         request, batcher = pop.request, self._batcher
         pop_ms = batcher.pop_ms([(selection.queue, selection.start) for selection in selections])
         logged = partial(self._logged, pop, selections, pop_ms)
+        lease = self._lease_operations(pop, selections, pop_ms)
+        invisible_ms = UNLEASED_MS if request.auto_renew and not lease else request.invisible_ms
         if not request.is_ordered:
-            batcher.log([selection.opened(pop_ms, request.invisible_ms) for selection in selections], (), logged)
+            batcher.log([selection.opened(pop_ms, invisible_ms) for selection in selections], (), logged, ordered=lease)
             self._log_retry_limit(request.group, pop.retry_limit)
             return
         queues = [selection.queue for selection in selections]
-        ops = [self._ordered.operation(each, pop_ms, request.invisible_ms, request.attempt_id) for each in selections]
+        ops = [self._ordered.operation(each, pop_ms, invisible_ms, request.attempt_id) for each in selections]
         batcher.held.update(queues)
 
         def release(failure: Failure | None) -> None:
@@ -299,7 +310,16 @@ class PopService:
                 self._waits.wake(*queue)  # other pops have skipped this queue meanwhile
             logged(failure)
 
-        batcher.log((), (), release, ordered=ops)
+        batcher.log((), (), release, ordered=ops + lease)
+
+    def _lease_operations(self, pop: _Pop, selections: list[Selection], pop_ms: int) -> list[tuple[Any, ...]]:
+        """Return the log operation that leases the selected messages to the client, or nothing if there is no lease."""
+        request = pop.request
+        if request.receiver is None or self._state.group.older_members(LEASES_SINCE):
+            return []
+        rows = [[*key, batch.bits] for key, batch, _next in (selection.opened(pop_ms, 0) for selection in selections)]
+        sent = pop.caller.peer_text, request.attempt_id
+        return [("pop_lease", *request.receiver, request.is_ordered, request.auto_renew, *sent, rows)]
 
     def _log_retry_limit(self, group: str, limit: int | None) -> None:
         """Write the group's redelivery limit to the log if it has changed.
@@ -365,6 +385,8 @@ class PopService:
     def _wait(self, pop: _Pop) -> None:
         request = pop.request
         wait_ms = min(request.wait_ms, SUSPEND_MAX_MS if self._settings.long_polling_enable else SHORT_POLLING_MS)
+        if pop.caller.is_forwarded and not request.is_cancellable:
+            wait_ms = min(wait_ms, FORWARDED_WAIT_MS)
         key = request.group, request.topic, request.queue_id
         if not self._park(pop.caller, key, wait_ms, partial(self._retry, pop), partial(self._complete_empty, pop)):
             pop.done(TOO_MANY_POLLS)
@@ -387,8 +409,6 @@ class PopService:
         `retry` is called when messages may be available. `expire` is called when the wait ends, or at once if the
         request cannot wait.
         """
-        if caller.is_forwarded:
-            wait_ms = min(wait_ms, FORWARDED_WAIT_MS)
         if wait_ms <= 0 or not self._state.is_ready_leader:
             expire()
             return True
@@ -414,7 +434,8 @@ class PopService:
                 done(True)
             return found
 
-        if not poll() and not self._park(caller, key, min(wait_ms, SUSPEND_MAX_MS), poll, lambda: done(False)):
+        wait_ms = min(wait_ms, FORWARDED_WAIT_MS if caller.is_forwarded else SUSPEND_MAX_MS)
+        if not poll() and not self._park(caller, key, wait_ms, poll, lambda: done(False)):
             done(TOO_MANY_POLLS)
 
     def _has_message(self, group: str, topic: str, queue_id: int) -> bool:

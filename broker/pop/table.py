@@ -89,7 +89,11 @@ def _take(staged: dict[K, deque[int]], key: K, end: Callable[[deque[int]], int])
 class PopTable:
     """Holds the batches of popped, unacknowledged messages by (group, topic), and their redelivery deadlines."""
 
-    def __init__(self, offsets: OffsetTable, monotonic: Callable[[], float]) -> None:
+    def __init__(
+        self, offsets: OffsetTable, monotonic: Callable[[], float], on_finished: Callable[[BatchKey], None]
+    ) -> None:
+        """`on_finished` is called with the key of each batch that is removed."""
+        self._on_finished = on_finished
         self._offsets = offsets
         self._monotonic = monotonic
         self._batches: dict[tuple[str, str], dict[BatchKey, Batch]] = {}
@@ -171,12 +175,12 @@ class PopTable:
 
         A batch is returned only once. If its redelivery fails, call `reschedule` to get it again.
         """
-        due: list[BatchKey] = []
+        due: dict[BatchKey, None] = {}
         while self._deadlines and self._deadlines[0][0] <= now and len(due) < limit:
             _deadline, key = heappop(self._deadlines)
             if self.get(key) is not None:
-                due.append(key)
-        return due
+                due[key] = None  # a rescheduled batch can have several deadlines
+        return list(due)
 
     def reschedule(self, key: BatchKey, deadline: float) -> None:
         """Make `take_due` return this batch again at `deadline`, if it still has unacknowledged messages then."""
@@ -263,6 +267,7 @@ class PopTable:
             batches[key] = Batch(batch.invisible_ms, left)
             return
         del batches[key]
+        self._on_finished(key)
         self._count -= 1
         if not batches:
             del self._batches[key.group, key.topic]

@@ -18,6 +18,7 @@ import cbor2
 import msgspec
 
 from broker.errors import StartupError
+from broker.pop.leases import PopLeases
 from broker.pop.order import PopOrder
 from broker.pop.request_modes import RequestModes
 from broker.pop.retry_limits import PopRetryLimits
@@ -83,13 +84,15 @@ class ReplicatedTables:
         self.add("former_offsets", self.offsets.former)
         self.locks = self.add("locks", QueueLocks(propose_locks, env.clock.monotonic, config.lock_lease_ms / 1000))
         self.delay = self.add("delay", DelayProgress())
-        self.pop = self.add("pop", PopTable(self.offsets, env.clock.monotonic))
-        self.pop_order = self.add("pop_order", PopOrder(self.offsets, env.clock.monotonic))
+        leases = PopLeases()
+        self.pop = self.add("pop", PopTable(self.offsets, env.clock.monotonic, leases.finish))
+        self.pop_order = self.add("pop_order", PopOrder(self.offsets, env.clock.monotonic, leases.finish))
         self.request_modes = self.add("request_modes", RequestModes())
         self.transactions = self.add("transactions", TransactionTable())
         self.timers = self.add("timers", TimerTable())
         self.pop_retry_limits = self.add("pop_retry_limits", PopRetryLimits())
         self.fences = self.add("fences", TopicFences())
+        self.pop_leases = self.add("pop_leases", leases)
 
         self.applied_index = 0
         """Index of the last entry that was applied to the tables."""

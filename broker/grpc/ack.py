@@ -1,0 +1,151 @@
+"""Handles the calls that take a receipt handle: AckMessage, ChangeInvisibleDuration and the move to dead letters."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+from broker.grpc.handles import Handle, handle_prefix, parse_handle
+from broker.grpc.rpc import Rpc, status_of
+from broker.pop.ack import Renewal, validate_invisible_time
+from broker.service import ErrorCode, Failure
+from quorate.grpc import messages as pb
+from quorate.grpc.status import OK_RESPONSE
+
+if TYPE_CHECKING:
+    from broker.context import BrokerContext
+
+ENTRIES_MAX: Final = 1_024
+"""Maximum number of messages that one AckMessage call acknowledges."""
+_OK: Final = pb.Status(code=pb.Code.OK, message="OK")
+_MALFORMED: Final = Failure(
+    ErrorCode.INVALID_MESSAGE,
+    "the receipt handle, topic or consumer group is malformed: send them as they were when the message was received",
+)
+_OTHER_BROKER: Final = Failure(
+    ErrorCode.INVALID_MESSAGE, "the receipt handle is from another broker: acknowledge its message in a separate call"
+)
+_EXPIRED: Final = Failure(
+    ErrorCode.MESSAGE_NOT_FOUND,
+    "the invisible time is over, so the message may be delivered again: acknowledge sooner or choose a longer time",
+)
+_HANDLE_FAULTS: Final = (ErrorCode.INVALID_MESSAGE, ErrorCode.MESSAGE_NOT_FOUND, ErrorCode.TOPIC_NOT_FOUND)
+"""These failures are reported as an invalid handle, which is the only error after which push consumers stop retrying."""
+_NOT_COMMITTED: Final = (ErrorCode.NOT_LEADER, ErrorCode.OUTCOME_UNKNOWN)
+
+
+def duration_ms(duration: Any) -> int:
+    """Convert a protobuf Duration to milliseconds."""
+    milliseconds: int = duration.seconds * 1000 + duration.nanos // 1_000_000
+    return milliseconds
+
+
+class AckHandlers:
+    """Serves the calls that finish or postpone a received message, on the leader."""
+
+    def __init__(self, broker: BrokerContext) -> None:
+        self._acks = broker.acks
+        self._dead_letters = broker.dead_letters
+        self._broker_name = broker.config.broker_name
+        self._wall_ms = broker.env.clock.wall_ms
+
+    def ack(self, rpc: Rpc, request: Any) -> None:
+        """Handle AckMessage. Each entry gets its own status, and repeating an acknowledgement is not an error."""
+        entries, group, topic = request.entries, request.group.name, request.topic.name
+        if not 0 < len(entries) <= ENTRIES_MAX:
+            rpc.reject(pb.Code.BAD_REQUEST, f"acknowledge 1 to {ENTRIES_MAX} messages per call, not {len(entries)}")
+            return
+        named = [(entry.message_id, entry.receipt_handle) for entry in entries]
+        results: dict[int, Failure | None] = {}
+        for number, (_message_id, text) in enumerate(named):
+            handle = parse_handle(group, topic, text)
+            if handle is None:
+                _acknowledged(rpc, named, results, number, None, _MALFORMED)
+            elif handle.broker_name == self._broker_name:
+                # The time only decides what the client is told. The tables decide what the acknowledgement does.
+                is_late = handle.visible_ms < self._wall_ms() and not self._acks.is_in_flight(handle.receipt)
+                done = partial(_acknowledged, rpc, named, results, number, _EXPIRED if is_late else None)
+                self._acks.ack(rpc, handle.receipt, done)
+            elif number == 0 and not rpc.is_final:
+                rpc.forward_to_group(handle.broker_name)
+                return
+            else:
+                _acknowledged(rpc, named, results, number, None, _OTHER_BROKER)
+
+    def change_invisible_duration(self, rpc: Rpc, request: Any) -> None:
+        """Handle ChangeInvisibleDuration, whose response has the handle to use from now on."""
+        invisible_ms = duration_ms(request.invisible_duration)
+        if (invalid := validate_invisible_time(invisible_ms)) is not None:
+            rpc.reject(pb.Code.ILLEGAL_INVISIBLE_TIME, invalid.message)
+            return
+        handle = self._own_handle(rpc, request)
+        if handle is None:
+            return
+        topic, text = request.topic.name, request.receipt_handle
+
+        def done(result: Renewal | Failure) -> None:
+            if not isinstance(result, Failure):
+                key, offset, is_ordered = result.receipt
+                prefix = handle_prefix(key, topic, result.invisible_ms, self._broker_name, is_ordered=is_ordered)
+                rpc.reply(pb.ChangeInvisibleDurationResponse(status=_OK, receipt_handle=f"{prefix}{offset}"))
+            elif result.code in _NOT_COMMITTED:
+                rpc.fail(result)
+            else:
+                # Some clients replace their handle with the response's even after an error.
+                rpc.reply(pb.ChangeInvisibleDurationResponse(status=_status_of(result), receipt_handle=text))
+
+        self._acks.change_invisible_time(rpc, handle.receipt, invisible_ms, done, suspend=request.suspend)
+
+    def forward_to_dead_letter_queue(self, rpc: Rpc, request: Any) -> None:
+        """Handle ForwardMessageToDeadLetterQueue."""
+        handle = self._own_handle(rpc, request)
+        if handle is not None:
+            self._dead_letters.move(
+                rpc, handle.receipt, lambda failure: rpc.fail(failure) if failure else rpc.reply(OK_RESPONSE)
+            )
+
+    def _own_handle(self, rpc: Rpc, request: Any) -> Handle | None:
+        """Return the request's handle if this Raft group issued it. Otherwise reject or forward the call."""
+        handle = parse_handle(request.group.name, request.topic.name, request.receipt_handle)
+        if handle is None:
+            rpc.reject(pb.Code.INVALID_RECEIPT_HANDLE, _MALFORMED.message)
+        elif handle.broker_name != self._broker_name:
+            rpc.forward_to_group(handle.broker_name)
+            return None
+        return handle
+
+
+def _acknowledged(
+    rpc: Rpc,
+    named: list[tuple[str, str]],
+    results: dict[int, Failure | None],
+    number: int,
+    if_logged: Failure | None,
+    failure: Failure | None,
+) -> None:
+    """Record the result of one entry of an AckMessage call, and respond once every entry has a result.
+
+    `named` holds each entry's message id and handle. `if_logged` is the entry's result if `failure` is None.
+    """
+    results[number] = failure or if_logged
+    if len(results) < len(named):
+        return
+    response = pb.AckMessageResponse()
+    codes = set()
+    for at, (message_id, text) in enumerate(named):
+        result = results[at]
+        if result is not None and result.code in _NOT_COMMITTED:
+            rpc.fail(result)
+            return
+        status = _OK if result is None else _status_of(result)
+        response.entries.add(message_id=message_id, receipt_handle=text, status=status)
+        codes.add(status.code)
+    response.status.CopyFrom(status if len(codes) == 1 else pb.Status(code=pb.Code.MULTIPLE_RESULTS))
+    rpc.reply(response)
+
+
+def _status_of(failure: Failure) -> Any:
+    status = status_of(failure)
+    if failure.code in _HANDLE_FAULTS:
+        status.code = pb.Code.INVALID_RECEIPT_HANDLE
+    return status

@@ -1,0 +1,141 @@
+"""Handles ReceiveMessage by calling the POP service."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+from broker.consume.subscriptions import SQL92, TAG, split_tags, tag_hashes
+from broker.grpc.ack import duration_ms
+from broker.grpc.handles import handle_prefix
+from broker.grpc.outgoing import INFLATED_BYTES_MAX, fill_message
+from broker.grpc.rpc import Rpc
+from broker.pop.ack import INVISIBLE_MAX_MS, Receipt
+from broker.pop.leases import Receiver
+from broker.pop.service import MESSAGES_MAX, Popped, PopRequest
+from broker.service import Failure, ignore_result
+from broker.state.topics import is_forbidden_to_send
+from broker.storage.records import decode_record
+from quorate.grpc import messages as pb
+from quorate.grpc.status import OK_RESPONSE, status_response
+from quorate.remoting.names import validate_group, validate_topic
+
+if TYPE_CHECKING:
+    from broker.context import BrokerContext
+
+INVISIBLE_MIN_MS: Final = 10_000
+RENEWED_MAX_MS: Final = 3 * 3_600_000
+"""The longest time for which a push consumer keeps a message to itself, as in RocketMQ."""
+WAIT_MAX_MS: Final = 20_000
+DEADLINE_MARGIN_MS: Final = 1_500
+"""A wait ends this long before the call's deadline, because waiting pops are checked for expiry once a second."""
+ATTEMPT_ID_LENGTH_MAX: Final = 128
+NO_MESSAGE: Final = status_response(pb.Code.MESSAGE_NOT_FOUND, "no new message")
+
+
+class ReceiveHandler:
+    """Serves ReceiveMessage for simple and push consumers, on the leader."""
+
+    def __init__(self, broker: BrokerContext) -> None:
+        self._state = broker.state
+        self._leases = broker.leases
+        self._acks = broker.acks
+        self._dead_letters = broker.dead_letters
+        self._broker_name = broker.config.broker_name
+        self._clock = broker.env.clock
+
+    def receive(self, rpc: Rpc, request: Any) -> None:
+        """Pop from all queues of the topic, waiting for messages if there are none."""
+        queue = request.message_queue
+        group, topic, broker_name = request.group.name, queue.topic.name, queue.broker.name
+        invisible_ms = RENEWED_MAX_MS if request.auto_renew else duration_ms(request.invisible_duration)
+        wait_ms = duration_ms(request.long_polling_timeout) if request.HasField("long_polling_timeout") else WAIT_MAX_MS
+        rejection = _validate(request, group, topic, invisible_ms, wait_ms)
+        if rejection is not None:
+            rpc.reject(*rejection)
+            return
+        if broker_name and broker_name != self._broker_name:
+            rpc.forward_to_group(broker_name)
+            return
+        config = self._state.groups.get(group)
+        is_ordered = config is not None and config.consume_message_orderly
+        # A push consumer runs one loop per assigned queue. A simple consumer names another queue in each request.
+        receiver = Receiver(group, topic, queue.id if request.auto_renew else -1, rpc.client_id)
+        left_ms = int((rpc.deadline - self._clock.monotonic()) * 1000) - DEADLINE_MARGIN_MS
+        pop = PopRequest(
+            group=group,
+            topic=topic,
+            messages_max=min(request.batch_size, MESSAGES_MAX),
+            invisible_ms=invisible_ms,
+            wait_ms=min(wait_ms, WAIT_MAX_MS, left_ms),
+            from_end=True,
+            expression=request.filter_expression.expression,
+            expression_type=SQL92 if request.filter_expression.type == pb.FilterType.SQL else TAG,
+            is_ordered=is_ordered,
+            attempt_id=request.attempt_id,
+            receiver=receiver if request.auto_renew or is_ordered else None,
+            auto_renew=request.auto_renew,
+            is_cancellable=True,
+        )
+        self._leases.receive(rpc, pop, partial(self._respond, rpc, pop))
+
+    def _respond(self, rpc: Rpc, pop: PopRequest, result: Popped | Failure) -> None:
+        if isinstance(result, Failure):
+            rpc.fail(result)
+        elif messages := self._encode(rpc, pop, result):
+            sent = pb.ReceiveMessageResponse()
+            sent.delivery_timestamp.FromMilliseconds(self._clock.wall_ms())
+            rpc.reply(OK_RESPONSE, *messages, sent)
+        else:
+            rpc.reply(NO_MESSAGE)
+
+    def _encode(self, rpc: Rpc, pop: PopRequest, popped: Popped) -> list[bytes]:
+        """Encode one response for each popped message that the client gets, and dispose of the other messages."""
+        responses: list[bytes] = []
+        is_filtered = pop.expression_type == TAG and tag_hashes(pop.expression) is not None
+        tags = frozenset(split_tags(pop.expression)) if is_filtered else None
+        group = self._state.groups.find(pop.group) if pop.is_ordered else None
+        bytes_left = 0 if rpc.is_closed else INFLATED_BYTES_MAX
+        for key, records, redeliveries in popped.batches:
+            prefix = handle_prefix(key, pop.topic, pop.invisible_ms, self._broker_name, is_ordered=pop.is_ordered)
+            for offset, data in records.items():
+                times = redeliveries.get(offset, 0)
+                if bytes_left <= 0:
+                    # The client has gone, or decompression has filled the response. This does not count as an attempt.
+                    receipt = Receipt(key, offset, pop.is_ordered)
+                    self._acks.change_invisible_time(rpc, receipt, 0, ignore_result, suspend=True)
+                    continue
+                if group is not None and times > group.retry_max_times:
+                    self._dead_letters.move(rpc, Receipt(key, offset, pop.is_ordered), ignore_result)
+                    continue
+                response = pb.ReceiveMessageResponse()
+                system = response.message.system_properties
+                fill_message(response.message, decode_record(data), pop.topic, times)
+                if tags is not None and system.tag not in tags:
+                    # The queue's index has only the tag's hash, and gRPC clients do not compare the text.
+                    self._acks.ack(rpc, Receipt(key, offset, pop.is_ordered), ignore_result)
+                    continue
+                system.receipt_handle = f"{prefix}{offset}"
+                responses.append(response.SerializeToString())
+                bytes_left -= len(responses[-1])
+        return responses
+
+
+def _validate(request: Any, group: str, topic: str, invisible_ms: int, wait_ms: int) -> tuple[int, str] | None:
+    """Return the status code and text with which to reject a request, or None if the POP service may have it."""
+    if (problem := validate_topic(topic)) is not None:
+        return pb.Code.ILLEGAL_TOPIC, problem
+    if is_forbidden_to_send(topic):
+        return pb.Code.ILLEGAL_TOPIC, f"topic {topic} is internal to the broker: subscribe to another topic"
+    if (problem := validate_group(group)) is not None:
+        return pb.Code.ILLEGAL_CONSUMER_GROUP, problem
+    if not INVISIBLE_MIN_MS <= invisible_ms <= INVISIBLE_MAX_MS:
+        limits = f"{INVISIBLE_MIN_MS} to {INVISIBLE_MAX_MS} ms"
+        return pb.Code.ILLEGAL_INVISIBLE_TIME, f"the invisible duration must be from {limits}, not {invisible_ms}"
+    if wait_ms < 0:
+        return pb.Code.ILLEGAL_POLLING_TIME, f"the long polling timeout must not be negative, and is {wait_ms} ms"
+    if request.batch_size <= 0:
+        return pb.Code.BAD_REQUEST, f"the batch size must be at least 1, not {request.batch_size}"
+    if len(request.attempt_id) > ATTEMPT_ID_LENGTH_MAX:
+        return pb.Code.BAD_REQUEST, f"the attempt id must have at most {ATTEMPT_ID_LENGTH_MAX} characters"
+    return None

@@ -1,0 +1,147 @@
+"""The lease service: keeps messages invisible while their consumer is alive, and repeats responses that were lost.
+
+Auto-renewal needs no periodic log entries. The pop is logged with a long invisible time and a lease that names the
+client. Whichever node leads ends that time early once the client has gone. The receipts therefore never change.
+
+A lost response would hide its messages for that long time, and block an ordered queue. Not all clients repeat the
+attempt id of a failed request, so the service also infers the loss. A client's next request confirms the previous
+response only if the request arrives on the same connection and at the same leader.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+from broker.access.service import AccessService
+from broker.jobs import TOO_MANY_READS, Jobs
+from broker.pop.ack import AckService, Receipt
+from broker.pop.batcher import PopBatcher
+from broker.pop.leases import Lease
+from broker.pop.long_poll import PopWaits
+from broker.pop.revive import read_stored
+from broker.pop.service import Popped, PoppedBatch, PopRequest, PopService
+from broker.pop.table import offsets_of
+from broker.service import Callback, Caller, ignore_result
+from broker.state.machine import BrokerState
+
+RELEASE_INTERVAL_S: Final = 0.5
+NEW_LEADER_GRACE_S: Final = 45.0
+"""How long a new leader waits for a consumer's sign of life. The slowest stock client sends a heartbeat every 30 s."""
+ACK_WAIT_S: Final = 0.3
+"""How long to wait for an acknowledgement, which would prove that a response has arrived, before repeating it."""
+
+
+class LeaseService:
+    """Serves pops whose messages are leased to the receiving client. Runs on the leader."""
+
+    def __init__(
+        self,
+        state: BrokerState,
+        pops: PopService,
+        acks: AckService,
+        batcher: PopBatcher,
+        waits: PopWaits,
+        jobs: Jobs,
+        access: AccessService,
+    ) -> None:
+        self._state = state
+        self._pops = pops
+        self._acks = acks
+        self._batcher = batcher
+        self._waits = waits
+        self._jobs = jobs
+        self._access = access
+        self._leases = state.tables.pop_leases
+        self._clock = state.env.clock
+        self._gone: set[str] = set()
+        """The clients that were reported as gone since the last scan of the leases."""
+        self.is_alive: Callable[[str], bool] = lambda _client_id: False
+        """Returns whether a client id has shown a sign of life at any node. The front that tracks clients sets this."""
+
+    # ----------------------------------------------------------------------------------------------- lost responses
+
+    def receive(self, caller: Caller, request: PopRequest, done: Callback[Popped]) -> None:
+        """Pop messages as `PopService.receive` does, unless the client must get those of an earlier pop again."""
+        lost: Lease | None = None
+        for lease in self._leases.unconfirmed(request.receiver) if request.receiver is not None else ():
+            is_same_path = lease.term == self._state.term and lease.peer == caller.peer_text
+            if (is_same_path and not _is_retry(request, lease)) or not self._is_untouched(lease):
+                self._batcher.log((), (), ignore_result, ordered=[("pop_lease_confirmed", *next(iter(lease.batches)))])
+            elif lost is None:
+                lost = lease
+        if lost is None:
+            self._pops.receive(caller, request, done)
+        elif not self._jobs.start(partial(self._resend, caller, request, lost, done), done, caller.peer_text):
+            done(TOO_MANY_READS)
+
+    def _is_untouched(self, lease: Lease) -> bool:
+        """Return whether every message of the lease is still in flight."""
+        in_flight = sum(
+            self._acks.is_in_flight(Receipt(key, offset, lease.is_ordered))
+            for key, bits in lease.batches.items()
+            for offset in offsets_of(key.start, bits)
+        )
+        return in_flight == lease.count and not lease.is_released
+
+    async def _resend(self, caller: Caller, request: PopRequest, lease: Lease, done: Callback[Popped]) -> None:
+        """Send the lease's messages again with the same receipts, or pop others if the client turns out to have them."""
+        principal = caller.principal
+        if not _is_retry(request, lease):
+            await self._clock.sleep(ACK_WAIT_S)
+        batches: list[PoppedBatch] = []
+        for key, bits in list(lease.batches.items()):
+            offsets = offsets_of(key.start, bits)
+            records = {offset: await read_stored(self._state, key.topic, key.queue_id, offset) for offset in offsets}
+            window = self._state.tables.pop_order.get(key[:3]) if lease.is_ordered else None
+            times = {message.offset: message.times for message in window.messages} if window is not None else {}
+            if messages := {offset: record for offset, record in records.items() if record}:
+                batches.append(PoppedBatch(key, messages, times))
+        if (failure := self._access.recheck_consume(principal, request.group, [request.topic])) is not None:
+            done(failure)
+        elif not batches or not self._is_untouched(lease):
+            self._pops.receive(caller, request, done)
+        else:
+            key = batches[0].key
+            resent = ("pop_lease_resent", *key, caller.peer_text, request.attempt_id)
+            self._batcher.log((), (), lambda failed: done(failed or Popped(key.pop_ms, 0, batches)), ordered=[resent])
+
+    # ------------------------------------------------------------------------------------------------- auto-renewal
+
+    def client_gone(self, client_id: str) -> None:
+        """Release the client's auto-renewed messages at the next scan, even if this node has only just become leader."""
+        self._gone.add(client_id)
+
+    async def run(self) -> None:
+        """Make the auto-renewed messages of clients that have gone visible. Runs until cancelled."""
+        state = self._state
+        term, patient_until = -1, 0.0
+        while True:
+            await self._clock.sleep(RELEASE_INTERVAL_S)
+            gone, self._gone = self._gone, set()
+            if not state.is_ready_leader:
+                continue
+            now = self._clock.monotonic()
+            if state.term != term:
+                term, patient_until = state.term, now + NEW_LEADER_GRACE_S
+            for lease in self._leases:
+                client_id = lease.receiver.client_id
+                is_due = lease.auto_renew and not lease.is_released and (now >= patient_until or client_id in gone)
+                if is_due and not self.is_alive(client_id):
+                    self._release(lease, now)
+
+    def _release(self, lease: Lease, now: float) -> None:
+        lease.is_released = True
+        tables = self._state.tables
+        for key in lease.batches:
+            if lease.is_ordered:
+                tables.pop_order.expire(key[:3])
+                self._waits.wake(*key[:3])
+            else:
+                tables.pop.reschedule(key, now)
+
+
+def _is_retry(request: PopRequest, lease: Lease) -> bool:
+    """Return whether the request has the attempt id of the pop that created the lease."""
+    return bool(request.attempt_id) and request.attempt_id == lease.attempt_id

@@ -1,0 +1,149 @@
+"""The replicated table of leases. A lease records which client received the messages of one pop.
+
+A lease serves two purposes. The leader keeps the messages invisible only as long as that client is alive, and it sends
+them to the client again if the response to the pop may have been lost. `broker.pop.lease_service` makes both decisions.
+
+A lease is removed with the last of its in-flight batches, so the limits on in-flight messages also bound this table.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any, Final, NamedTuple
+
+from attrs import define
+
+from broker.pop.table import BatchKey
+from broker.state.table import Operation
+
+LEASES_SINCE: Final = 4
+"""The first peer protocol version whose nodes keep this table."""
+
+
+class Receiver(NamedTuple):
+    """One receive loop of a client. The loop sends its next request only after the previous one has ended."""
+
+    group: str
+    topic: str
+    number: int
+    """Distinguishes the loops that one client runs for the same topic."""
+    client_id: str
+
+
+@define(eq=False)
+class Lease:
+    """The messages that one pop gave to a client."""
+
+    receiver: Receiver
+    is_ordered: bool
+    auto_renew: bool
+    """Whether the messages become visible as soon as the client has gone, instead of at a time that it chose."""
+    count: int
+    """The number of messages that were delivered."""
+    batches: dict[BatchKey, int]
+    """The bitmap of the delivered messages for each batch that still has messages in flight."""
+    term: int
+    """The Raft term in which the messages were last sent."""
+    peer: str
+    """The client's end of the connection on which the messages were last sent, as `host:port`."""
+    attempt_id: str
+    is_released: bool = False
+    """Whether this node has ended the invisible time because the client has gone. This is not replicated."""
+
+
+class PopLeases:
+    """Holds the leases on in-flight messages, and tracks which of them their clients are known to have received."""
+
+    def __init__(self) -> None:
+        self._by_batch: dict[BatchKey, Lease] = {}
+        self._all: dict[Lease, None] = {}
+        self._unconfirmed: dict[Receiver, dict[Lease, None]] = {}
+
+    def __iter__(self) -> Iterator[Lease]:
+        return iter(self._all)
+
+    def unconfirmed(self, receiver: Receiver) -> list[Lease]:
+        """Return the leases whose messages may not have reached `receiver`, oldest first."""
+        return list(self._unconfirmed.get(receiver, ()))
+
+    def finish(self, key: BatchKey) -> None:
+        """Note that a batch has no more messages in flight. The POP tables call this while they apply an entry."""
+        lease = self._by_batch.pop(key, None)
+        if lease is not None:
+            del lease.batches[key]
+            if not lease.batches:
+                del self._all[lease]
+                self._set_confirmed(lease)
+
+    # ------------------------------------------------------------------------------------------------ state machine
+
+    def operations(self) -> dict[str, Operation]:
+        """Return the handlers of this table's log operations.
+
+        - ["pop_lease", *receiver, is ordered, auto-renew, peer, attempt id, rows] adds a lease, in the same entry as
+          its pop. Each row is [*batch key, bitmap].
+        - ["pop_lease_confirmed", *batch key] notes that the client has received the lease that includes this batch.
+        - ["pop_lease_resent", *batch key, peer, attempt id] notes that the lease's messages are sent again.
+        """
+        return {
+            "pop_lease": Operation(apply=self._add),
+            "pop_lease_confirmed": Operation(apply=self._confirm),
+            "pop_lease_resent": Operation(apply=self._resent),
+        }
+
+    def _add(self, term: int, *fields: Any) -> None:
+        *receiver, is_ordered, auto_renew, peer, attempt_id, rows = fields
+        batches = _batches_of(rows)
+        count = sum(bits.bit_count() for bits in batches.values())
+        self._put(Lease(Receiver(*receiver), is_ordered, auto_renew, count, batches, term, peer, attempt_id))
+
+    def _put(self, lease: Lease) -> None:
+        for key in lease.batches:
+            self.finish(key)  # an ordered and an unordered pop in the same millisecond can have the same key
+            self._by_batch[key] = lease
+        self._all[lease] = None
+        self._unconfirmed.setdefault(lease.receiver, {})[lease] = None
+
+    def _confirm(self, _term: int, *key: Any) -> None:
+        lease = self._by_batch.get(BatchKey(*key))
+        if lease is not None:
+            self._set_confirmed(lease)
+
+    def _set_confirmed(self, lease: Lease) -> None:
+        leases = self._unconfirmed.get(lease.receiver)
+        if leases is not None:
+            leases.pop(lease, None)
+            if not leases:
+                del self._unconfirmed[lease.receiver]
+
+    def _resent(self, term: int, *fields: Any) -> None:
+        *key, peer, attempt_id = fields
+        lease = self._by_batch.get(BatchKey(*key))
+        if lease is not None:
+            lease.term, lease.peer, lease.attempt_id = term, peer, attempt_id
+
+    def snapshot(self) -> list[list[Any]]:
+        return [
+            [
+                list(lease.receiver),
+                [lease.is_ordered, lease.auto_renew, lease.count],
+                [[*key, bits] for key, bits in lease.batches.items()],
+                [lease.term, lease.peer, lease.attempt_id],
+                lease not in self._unconfirmed.get(lease.receiver, ()),
+            ]
+            for lease in self._all
+        ]
+
+    def restore(self, snapshot: list[list[Any]] | None) -> None:
+        self._by_batch.clear()
+        self._all.clear()
+        self._unconfirmed.clear()
+        for receiver, (is_ordered, auto_renew, count), rows, sent, is_confirmed in snapshot or ():
+            lease = Lease(Receiver(*receiver), is_ordered, auto_renew, count, _batches_of(rows), *sent)
+            self._put(lease)
+            if is_confirmed:
+                self._set_confirmed(lease)
+
+
+def _batches_of(rows: list[list[Any]]) -> dict[BatchKey, int]:
+    return {BatchKey(*key): bits for *key, bits in rows}
