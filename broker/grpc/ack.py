@@ -30,7 +30,7 @@ _EXPIRED: Final = Failure(
     "the invisible time is over, so the message may be delivered again: acknowledge sooner or choose a longer time",
 )
 _HANDLE_FAULTS: Final = (ErrorCode.INVALID_MESSAGE, ErrorCode.MESSAGE_NOT_FOUND, ErrorCode.TOPIC_NOT_FOUND)
-"""These failures are reported as an invalid handle, which is the only error after which push consumers stop retrying."""
+"""These failures are reported as an invalid handle, the only error after which push consumers stop retrying."""
 _NOT_COMMITTED: Final = (ErrorCode.NOT_LEADER, ErrorCode.OUTCOME_UNKNOWN)
 
 

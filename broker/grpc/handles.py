@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 from broker.pop.ack import Receipt
 from broker.pop.table import BatchKey
 from quorate.remoting.errors import HeaderError
-from quorate.remoting.names import validate_group, validate_topic
+from quorate.remoting.names import validate_subscription
 from quorate.remoting.pop_info import NORMAL, ORDERED, PopInfo, kind_of, stored_topic
 
 HANDLE_LENGTH_MAX: Final = 512
@@ -31,9 +31,10 @@ class Handle(NamedTuple):
 
 
 def handle_prefix(key: BatchKey, topic: str, invisible_ms: int, broker_name: str, *, is_ordered: bool) -> str:
-    """Return the start of the handles of a batch popped from `topic`. Append a queue offset to get a message's handle."""
+    """Return the common start of the handles of a batch popped from `topic`. A handle ends with the queue offset."""
     kind = NORMAL if key.topic == topic else kind_of(key.topic)
-    return f"{PopInfo(key.start, key.pop_ms, invisible_ms, ORDERED if is_ordered else 0, kind, broker_name, key.queue_id)} "
+    info = PopInfo(key.start, key.pop_ms, invisible_ms, ORDERED if is_ordered else 0, kind, broker_name, key.queue_id)
+    return f"{info} "
 
 
 def parse_handle(group: str, topic: str, text: str) -> Handle | None:
@@ -52,7 +53,7 @@ def parse_handle(group: str, topic: str, text: str) -> Handle | None:
 def _parse_prefix(group: str, topic: str, prefix: str) -> tuple[BatchKey, bool, str, int]:
     """Parse the part of a handle that the messages of a batch share. Raises HeaderError, which is never cached."""
     info = PopInfo.parse(prefix)
-    if info.offset is not None or validate_group(group) or validate_topic(topic):
+    if info.offset is not None or validate_subscription(group, topic):
         raise HeaderError("malformed receipt handle")
     key = BatchKey(group, stored_topic(group, topic, info.kind), info.queue_id, info.start, info.pop_ms)
     return key, info.is_ordered, info.broker_name, info.pop_ms + info.invisible_ms

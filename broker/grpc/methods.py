@@ -11,6 +11,8 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from broker.cluster.forwarding import Retry
 from broker.grpc import permissions as needs
+from broker.grpc.ack import AckHandlers
+from broker.grpc.receive import ReceiveHandler
 from broker.grpc.routes import RouteCache, RouteHandlers
 from broker.grpc.rpc import Rpc
 from broker.grpc.send import SendHandler
@@ -80,4 +82,25 @@ class Handlers:
             "SendMessage": Method(pb.SendMessageRequest, sends.handle, LEADER, Retry.DEDUPLICATED, needs.send),
             "EndTransaction": Method(pb.EndTransactionRequest, ends.end, LEADER, Retry.IDEMPOTENT, needs.publish),
             "RecallMessage": Method(pb.RecallMessageRequest, ends.recall, LEADER, Retry.IDEMPOTENT, needs.publish),
+        }
+        receives, acks = ReceiveHandler(broker), AckHandlers(broker)
+        self.methods |= {
+            "ReceiveMessage": Method(
+                pb.ReceiveMessageRequest, receives.receive, LEADER, Retry.IDEMPOTENT, needs.receive
+            ),
+            "AckMessage": Method(pb.AckMessageRequest, acks.ack, LEADER, Retry.IDEMPOTENT, needs.consume),
+            "ChangeInvisibleDuration": Method(
+                pb.ChangeInvisibleDurationRequest,
+                acks.change_invisible_duration,
+                CONFIRMED,
+                Retry.IDEMPOTENT,
+                needs.consume,
+            ),
+            "ForwardMessageToDeadLetterQueue": Method(
+                pb.ForwardMessageToDeadLetterQueueRequest,
+                acks.forward_to_dead_letter_queue,
+                CONFIRMED,
+                Retry.IDEMPOTENT,
+                needs.consume,
+            ),
         }

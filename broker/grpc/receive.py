@@ -18,7 +18,7 @@ from broker.state.topics import is_forbidden_to_send
 from broker.storage.records import decode_record
 from quorate.grpc import messages as pb
 from quorate.grpc.status import OK_RESPONSE, status_response
-from quorate.remoting.names import validate_group, validate_topic
+from quorate.remoting.names import validate_group, validate_subscription
 
 if TYPE_CHECKING:
     from broker.context import BrokerContext
@@ -123,12 +123,10 @@ class ReceiveHandler:
 
 def _validate(request: Any, group: str, topic: str, invisible_ms: int, wait_ms: int) -> tuple[int, str] | None:
     """Return the status code and text with which to reject a request, or None if the POP service may have it."""
-    if (problem := validate_topic(topic)) is not None:
-        return pb.Code.ILLEGAL_TOPIC, problem
+    if (problem := validate_subscription(group, topic)) is not None:
+        return pb.Code.ILLEGAL_CONSUMER_GROUP if validate_group(group) else pb.Code.ILLEGAL_TOPIC, problem
     if is_forbidden_to_send(topic):
         return pb.Code.ILLEGAL_TOPIC, f"topic {topic} is internal to the broker: subscribe to another topic"
-    if (problem := validate_group(group)) is not None:
-        return pb.Code.ILLEGAL_CONSUMER_GROUP, problem
     if not INVISIBLE_MIN_MS <= invisible_ms <= INVISIBLE_MAX_MS:
         limits = f"{INVISIBLE_MIN_MS} to {INVISIBLE_MAX_MS} ms"
         return pb.Code.ILLEGAL_INVISIBLE_TIME, f"the invisible duration must be from {limits}, not {invisible_ms}"

@@ -18,12 +18,12 @@ from broker.access.service import AccessService
 from broker.jobs import TOO_MANY_READS, Jobs
 from broker.pop.ack import AckService, Receipt
 from broker.pop.batcher import PopBatcher
-from broker.pop.leases import Lease
+from broker.pop.leases import Lease, Receiver
 from broker.pop.long_poll import PopWaits
 from broker.pop.revive import read_stored
 from broker.pop.service import Popped, PoppedBatch, PopRequest, PopService
 from broker.pop.table import offsets_of
-from broker.service import Callback, Caller, ignore_result
+from broker.service import Callback, Caller, Failure, ignore_result
 from broker.state.machine import BrokerState
 
 RELEASE_INTERVAL_S: Final = 0.5
@@ -64,10 +64,15 @@ class LeaseService:
 
     def receive(self, caller: Caller, request: PopRequest, done: Callback[Popped]) -> None:
         """Pop messages as `PopService.receive` does, unless the client must get those of an earlier pop again."""
+        if request.receiver is None:
+            self._pops.receive(caller, request, done)
+            return
+        done = partial(self._responded, request.receiver, done)
         lost: Lease | None = None
-        for lease in self._leases.unconfirmed(request.receiver) if request.receiver is not None else ():
+        for lease in self._leases.unconfirmed(request.receiver):
             is_same_path = lease.term == self._state.term and lease.peer == caller.peer_text
-            if (is_same_path and not _is_retry(request, lease)) or not self._is_untouched(lease):
+            has_arrived = is_same_path and not lease.is_undelivered and not _is_retry(request, lease)
+            if has_arrived or not self._is_untouched(lease):
                 self._batcher.log((), (), ignore_result, ordered=[("pop_lease_confirmed", *next(iter(lease.batches)))])
             elif lost is None:
                 lost = lease
@@ -75,6 +80,13 @@ class LeaseService:
             self._pops.receive(caller, request, done)
         elif not self._jobs.start(partial(self._resend, caller, request, lost, done), done, caller.peer_text):
             done(TOO_MANY_READS)
+
+    def _responded(self, receiver: Receiver, done: Callback[Popped], result: Popped | Failure) -> None:
+        if isinstance(result, Failure):
+            # A pop can fail after it was logged, for example if its messages cannot be read now.
+            for lease in self._leases.unconfirmed(receiver):
+                lease.is_undelivered = True
+        done(result)
 
     def _is_untouched(self, lease: Lease) -> bool:
         """Return whether every message of the lease is still in flight."""
@@ -86,7 +98,7 @@ class LeaseService:
         return in_flight == lease.count and not lease.is_released
 
     async def _resend(self, caller: Caller, request: PopRequest, lease: Lease, done: Callback[Popped]) -> None:
-        """Send the lease's messages again with the same receipts, or pop others if the client turns out to have them."""
+        """Send the lease's messages again with the same receipts, or pop others if the client has them after all."""
         principal = caller.principal
         if not _is_retry(request, lease):
             await self._clock.sleep(ACK_WAIT_S)
@@ -96,13 +108,16 @@ class LeaseService:
             records = {offset: await read_stored(self._state, key.topic, key.queue_id, offset) for offset in offsets}
             window = self._state.tables.pop_order.get(key[:3]) if lease.is_ordered else None
             times = {message.offset: message.times for message in window.messages} if window is not None else {}
-            if messages := {offset: record for offset, record in records.items() if record}:
-                batches.append(PoppedBatch(key, messages, times))
+            batches.append(PoppedBatch(key, {offset: record for offset, record in records.items() if record}, times))
         if (failure := self._access.recheck_consume(principal, request.group, [request.topic])) is not None:
             done(failure)
-        elif not batches or not self._is_untouched(lease):
+        elif not self._is_untouched(lease):
+            self._pops.receive(caller, request, done)
+        elif sum(len(batch.messages) for batch in batches) < lease.count:
+            self._release(lease, self._clock.monotonic())  # redelivery copes with messages that cannot be read
             self._pops.receive(caller, request, done)
         else:
+            lease.is_undelivered = False
             key = batches[0].key
             resent = ("pop_lease_resent", *key, caller.peer_text, request.attempt_id)
             self._batcher.log((), (), lambda failed: done(failed or Popped(key.pop_ms, 0, batches)), ordered=[resent])
@@ -110,7 +125,7 @@ class LeaseService:
     # ------------------------------------------------------------------------------------------------- auto-renewal
 
     def client_gone(self, client_id: str) -> None:
-        """Release the client's auto-renewed messages at the next scan, even if this node has only just become leader."""
+        """Release the client's auto-renewed messages at the next scan, even if this node has just become leader."""
         self._gone.add(client_id)
 
     async def run(self) -> None:

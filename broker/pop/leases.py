@@ -47,6 +47,8 @@ class Lease:
     peer: str
     """The client's end of the connection on which the messages were last sent, as `host:port`."""
     attempt_id: str
+    is_undelivered: bool = False
+    """Whether this node responded with an error instead of the messages. This is not replicated."""
     is_released: bool = False
     """Whether this node has ended the invisible time because the client has gone. This is not replicated."""
 
