@@ -12,7 +12,7 @@ from pathlib import Path
 from benchmarks.harness import wire
 from benchmarks.harness.clusters import REPOSITORY, QuorateCluster
 from quorate.access.credentials import Credentials, format_credentials
-from quorate.cluster import certificates
+from quorate.runtime import certificates
 from quorate.runtime.files import RealFiles
 
 _FILES = RealFiles()

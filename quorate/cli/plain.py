@@ -21,6 +21,7 @@ from quorate.runtime.logs import RotatingFile
 
 QUIET = frozenset({"started", "all_ready"})
 """The kinds of supervisor event that get no output line of their own."""
+SELF_SIGNED = "          gRPC clients that use TLS get a self-signed certificate"
 
 
 def clock_time(at_ms: int) -> str:
@@ -38,6 +39,7 @@ def next_steps(config: ClusterConfig, *, is_ephemeral: bool) -> list[str]:
     data = config.cluster.data if is_ephemeral else None  # other commands cannot find a temporary directory
     return [
         f"clients:  {';'.join(config.namesrv_addresses())}",
+        *([SELF_SIGNED] if config.tls is None else []),
         f"try:      {command('produce', 'orders', 'hello', data=data)}",
         f"          {command('kill', 'leader', data=data)}",
         *client_snippets(config),

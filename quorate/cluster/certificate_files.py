@@ -14,7 +14,12 @@ from cryptography import x509
 from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
-from quorate.cluster.certificates import (
+from quorate.cluster.config import ClusterConfig, is_loopback, path_for
+from quorate.cluster.hints import command
+from quorate.cluster.layout import ClusterError
+from quorate.cluster.sections import ALL_ADDRESSES
+from quorate.cluster.security import AUTHORITY_DAYS, CERTIFICATE_DAYS, DAY_MS, EXPIRY_WARNING_DAYS
+from quorate.runtime.certificates import (
     Authority,
     PrivateKey,
     certificates_pem,
@@ -24,11 +29,6 @@ from quorate.cluster.certificates import (
     new_key,
     normal_host,
 )
-from quorate.cluster.config import ClusterConfig, is_loopback, path_for
-from quorate.cluster.hints import command
-from quorate.cluster.layout import ClusterError
-from quorate.cluster.sections import ALL_ADDRESSES
-from quorate.cluster.security import AUTHORITY_DAYS, CERTIFICATE_DAYS, DAY_MS, EXPIRY_WARNING_DAYS
 from quorate.runtime.env import Env
 from quorate.runtime.files import read_private
 from quorate.runtime.system.processes import absolute_path

@@ -16,14 +16,16 @@ from quorate.remoting.shared_reader import Receiver, SharedReader, ShortCut
 from quorate.remoting.time_slices import HARD_LIMIT_S, TimeSlices
 from quorate.runtime.env import Env, Listener, Stream
 from quorate.runtime.limits import clients_max
-from quorate.runtime.net import SocketStream, give_up_after, negotiate
+from quorate.runtime.net import SocketStream, TcpStream, give_up_after, negotiate
 from quorate.runtime.readable import CAN_WATCH
 
 if TYPE_CHECKING:
     from quorate.grpc.server import CallHandler, GrpcServer
+    from quorate.runtime.tls_self_signed import SelfSignedTls
 
 HTTP2_START = b"PRI "
 """The first bytes of an HTTP/2 client. As the length of a remoting frame, they would exceed the limit."""
+TLS_START = b"\x16"
 REFUSALS_TOLD_EVERY_S = 60.0
 PARTIAL_FRAMES_REASON = "not authenticated, and such connections hold {} bytes of incomplete requests"
 
@@ -50,7 +52,8 @@ async def serve(
     `fast_path` serves repeated requests without calling `handler` (see `shared_reader.ShortCut`).
 
     With `grpc`, connections that begin as HTTP/2 are served as gRPC, under the same limits. The function is called
-    once, for the first such connection, and returns their handler.
+    once, for the first such connection, and returns their handler. If the listener has no TLS of its own, gRPC clients
+    that ask for TLS get a self-signed certificate.
 
     Any exception from `handler` other than RemoteProtocolError is a bug and stops the server.
     """
@@ -81,6 +84,7 @@ class _Server:
         self._load_grpc = load_grpc
         self._grpc: tuple[GrpcServer, SharedReader | None] | None = None
         self._grpc_lock = trio.Lock()
+        self._self_signed: SelfSignedTls | None = None
         self._handler = handler
         self._log = log
         self._limits = limits
@@ -129,13 +133,24 @@ class _Server:
         try:
             negotiated = None
             with self._env.clock.move_on_after(self._limits.idle_s), suppress(trio.BrokenResourceError):
-                negotiated = await negotiate(stream)
+                negotiated = await self._negotiate(stream)
             if negotiated is not None:
                 await self._serve(negotiated)
         finally:
             stream.abort()
             self._accepted -= 1
             self._release_address(address)
+
+    async def _negotiate(self, accepted: Stream) -> Stream:
+        """Return the stream on which to serve a new connection, after its TLS handshake if there is one."""
+        stream = await negotiate(accepted)
+        if self._load_grpc is None or not isinstance(accepted, TcpStream) or await accepted.peek(1) != TLS_START:
+            return stream
+        if self._self_signed is None:
+            from quorate.runtime.tls_self_signed import SelfSignedTls
+
+            self._self_signed = SelfSignedTls(self._env, self._log)
+        return await self._self_signed.admit(accepted)
 
     async def _serve(self, stream: Stream) -> None:
         stream.limit_unsent(self._limits.unsent_bytes)

@@ -8,13 +8,13 @@ from __future__ import annotations
 
 import socket
 import ssl
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 import trio
 
-from quorate.runtime.env import Env, Listener, Net, Stream
+from quorate.runtime.env import Clock, Env, Listener, Net, Stream
 from quorate.runtime.logs import Logger
 from quorate.runtime.net import HandshakeRefused, SocketStream, TcpStream, TlsError, address_text, channel_binding
 from quorate.runtime.tls_config import ClientTls, NodeTls, TlsMode
@@ -133,23 +133,21 @@ class NodeSecurity:
     - `metrics` listens on the metrics port.
     - `peers` listens on and dials the Raft port, with mutual TLS.
 
-    Each has its own limits on handshakes, so that peers never wait behind clients. `protocols` are the application
-    protocols that the client ports offer with ALPN. The constructor raises TlsFileError.
+    Each has its own limits on handshakes, so that peers never wait behind clients. The constructor raises TlsFileError.
     """
 
-    def __init__(self, env: Env, config: NodeTls, log: Logger, protocols: Sequence[str] = ()) -> None:
+    def __init__(self, env: Env, config: NodeTls, log: Logger) -> None:
         self.env = env
         self.config = config
         self.log = log
-        self._protocols = protocols
         self._loaded = self._seen = file_states(config)
-        self.contexts = load_node_contexts(config, protocols)
+        self.contexts = load_node_contexts(config)
         self.reload_error: str | None = None
         """Why the files on disk are not in use, or None if they are."""
         self.buffers = ReceiveBuffers()
         mode, between = config.mode, config.between_nodes
         self.clients = NodeNet(self, "client", mode, lambda: self.contexts.for_clients)
-        self.metrics = NodeNet(self, "metrics", mode, lambda: self.contexts.for_clients)
+        self.metrics = NodeNet(self, "metrics", mode, lambda: self.contexts.for_metrics)
         self.peers = NodeNet(self, "peer", between, lambda: self.contexts.for_peers)
 
     @property
@@ -187,7 +185,7 @@ class NodeSecurity:
         if states == self._loaded or states != previous:
             return
         try:
-            contexts = await run_in_thread(load_node_contexts, config, self._protocols)
+            contexts = await run_in_thread(load_node_contexts, config)
         except TlsFileError as error:
             if str(error) != self.reload_error:
                 self.reload_error = str(error)
@@ -198,7 +196,58 @@ class NodeSecurity:
             self.log.info("TLS files reloaded", cert=config.cert, expires_at=contexts.expires_at)
 
 
-class NodeNet:
+class WarningLog(Protocol):
+    def warning(self, event: str, **fields: Any) -> None: ...
+
+
+class Acceptor:
+    """Performs the server side of TLS handshakes on one kind of port, within limits on their number and duration."""
+
+    def __init__(self, name: str, clock: Clock, log: WarningLog) -> None:
+        self.name = name
+        self.rejected = 0
+        """The number of incoming connections that failed their handshake or used a transport that the mode forbids."""
+        self._clock = clock
+        self._log = log
+        self._handshakes = trio.CapacityLimiter(HANDSHAKES_MAX)
+        self._steps = trio.CapacityLimiter(STEPS_PER_ITERATION)
+        self._logged_at: dict[str, float] = {}
+
+    async def _handshake(self, plain: TcpStream, secure: TlsStream, context: ssl.SSLContext, binding: bytes) -> None:
+        with trio.move_on_after(HANDSHAKE_S_MAX):
+            async with self._handshakes:
+                secure.channel_binding = binding
+                try:
+                    return await secure.handshake(context, None, self._steps)
+                except ssl.SSLCertVerificationError as error:
+                    rejection = self._reject(plain, f"its certificate is invalid ({error.verify_message})")
+                except ssl.SSLError as error:
+                    rejection = self._reject(plain, explain(error))
+                except TlsError as error:
+                    raise self._reject(plain, str(error)) from None
+                # Closing a socket with unread data resets the connection, and the client would miss the TLS alert.
+                with trio.move_on_after(LINGER_S):
+                    await plain.send_eof()
+                    while await plain.receive_some():
+                        pass
+                raise rejection
+        raise self._reject(plain, f"the handshake took more than {HANDSHAKE_S_MAX:g} s")
+
+    def _reject(self, stream: Stream, reason: str) -> TlsError:
+        """Count a rejected connection, log each reason at most once a minute, and return the error to raise."""
+        self.rejected += 1
+        now = self._clock.monotonic()
+        recent = self._logged_at = {
+            each: at for each, at in self._logged_at.items() if now - at < FAILURES_LOGGED_EVERY_S
+        }
+        if reason not in recent and len(recent) < _REASONS_MAX:
+            recent[reason] = now
+            peer = address_text(stream.peer)
+            self._log.warning("connection rejected by TLS", port=self.name, peer=peer, reason=reason)
+        return TlsError(reason)
+
+
+class NodeNet(Acceptor):
     """Implements `quorate.runtime.env.Net` with TLS, and counts incoming connections.
 
     A node has three instances: for its client ports, its Raft port and its metrics port. `mode` decides whether TLS,
@@ -207,22 +256,17 @@ class NodeNet:
     """
 
     def __init__(self, node: NodeSecurity, name: str, mode: TlsMode, context: Callable[[], ssl.SSLContext]) -> None:
-        self.name = name
+        super().__init__(name, node.env.clock, node.log)
         self.mode = mode
         self.accepted = {"tls": 0, "plaintext": 0}
         """The number of incoming connections since startup, by transport."""
-        self.rejected = 0
-        """The number of incoming connections that failed their handshake or used a transport that the mode forbids."""
         self._node = node
         self._dial_mode = node.config.between_nodes
         self._context = context
         self._dialler = _Dialler(node.env.net, node.buffers, node.config.ca)
-        self._handshakes = trio.CapacityLimiter(HANDSHAKES_MAX)
-        self._steps = trio.CapacityLimiter(STEPS_PER_ITERATION)
         self._sockets: dict[socket.socket, str] = {}
         """The transport of each incoming connection. Closed sockets are removed from time to time."""
         self._prune_above = 0
-        self._logged_at: dict[str, float] = {}
 
     async def dial(self, host: str, port: int, *, timeout: float = 3.0) -> Stream:
         """Connect to another node. In permissive mode, use plaintext if that node does not offer TLS."""
@@ -257,11 +301,11 @@ class NodeNet:
 
         The two streams wrap the same socket. Raises trio.BrokenResourceError if the connection ends or is rejected.
         """
-        is_tls = await _begins_with_tls(plain)
+        is_tls = await begins_with_tls(plain)
         if self.mode is (TlsMode.DISABLED if is_tls else TlsMode.ENFORCING):
             raise self._reject(plain, f"it uses {'TLS' if is_tls else 'plaintext'}, and the mode is {self.mode.value}")
         if is_tls:
-            await self._handshake(plain, secure)
+            await self._handshake(plain, secure, self._context(), self._node.contexts.channel_binding)
         transport = "tls" if is_tls else "plaintext"
         self.accepted[transport] += 1
         self._sockets[plain.socket] = transport
@@ -269,41 +313,8 @@ class NodeNet:
             self._prune()
         return secure if is_tls else plain
 
-    async def _handshake(self, plain: TcpStream, secure: TlsStream) -> None:
-        with trio.move_on_after(HANDSHAKE_S_MAX):
-            async with self._handshakes:
-                secure.channel_binding = self._node.contexts.channel_binding
-                try:
-                    return await secure.handshake(self._context(), None, self._steps)
-                except ssl.SSLCertVerificationError as error:
-                    rejection = self._reject(plain, f"its certificate is invalid ({error.verify_message})")
-                except ssl.SSLError as error:
-                    rejection = self._reject(plain, explain(error))
-                except TlsError as error:
-                    raise self._reject(plain, str(error)) from None
-                # Closing a socket with unread data resets the connection, and the client would miss the TLS alert.
-                with trio.move_on_after(LINGER_S):
-                    await plain.send_eof()
-                    while await plain.receive_some():
-                        pass
-                raise rejection
-        raise self._reject(plain, f"the handshake took more than {HANDSHAKE_S_MAX:g} s")
 
-    def _reject(self, stream: Stream, reason: str) -> TlsError:
-        """Count a rejected connection, log each reason at most once a minute, and return the error to raise."""
-        self.rejected += 1
-        now = self._node.env.clock.monotonic()
-        recent = self._logged_at = {
-            each: at for each, at in self._logged_at.items() if now - at < FAILURES_LOGGED_EVERY_S
-        }
-        if reason not in recent and len(recent) < _REASONS_MAX:
-            recent[reason] = now
-            peer = address_text(stream.peer)
-            self._node.log.warning("connection rejected by TLS", port=self.name, peer=peer, reason=reason)
-        return TlsError(reason)
-
-
-async def _begins_with_tls(stream: TcpStream) -> bool:
+async def begins_with_tls(stream: TcpStream) -> bool:
     """Wait for the first bytes of an incoming connection, and return whether they begin a TLS handshake."""
     # One byte is not proof: a Raft peer begins with the low byte of its message's length, which may be 0x16 too.
     return await stream.peek(1) == b"\x16" and await stream.peek(3) in _HELLO_STARTS

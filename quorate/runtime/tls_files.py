@@ -8,7 +8,6 @@ from __future__ import annotations
 import hashlib
 import ssl
 import stat
-from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Final, NoReturn
@@ -18,6 +17,8 @@ from attrs import frozen
 from quorate.runtime.tls_config import ClientTls, NodeTls, TlsMode
 from quorate.runtime.tls_stream import binding_of, reason_of
 
+HTTP2: Final = "h2"
+"""The name of HTTP/2 in ALPN, the TLS extension with which gRPC clients and servers agree on it."""
 NOT_YET_VALID: Final = 9
 EXPIRED: Final = 10
 WRONG_PURPOSE: Final = 26
@@ -39,6 +40,8 @@ class NodeContexts:
     """The OpenSSL contexts that a node has built from one version of its TLS files."""
 
     for_clients: ssl.SSLContext
+    for_metrics: ssl.SSLContext
+    """Like `for_clients`, but without HTTP/2, which the metrics port does not speak."""
     for_peers: ssl.SSLContext
     for_dialling: ssl.SSLContext
     channel_binding: bytes
@@ -64,35 +67,42 @@ def load_client_context(tls: ClientTls) -> ssl.SSLContext:
     return _context(ssl.PROTOCOL_TLS_CLIENT, tls)
 
 
-def load_node_contexts(tls: NodeTls, protocols: Sequence[str] = ()) -> NodeContexts:
+def load_node_contexts(tls: NodeTls) -> NodeContexts:
     """Build a node's contexts, and check that other nodes with the same CA file would accept its certificate.
 
-    `protocols` are the application protocols that the client ports offer with ALPN. Raises TlsFileError.
+    Raises TlsFileError.
     """
-    for_clients = _server_context(tls, _VERIFY_MODES[tls.client_certificates])
-    if protocols:
-        for_clients.set_alpn_protocols(protocols)
+    for_clients, for_metrics = (_server_context(tls, _VERIFY_MODES[tls.client_certificates]) for _ in range(2))
+    for_clients.set_alpn_protocols([HTTP2])
     for_peers = _server_context(tls, ssl.CERT_REQUIRED)
     for_dialling = _context(ssl.PROTOCOL_TLS_CLIENT, tls)
     # Without TLS between nodes, the certificate need not be valid for client authentication.
     client = _connect_to_self(tls, for_dialling, for_clients if tls.between_nodes is TlsMode.DISABLED else for_peers)
     not_after = (client.getpeercert() or {})["notAfter"]
     binding = binding_of(client.getpeercert(binary_form=True) or b"")
-    return NodeContexts(for_clients, for_peers, for_dialling, binding, ssl.cert_time_to_seconds(str(not_after)))
+    expires_at = ssl.cert_time_to_seconds(str(not_after))
+    return NodeContexts(for_clients, for_metrics, for_peers, for_dialling, binding, expires_at)
 
 
 def _server_context(tls: NodeTls, verify_mode: ssl.VerifyMode) -> ssl.SSLContext:
     context = _context(ssl.PROTOCOL_TLS_SERVER, tls)
     context.verify_mode = verify_mode
-    context.num_tickets = 0
     return context
 
 
-def _context(protocol: ssl._SSLMethod, tls: NodeTls | ClientTls) -> ssl.SSLContext:
+def new_context(protocol: ssl._SSLMethod) -> ssl.SSLContext:
+    """Return a context without certificates, which allows TLS 1.2 and newer, and no renegotiation or resumption."""
     context = ssl.SSLContext(protocol)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     # A resumed session would skip the verification of certificates, so no session tickets are issued.
     context.options |= ssl.OP_NO_RENEGOTIATION | ssl.OP_NO_TICKET
+    if protocol is ssl.PROTOCOL_TLS_SERVER:
+        context.num_tickets = 0
+    return context
+
+
+def _context(protocol: ssl._SSLMethod, tls: NodeTls | ClientTls) -> ssl.SSLContext:
+    context = new_context(protocol)
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # the CA file may hold an intermediate CA
     if tls.ca is None:
         context.load_default_certs()

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from quorate.cluster.certificates import Authority, certificates_pem, key_pem, new_key
+from quorate.runtime.certificates import Authority, certificates_pem, key_pem, new_key
 from quorate.runtime.tls_config import ClientTls, NodeTls, TlsMode
 
 DAY_MS = 86_400_000

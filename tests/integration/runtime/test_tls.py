@@ -37,9 +37,9 @@ def foreign(tmp_path: Path) -> Certificates:
     return Certificates(tmp_path / "foreign")
 
 
-def node_of(config: NodeTls, *protocols: str) -> NodeSecurity:
+def node_of(config: NodeTls) -> NodeSecurity:
     log: Any = RecordingLog()
-    return NodeSecurity(test_env(), config, log, protocols)
+    return NodeSecurity(test_env(), config, log)
 
 
 def dialler(config: ClientTls) -> Net:
@@ -252,7 +252,7 @@ async def test_tls_1_2_and_alpn(certificates: Certificates) -> None:
     context = load_client_context(certificates.client())
     context.maximum_version = ssl.TLSVersion.TLSv1_2
     context.set_alpn_protocols(["h2"])
-    async with echo_on(node_of(certificates.node(), "h2").clients) as echo:
+    async with echo_on(node_of(certificates.node()).clients) as echo:
         client = ManualClient(context)
         stream = await client.connect(echo.address)
         client.tls.write(b"ping")

@@ -12,7 +12,7 @@ import pytest
 from attrs import evolve
 from cryptography.hazmat.primitives import serialization
 
-from quorate.cluster.certificates import key_pem, new_key
+from quorate.runtime.certificates import key_pem, new_key
 from quorate.runtime.net import TcpNet
 from quorate.runtime.tls import NodeSecurity, TlsFileError, client_net
 from quorate.runtime.tls_config import ClientTls

@@ -86,6 +86,12 @@ class Authority:
         return x509.AuthorityKeyIdentifier.from_issuer_public_key(self.key.public_key())
 
 
+def self_signed(name: str, key: PrivateKey, now_ms: int, days: int) -> x509.Certificate:
+    """Return a certificate that is signed by its own key and names no host, for clients that verify nothing."""
+    subject = _name(name)
+    return _builder(subject, key, now_ms, days, is_ca=False).issuer_name(subject).sign(key, hashes.SHA256())
+
+
 def hosts_in(certificate: x509.Certificate) -> list[str]:
     """Return the host names and IP addresses for which a certificate is valid."""
     return [
