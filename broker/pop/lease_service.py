@@ -27,8 +27,8 @@ from broker.service import Callback, Caller, Failure, ignore_result
 from broker.state.machine import BrokerState
 
 RELEASE_INTERVAL_S: Final = 0.5
-NEW_LEADER_GRACE_S: Final = 45.0
-"""How long a new leader waits for a consumer's sign of life. The slowest stock client sends a heartbeat every 30 s."""
+FIRST_SIGN_WAIT_S: Final = 45.0
+"""How long a leader waits for a sign of life of a consumer that it does not know. Heartbeats can be 30 s apart."""
 ACK_WAIT_S: Final = 0.3
 """How long to wait for an acknowledgement, which would prove that a response has arrived, before repeating it."""
 
@@ -131,19 +131,24 @@ class LeaseService:
     async def run(self) -> None:
         """Make the auto-renewed messages of clients that have gone visible. Runs until cancelled."""
         state = self._state
-        term, patient_until = -1, 0.0
+        term = -1
         while True:
             await self._clock.sleep(RELEASE_INTERVAL_S)
             gone, self._gone = self._gone, set()
             if not state.is_ready_leader:
                 continue
             now = self._clock.monotonic()
-            if state.term != term:
-                term, patient_until = state.term, now + NEW_LEADER_GRACE_S
+            is_new_leader, term = state.term != term, state.term
             for lease in self._leases:
-                client_id = lease.receiver.client_id
-                is_due = lease.auto_renew and not lease.is_released and (now >= patient_until or client_id in gone)
-                if is_due and not self.is_alive(client_id):
+                if not lease.auto_renew or lease.is_released:
+                    continue
+                if self.is_alive(lease.receiver.client_id):
+                    lease.awaited_until = now
+                elif lease.receiver.client_id in gone:
+                    self._release(lease, now)
+                elif is_new_leader or lease.awaited_until is None:
+                    lease.awaited_until = now + FIRST_SIGN_WAIT_S
+                elif now >= lease.awaited_until:
                     self._release(lease, now)
 
     def _release(self, lease: Lease, now: float) -> None:

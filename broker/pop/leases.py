@@ -49,6 +49,8 @@ class Lease:
     attempt_id: str
     is_undelivered: bool = False
     """Whether this node responded with an error instead of the messages. This is not replicated."""
+    awaited_until: float | None = None
+    """The monotonic time until which this leader waits for a first sign of life of the client. Not replicated."""
     is_released: bool = False
     """Whether this node has ended the invisible time because the client has gone. This is not replicated."""
 
