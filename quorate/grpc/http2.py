@@ -19,7 +19,8 @@ STREAMS_MAX: Final = 1024
 """The most calls in progress on one connection. Clients queue further calls."""
 HEADER_BYTES_MAX: Final = 16_384
 HEADERS_MAX: Final = 128
-STREAM_WINDOW_BYTES: Final = 1_048_576
+STREAM_WINDOW_BYTES: Final = 131_072
+"""The initial flow-control window of a stream. The server widens it for a larger request, as memory allows."""
 CONNECTION_WINDOW_BYTES: Final = 16 * 1_048_576
 """HTTP/2's default of 64 KiB would let a client send only that much per round trip."""
 RESETS_MAX: Final = (2 * STREAMS_MAX, 256)
@@ -186,6 +187,11 @@ class Http2:
     def blocked_bytes(self, stream_id: int | None = None) -> int:
         """Return how many bytes of one stream, or of all, wait for the peer to open its flow-control window."""
         return self._engine.queued_body_size(stream_id)
+
+    def set_window(self, stream_id: int, nbytes: int) -> None:
+        """Set a stream's receive window. With 0, the peer must pause once it has used the credit that it has."""
+        with suppress(ngh2.StreamUnavailableError, ngh2.ConnectionStateError):
+            self._engine.set_local_window_size(nbytes, stream_id=stream_id)
 
     def respond(self, stream_id: int, headers: Headers | None, data: bytes, trailers: Headers | None) -> None:
         """Queue the given parts of a response. `trailers` end the stream."""

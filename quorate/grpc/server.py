@@ -18,6 +18,7 @@ from quorate.grpc.http2 import (
     MESSAGE_PREFIX,
     PREFIX_BYTES,
     SERVICE_PATH,
+    STREAM_WINDOW_BYTES,
     BadMessage,
     GrpcCode,
     Headers,
@@ -30,6 +31,8 @@ from quorate.remoting.connection import Connection, Limits, Log
 from quorate.remoting.outbox import Backlog
 from quorate.runtime.env import Buffer, Clock
 
+LARGE_BYTES_AT_ONCE: Final = 16 * 1024 * 1024
+"""The total size of the large requests that one connection may be sending. Flow control pauses further ones."""
 INCOMPLETE_BYTES_MAX: Final = 64 * 1024 * 1024
 """The most bytes of incomplete messages on one connection. A call that exceeds this ends with RESOURCE_EXHAUSTED."""
 STREAMED_AT_ONCE: Final = 1024
@@ -175,6 +178,7 @@ class GrpcConnection:
         """
         self.http2 = Http2(self)
         self._server = server
+        self._large = _LargeRequests(self.http2)
         self._methods: dict[bytes | None, str] = {}
         """The name of the RPC for each path that this client has used."""
         self._calls: dict[int, Call] = {}
@@ -313,6 +317,8 @@ class GrpcConnection:
                 self._ready.append(call)
         elif is_last or (size is not None and len(buffer) > PREFIX_BYTES + size):
             raise BadMessage(GrpcCode.INTERNAL, f"a {call.method} request must consist of exactly one message")
+        elif size is not None and size > STREAM_WINDOW_BYTES:
+            self._large.add(call._id, PREFIX_BYTES + size)
 
     def _take_streamed(self, call: Call, buffer: bytearray, is_last: bool) -> None:
         """Queue the complete messages of a streaming request."""
@@ -331,6 +337,7 @@ class GrpcConnection:
         if call._buffer is not None:
             self._incomplete_bytes -= len(call._buffer)
             call._buffer = None
+            self._large.remove(call._id)
 
     # ---------------------------------------------------------------------------------------------------- ending calls
 
@@ -404,6 +411,38 @@ class GrpcConnection:
         """Cancel every call that has not ended."""
         for call in list(self._calls.values()):
             call.cancel(GrpcCode.CANCELLED)
+
+
+class _LargeRequests:
+    """Lets a few large requests of one connection arrive at full speed, and pauses the others with flow control.
+
+    Clients interleave their streams, so that otherwise all of their large requests would be in memory at once.
+    """
+
+    __slots__ = ("_arriving", "_http2", "_paused")
+
+    def __init__(self, http2: Http2) -> None:
+        self._http2 = http2
+        self._arriving: dict[int, int] = {}
+        """The size of each request that may continue, by stream id."""
+        self._paused: dict[int, int] = {}
+
+    def add(self, stream_id: int, size: int) -> None:
+        if stream_id not in self._arriving and stream_id not in self._paused:
+            self._paused[stream_id] = size
+            self._resume()
+            if stream_id in self._paused:
+                self._http2.set_window(stream_id, 0)
+
+    def remove(self, stream_id: int) -> None:
+        if self._arriving.pop(stream_id, 0) or self._paused.pop(stream_id, 0):
+            self._resume()
+
+    def _resume(self) -> None:
+        while self._paused and sum(self._arriving.values()) < LARGE_BYTES_AT_ONCE:
+            stream_id = next(iter(self._paused))
+            size = self._arriving[stream_id] = self._paused.pop(stream_id)
+            self._http2.set_window(stream_id, size)
 
 
 class _Share:
