@@ -90,8 +90,16 @@ class BrokerContext:
         self.pops = PopService(*shared, self.pop_batcher, self.pop_waits, self.stats, self.jobs, self.authorizer, host)
         self.acks = AckService(state, self.pop_batcher, self.pop_waits)
         self.leases = LeaseService(
-            state, self.pops, self.acks, self.pop_batcher, self.pop_waits, self.jobs, self.authorizer
+            state,
+            self.pops,
+            self.acks,
+            self.pop_batcher,
+            self.pop_waits,
+            self.jobs,
+            self.authorizer,
+            self.sessions.is_alive,
         )
+        self.sessions.on_gone.append(self.leases.client_gone)
         self.address = f"{config.advertised[0]}:{config.advertised[1]}"
         self.master_address = ""
         """The leader's address, as the name servers reported it to this follower."""

@@ -27,8 +27,8 @@ from quorate.remoting.message import (
     string_to_properties,
 )
 
-INFLATED_BYTES_MAX: Final = 16 * 1024 * 1024
-"""A body that would be larger after decompression is delivered compressed."""
+INFLATED_BYTES_MAX: Final = 4 * 1024 * 1024
+"""A body that would be larger after decompression is delivered compressed. Stock producers send none so large."""
 SYSTEM_PROPERTIES: Final = (
     RESERVED_PROPERTIES
     | WAITING_PROPERTIES

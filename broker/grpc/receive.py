@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 from broker.consume.subscriptions import SQL92, TAG, split_tags, tag_hashes
 from broker.grpc.ack import duration_ms
 from broker.grpc.handles import handle_prefix
-from broker.grpc.outgoing import INFLATED_BYTES_MAX, fill_message
+from broker.grpc.outgoing import fill_message
 from broker.grpc.rpc import Rpc
 from broker.pop.ack import INVISIBLE_MAX_MS, Receipt
 from broker.pop.leases import Receiver
@@ -30,6 +30,8 @@ WAIT_MAX_MS: Final = 20_000
 DEADLINE_MARGIN_MS: Final = 1_500
 """A wait ends this long before the call's deadline, because waiting pops are checked for expiry once a second."""
 ATTEMPT_ID_LENGTH_MAX: Final = 128
+RESPONSE_BYTES: Final = 4 * 1024 * 1024
+"""No more messages are added to a response of this size. Only decompression can make one so large."""
 NO_MESSAGE: Final = status_response(pb.Code.MESSAGE_NOT_FOUND, "no new message")
 
 
@@ -75,7 +77,8 @@ class ReceiveHandler:
             attempt_id=request.attempt_id,
             receiver=receiver if request.auto_renew or is_ordered else None,
             auto_renew=request.auto_renew,
-            is_cancellable=True,
+            path=rpc.path,
+            deadline=rpc.deadline,
         )
         self._leases.receive(rpc, pop, partial(self._respond, rpc, pop))
 
@@ -95,7 +98,7 @@ class ReceiveHandler:
         is_filtered = pop.expression_type == TAG and tag_hashes(pop.expression) is not None
         tags = frozenset(split_tags(pop.expression)) if is_filtered else None
         group = self._state.groups.find(pop.group) if pop.is_ordered else None
-        bytes_left = 0 if rpc.is_closed else INFLATED_BYTES_MAX
+        bytes_left = 0 if rpc.is_closed else RESPONSE_BYTES
         for key, records, redeliveries in popped.batches:
             prefix = handle_prefix(key, pop.topic, pop.invisible_ms, self._broker_name, is_ordered=pop.is_ordered)
             for offset, data in records.items():

@@ -111,6 +111,11 @@ class Rpc(ABC):
         return f"{self.sender.host}:{self.sender.port}"
 
     @property
+    def path(self) -> str:
+        """Identifies the connections over which the response will travel. It changes if one of them is replaced."""
+        return self.peer_text
+
+    @property
     def attributes(self) -> dict[str, Any]:
         return {}
 

@@ -5,7 +5,7 @@ client. Whichever node leads ends that time early once the client has gone. The 
 
 A lost response would hide its messages for that long time, and block an ordered queue. Not all clients repeat the
 attempt id of a failed request, so the service also infers the loss. A client's next request confirms the previous
-response only if the request arrives on the same connection and at the same leader.
+response only if the request arrives over the same connections, at the same leader, and not at the moment of a timeout.
 """
 
 from __future__ import annotations
@@ -29,6 +29,8 @@ from broker.state.machine import BrokerState
 RELEASE_INTERVAL_S: Final = 0.5
 FIRST_SIGN_WAIT_S: Final = 45.0
 """How long a leader waits for a sign of life of a consumer that it does not know. Heartbeats can be 30 s apart."""
+TIMED_OUT_S: Final = (-0.25, 2.0)
+"""A request that arrives within this interval around the previous request's deadline suggests that one timed out."""
 ACK_WAIT_S: Final = 0.3
 """How long to wait for an acknowledgement, which would prove that a response has arrived, before repeating it."""
 
@@ -45,7 +47,10 @@ class LeaseService:
         waits: PopWaits,
         jobs: Jobs,
         access: AccessService,
+        is_alive: Callable[[str], bool],
     ) -> None:
+        """`is_alive` returns whether any node has recently heard from a client id."""
+        self._is_alive = is_alive
         self._state = state
         self._pops = pops
         self._acks = acks
@@ -57,8 +62,6 @@ class LeaseService:
         self._clock = state.env.clock
         self._gone: set[str] = set()
         """The clients that were reported as gone since the last scan of the leases."""
-        self.is_alive: Callable[[str], bool] = lambda _client_id: False
-        """Returns whether a client id has shown a sign of life at any node. The front that tracks clients sets this."""
 
     # ----------------------------------------------------------------------------------------------- lost responses
 
@@ -67,12 +70,10 @@ class LeaseService:
         if request.receiver is None:
             self._pops.receive(caller, request, done)
             return
-        done = partial(self._responded, request.receiver, done)
+        done = partial(self._responded, request.receiver, request.deadline, done)
         lost: Lease | None = None
         for lease in self._leases.unconfirmed(request.receiver):
-            is_same_path = lease.term == self._state.term and lease.peer == caller.peer_text
-            has_arrived = is_same_path and not lease.is_undelivered and not _is_retry(request, lease)
-            if has_arrived or not self._is_untouched(lease):
+            if self._has_arrived(request, lease) or not self._is_untouched(lease):
                 self._batcher.log((), (), ignore_result, ordered=[("pop_lease_confirmed", *next(iter(lease.batches)))])
             elif lost is None:
                 lost = lease
@@ -81,12 +82,22 @@ class LeaseService:
         elif not self._jobs.start(partial(self._resend, caller, request, lost, done), done, caller.peer_text):
             done(TOO_MANY_READS)
 
-    def _responded(self, receiver: Receiver, done: Callback[Popped], result: Popped | Failure) -> None:
-        if isinstance(result, Failure):
+    def _responded(
+        self, receiver: Receiver, deadline: float | None, done: Callback[Popped], result: Popped | Failure
+    ) -> None:
+        for lease in self._leases.unconfirmed(receiver):
+            lease.deadline = deadline
             # A pop can fail after it was logged, for example if its messages cannot be read now.
-            for lease in self._leases.unconfirmed(receiver):
-                lease.is_undelivered = True
+            lease.is_undelivered |= isinstance(result, Failure)
         done(result)
+
+    def _has_arrived(self, request: PopRequest, lease: Lease) -> bool:
+        """Return whether the request shows that the client has received the response with the lease's messages."""
+        if lease.term != self._state.term or lease.path != request.path:
+            return False
+        now = self._clock.monotonic()
+        has_timed_out = lease.deadline is not None and TIMED_OUT_S[0] < now - lease.deadline < TIMED_OUT_S[1]
+        return not (has_timed_out or lease.is_undelivered or _is_retry(request, lease))
 
     def _is_untouched(self, lease: Lease) -> bool:
         """Return whether every message of the lease is still in flight."""
@@ -119,7 +130,7 @@ class LeaseService:
         else:
             lease.is_undelivered = False
             key = batches[0].key
-            resent = ("pop_lease_resent", *key, caller.peer_text, request.attempt_id)
+            resent = ("pop_lease_resent", *key, request.path, request.attempt_id)
             self._batcher.log((), (), lambda failed: done(failed or Popped(key.pop_ms, 0, batches)), ordered=[resent])
 
     # ------------------------------------------------------------------------------------------------- auto-renewal
@@ -142,7 +153,7 @@ class LeaseService:
             for lease in self._leases:
                 if not lease.auto_renew or lease.is_released:
                     continue
-                if self.is_alive(lease.receiver.client_id):
+                if self._is_alive(lease.receiver.client_id):
                     lease.awaited_until = now
                 elif lease.receiver.client_id in gone:
                     self._release(lease, now)

@@ -44,11 +44,13 @@ class Lease:
     """The bitmap of the delivered messages for each batch that still has messages in flight."""
     term: int
     """The Raft term in which the messages were last sent."""
-    peer: str
-    """The client's end of the connection on which the messages were last sent, as `host:port`."""
+    path: str
+    """Identifies the connections over which the messages were last sent."""
     attempt_id: str
     is_undelivered: bool = False
     """Whether this node responded with an error instead of the messages. This is not replicated."""
+    deadline: float | None = None
+    """The monotonic time at which the client stopped waiting for this node's response. This is not replicated."""
     awaited_until: float | None = None
     """The monotonic time until which this leader waits for a first sign of life of the client. Not replicated."""
     is_released: bool = False
@@ -84,10 +86,10 @@ class PopLeases:
     def operations(self) -> dict[str, Operation]:
         """Return the handlers of this table's log operations.
 
-        - ["pop_lease", *receiver, is ordered, auto-renew, peer, attempt id, rows] adds a lease, in the same entry as
+        - ["pop_lease", *receiver, is ordered, auto-renew, path, attempt id, rows] adds a lease, in the same entry as
           its pop. Each row is [*batch key, bitmap].
         - ["pop_lease_confirmed", *batch key] notes that the client has received the lease that includes this batch.
-        - ["pop_lease_resent", *batch key, peer, attempt id] notes that the lease's messages are sent again.
+        - ["pop_lease_resent", *batch key, path, attempt id] notes that the lease's messages are sent again.
         """
         return {
             "pop_lease": Operation(apply=self._add),
@@ -96,10 +98,10 @@ class PopLeases:
         }
 
     def _add(self, term: int, *fields: Any) -> None:
-        *receiver, is_ordered, auto_renew, peer, attempt_id, rows = fields
+        *receiver, is_ordered, auto_renew, path, attempt_id, rows = fields
         batches = _batches_of(rows)
         count = sum(bits.bit_count() for bits in batches.values())
-        self._put(Lease(Receiver(*receiver), is_ordered, auto_renew, count, batches, term, peer, attempt_id))
+        self._put(Lease(Receiver(*receiver), is_ordered, auto_renew, count, batches, term, path, attempt_id))
 
     def _put(self, lease: Lease) -> None:
         for key in lease.batches:
@@ -121,10 +123,10 @@ class PopLeases:
                 del self._unconfirmed[lease.receiver]
 
     def _resent(self, term: int, *fields: Any) -> None:
-        *key, peer, attempt_id = fields
+        *key, path, attempt_id = fields
         lease = self._by_batch.get(BatchKey(*key))
         if lease is not None:
-            lease.term, lease.peer, lease.attempt_id = term, peer, attempt_id
+            lease.term, lease.path, lease.attempt_id = term, path, attempt_id
 
     def snapshot(self) -> list[list[Any]]:
         return [
@@ -132,7 +134,7 @@ class PopLeases:
                 list(lease.receiver),
                 [lease.is_ordered, lease.auto_renew, lease.count],
                 [[*key, bits] for key, bits in lease.batches.items()],
-                [lease.term, lease.peer, lease.attempt_id],
+                [lease.term, lease.path, lease.attempt_id],
                 lease not in self._unconfirmed.get(lease.receiver, ()),
             ]
             for lease in self._all

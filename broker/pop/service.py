@@ -87,8 +87,10 @@ class PopRequest:
     """If set, the messages are leased to this client (see `broker.pop.lease_service`)."""
     auto_renew: bool = False
     """Whether the invisible time ends early when the client of `receiver` has gone."""
-    is_cancellable: bool = False
-    """Whether the caller counts as closed once its client stops waiting. If so, a forwarded pop may wait in full."""
+    path: str = ""
+    """For a lease, identifies the connections over which the response will travel."""
+    deadline: float | None = None
+    """The monotonic time at which the client stops waiting, if known. A forwarded pop may then wait in full."""
 
 
 class PoppedBatch(NamedTuple):
@@ -318,7 +320,7 @@ class PopService:
         if request.receiver is None or self._state.group.older_members(LEASES_SINCE):
             return []
         rows = [[*key, batch.bits] for key, batch, _next in (selection.opened(pop_ms, 0) for selection in selections)]
-        sent = pop.caller.peer_text, request.attempt_id
+        sent = request.path, request.attempt_id
         return [("pop_lease", *request.receiver, request.is_ordered, request.auto_renew, *sent, rows)]
 
     def _log_retry_limit(self, group: str, limit: int | None) -> None:
@@ -385,7 +387,7 @@ class PopService:
     def _wait(self, pop: _Pop) -> None:
         request = pop.request
         wait_ms = min(request.wait_ms, SUSPEND_MAX_MS if self._settings.long_polling_enable else SHORT_POLLING_MS)
-        if pop.caller.is_forwarded and not request.is_cancellable:
+        if pop.caller.is_forwarded and request.deadline is None:
             wait_ms = min(wait_ms, FORWARDED_WAIT_MS)
         key = request.group, request.topic, request.queue_id
         if not self._park(pop.caller, key, wait_ms, partial(self._retry, pop), partial(self._complete_empty, pop)):
