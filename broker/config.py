@@ -44,6 +44,8 @@ class BrokerConfig:
     security_warnings: tuple[str, ...] = ()
     """The kinds of weakness in the cluster's configuration, such as "open". They are reported as a metric."""
 
+    grpc: bool = True
+    """Whether the client port also serves the gRPC protocol."""
     auto_create_topic: bool = True
     auto_create_group: bool = True
     trace_topic: bool = True

@@ -14,6 +14,7 @@ from broker.consume.long_poll import LongPollTable
 from broker.consume.offsets import OffsetService
 from broker.consume.pull import PullService
 from broker.consume.sessions import SessionTable
+from broker.grpc.loader import GrpcLoader
 from broker.jobs import Jobs
 from broker.monitoring.stats import BrokerStats
 from broker.pop.ack import AckService
@@ -121,6 +122,7 @@ class BrokerContext:
         self.recalls = RecallService(state)
         self.transactions = TransactionService(state, self.jobs, self.authorizer)
         self.forwarder = Forwarder(state, lambda: self.master_address, self.sends.counters)
+        self.grpc = GrpcLoader(self)
         self.settings_changed()
         state.on_topics_changed.append(self._topics_changed)
         state.on_groups_changed.append(self._groups_changed)

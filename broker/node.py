@@ -247,6 +247,7 @@ class BrokerNode:
             nursery.start_soon(self.broker.leases.run)
             await nursery.start(TimerService(self.state).run)
             nursery.start_soon(self.broker.forwarder.run)
+            nursery.start_soon(self.broker.grpc.run, self.registration)
             await nursery.start(self.broker.replies.relay.run)
             for _ in range(COLD_READERS):
                 nursery.start_soon(self.broker.pulls.run_cold_reader)
@@ -307,6 +308,7 @@ class BrokerNode:
             further=further,
             cut_frames=hot.cut_frames if hot is not None else None,
             fast_path=self.pull.fast_path,
+            grpc=self.broker.grpc.load if self.config.grpc else None,
             task_status=task_status,
         )
 
@@ -354,6 +356,8 @@ class BrokerNode:
                         await clock.sleep(TRANSFER_POLL_S)
         await clock.sleep_until(drain_until)
         await self.registration.unregister()
+        if self.broker.grpc.front is not None:
+            await self.broker.grpc.front.stop()
         server.cancel()
         await self.state.checkpoint()
         await self.group.stop_gracefully()

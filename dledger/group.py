@@ -348,6 +348,13 @@ class RaftGroup:
         connected or the send queue is full."""
         return self._driver is not None and self._driver.peers.send_app(peer_id, payload)
 
+    def connections_to(self, peer_id: str) -> object | None:
+        """Return a value that stands for the current connections to a peer, or None if the peer is not connected.
+
+        If two results differ, application messages between the two calls may have been lost.
+        """
+        return self._driver.peers.connections_to(peer_id) if self._driver is not None else None
+
     def older_members(self, version: int) -> list[str]:
         """Return the members that last connected with a protocol version below `version`. Do not propose entries that
         require `version` until the result is empty."""

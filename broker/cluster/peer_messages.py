@@ -28,6 +28,11 @@ PUSH_OUTCOME: Final = 18
 requester. PUSH_OUTCOME reports whether the reply was delivered."""
 CLIENT_REPORT: Final = 32
 """Message kind: a node tells the other nodes about one of its gRPC clients (`broker.consume.sessions`)."""
+GRPC_CALLS: Final = 48
+GRPC_RESULTS: Final = 49
+"""Message kinds for forwarding gRPC calls to the leader (`broker.grpc.forward`)."""
+GRPC_KINDS: Final = range(48, 64)
+"""The message kinds that are reserved for the gRPC front. A node that receives one loads that front."""
 
 
 def first_request_id(ids: Ids) -> int:

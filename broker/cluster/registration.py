@@ -25,10 +25,12 @@ from broker.state.topics import TopicChanges
 from quorate.access.config import AccessMode
 from quorate.remoting.bodies import (
     WITH_DOWN_MEMBERS,
+    ClusterInfo,
     DataVersion,
     RegisterBrokerBody,
     TopicConfigSerializeWrapper,
     TopicRouteData,
+    decode_body,
     decode_topic_route,
     encode_body,
     encode_register_broker,
@@ -266,16 +268,31 @@ class Registration:
         Raises RemotingError if no name server responds.
         """
         ext = {"topic": topic, WITH_DOWN_MEMBERS: "true"}
-        command = Command(code=RequestCode.GET_ROUTEINFO_BY_TOPIC, opaque=0, version=VERSION, ext=ext)
+        response = await self._ask_any(RequestCode.GET_ROUTEINFO_BY_TOPIC, ext)
+        return decode_topic_route(response.body) if response.code == ResponseCode.SUCCESS else None
+
+    async def members_of(self, broker_name: str) -> list[str]:
+        """Return the addresses of a Raft group's registered brokers, the leader's first. Raises RemotingError."""
+        response = await self._ask_any(RequestCode.GET_BROKER_CLUSTER_INFO, {})
+        if response.code != ResponseCode.SUCCESS:
+            raise ResponseError(response.code, response.remark, "the name server")
+        found = decode_body(response.body, ClusterInfo).broker_addr_table.get(broker_name)
+        return [] if found is None else [address for _id, address in sorted(found.broker_addrs.items())]
+
+    async def _ask_any(self, code: int, ext: dict[str, str]) -> Command:
+        """Return the response of the first name server that responds. Raises RemotingError if none does."""
+        command = Command(code=code, opaque=0, version=VERSION, ext=ext)
         last_error: RemotingError = ConnectFailed("no name server is configured")
         for address in self._wanted:
             try:
-                response = await self._client.invoke(address, command, REGISTER_TIMEOUT_S)
+                return await self._client.invoke(address, command, REGISTER_TIMEOUT_S)
             except RemotingError as error:
                 last_error = error
-                continue
-            return decode_topic_route(response.body) if response.code == ResponseCode.SUCCESS else None
         raise last_error
+
+    async def connect(self, address: str, timeout: float) -> Connection:
+        """Return the connection to a broker of another group. Raises ConnectFailed. Cancel-safe."""
+        return await self._client.connect(address, timeout=timeout)
 
     async def invoke(self, address: str, command: Command, timeout: float) -> Command:
         """Send a request to a broker of another group and return its response. Raises RemotingError. Cancel-safe."""

@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from broker.service import Caller, ErrorCode, Failure
 from quorate.grpc import messages as pb
+from quorate.grpc.relay import RelayedCall, Sender
 from quorate.grpc.status import status_response
 
 if TYPE_CHECKING:
     from quorate.access.control import Principal
-    from quorate.grpc.relay import Sender
 
 _STATUS_CODES: Final = {
     ErrorCode.INVALID_OPERATION: pb.Code.BAD_REQUEST,
@@ -153,6 +153,17 @@ class Rpc(ABC):
             on_cancel, self.on_cancel = self.on_cancel, None
             if on_cancel is not None:
                 on_cancel()
+
+    def interrupt(self, code: int, text: str) -> None:
+        """Like `reject`, but for code other than the handler. The handler is notified through `on_cancel`."""
+        on_cancel = self.on_cancel
+        self.reject(code, text)
+        if on_cancel is not None:
+            on_cancel()
+
+    def relayed(self, now: float) -> RelayedCall:
+        """Return the form in which the call is passed to another node at the monotonic time `now`."""
+        return RelayedCall(self.method, self.sender, self.body, self.deadline - now, self.is_final)
 
     def write(self, message: Any) -> None:
         """Send one message without ending the call. Only a Telemetry stream supports this."""

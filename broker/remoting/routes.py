@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from enum import Enum
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from broker.remoting import permissions as needs
@@ -18,6 +19,7 @@ from broker.remoting.admin import AdminProcessor
 from broker.remoting.assignment import AssignmentProcessor
 from broker.remoting.client_calls import ClientCallProcessor
 from broker.remoting.consumer import ConsumerProcessor
+from broker.remoting.grpc_calls import serve_grpc_call
 from broker.remoting.pop import PopProcessor
 from broker.remoting.progress import ProgressProcessor
 from broker.remoting.query import QueryProcessor
@@ -160,6 +162,8 @@ def routes_of(broker: BrokerContext, send: SendProcessor, pull: PullProcessor) -
         **_raft(RaftProcessor(broker)),
         **_users(UserProcessor(broker)),
         **_node_proofs(broker.node_proofs),
+        # The gRPC front forwards the call to the leader itself, and checks the rights of the client that made it.
+        RequestCode.GRPC_CALL: Route(partial(serve_grpc_call, broker), ANY, ASSUMED, NO_LOG, CHANGES, needs.NODE),
     }
 
 

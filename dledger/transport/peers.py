@@ -122,6 +122,11 @@ class Peers:
     def is_connected(self, peer: str) -> bool:
         return peer in self._dialled
 
+    def connections_to(self, peer: str) -> object | None:
+        """Return a value that changes whenever a connection to `peer` closes or opens, or None if none is dialled."""
+        dialled = self._dialled.get(peer)
+        return None if dialled is None else (dialled, self._accepted.get(peer))
+
     @property
     def oldest_version(self) -> int:
         """The lowest protocol version on any connection to a member, or this node's newest version if no member is

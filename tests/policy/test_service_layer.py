@@ -16,7 +16,9 @@ WIRE_FORMAT = (
     "quorate.remoting.codes.RequestCode",
     "quorate.remoting.codes.ResponseCode",
 )
-REMOTING_CLIENTS = frozenset({"broker.access.mirror", "broker.cluster.registration", "broker.cluster.topics"})
+REMOTING_CLIENTS = frozenset(
+    {"broker.access.mirror", "broker.cluster.registration", "broker.cluster.topics", "broker.grpc.other_groups"}
+)
 """These modules send requests of their own: to the name servers, and to the brokers of other groups."""
 
 

@@ -1,0 +1,90 @@
+"""The kinds of `Rpc`, which differ in where the call came from and so in where its response goes."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Any
+
+from broker.grpc.rpc import Dispatcher, Rpc
+from quorate.grpc.relay import RelayedCall, Sender
+
+if TYPE_CHECKING:
+    from broker.service import Caller, Flushable
+    from quorate.access.control import Principal
+    from quorate.grpc.server import Call
+
+
+class ClientRpc(Rpc):
+    """A call of a client that is connected to this node."""
+
+    __slots__ = ("_flush_later", "call")
+
+    def __init__(
+        self,
+        front: Dispatcher,
+        call: Call,
+        sender: Sender,
+        principal: Principal | None,
+        deadline: float,
+        flush_later: Callable[[Flushable], None],
+    ) -> None:
+        Rpc.__init__(self, front, call.method, call.body, sender, principal, deadline)
+        self.call = call
+        self._flush_later = flush_later
+        call.on_cancel = self.cancel
+
+    @property
+    def caller(self) -> Caller:
+        return self.call.connection
+
+    def _respond(self, messages: Sequence[bytes]) -> None:
+        self.call.respond(*messages)
+        self._flush_later(self.call.connection)
+
+
+class WaitingRpc(ClientRpc):
+    """A client's call that stays open for long: a Telemetry stream or a long poll. It is in `open_calls` until it ends.
+
+    The front needs that collection to end these calls when the node stops or a right is withdrawn.
+    """
+
+    __slots__ = ("_open_calls",)
+
+    def track(self, open_calls: dict[WaitingRpc, None]) -> None:
+        self._open_calls = open_calls
+        open_calls[self] = None
+
+    def cancel(self) -> None:
+        self._open_calls.pop(self, None)
+        super().cancel()
+
+    def _respond(self, messages: Sequence[bytes]) -> None:
+        self._open_calls.pop(self, None)
+        super()._respond(messages)
+
+    def write(self, message: Any) -> None:
+        self.call.write(message if type(message) is bytes else message.SerializeToString())
+        self._flush_later(self.call.connection)
+
+    def finish(self, grpc_code: int = 0, text: str = "") -> None:
+        self.is_closed = True
+        self.on_cancel = None
+        self._open_calls.pop(self, None)
+        self.call.finish(grpc_code, text)
+        self._flush_later(self.call.connection)
+
+
+class RelayedRpc(Rpc):
+    """A call that a name server, or a broker of another Raft group, has passed to this node."""
+
+    __slots__ = ("_deliver",)
+
+    def __init__(
+        self, front: Dispatcher, call: RelayedCall, deadline: float, deliver: Callable[[Sequence[bytes]], None]
+    ) -> None:
+        Rpc.__init__(self, front, call.method, call.body, call.sender, None, deadline)
+        self.is_final = call.is_final
+        self._deliver = deliver
+
+    def _respond(self, messages: Sequence[bytes]) -> None:
+        self._deliver(messages)

@@ -1,0 +1,289 @@
+"""Dispatches gRPC calls to their handlers, according to the dispatch table (`broker.grpc.methods`).
+
+A call comes from a client, from a follower, or from another Raft group or a name server. Every node that it passes
+checks its rights. It is then served, served once this node has confirmed its leadership, or forwarded to the leader.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+import trio
+from google.protobuf.message import DecodeError
+
+from broker.errors import UNEXPECTED
+from broker.grpc.calls import ClientRpc, RelayedRpc, WaitingRpc
+from broker.grpc.forward import LeaderForwarder
+from broker.grpc.gate import Gate
+from broker.grpc.methods import ANY, CONFIRMED, Handlers, Method
+from broker.grpc.other_groups import OtherGroups
+from broker.grpc.rpc import Rpc
+from broker.service import NOT_LEADER, ErrorCode, Failure, failure_of
+from dledger.errors import LedgerError
+from quorate.grpc import messages as pb
+from quorate.grpc.http2 import GrpcCode
+from quorate.grpc.relay import RelayedCall, Sender
+from quorate.grpc.signature import AUTHORIZATION, CLIENT_ID, DATE, LANGUAGE
+
+if TYPE_CHECKING:
+    from broker.cluster.registration import Registration
+    from broker.context import BrokerContext
+    from quorate.access.control import Principal
+    from quorate.grpc.server import Call, GrpcConnection
+
+DEFAULT_TIMEOUT_S: Final = 60.0
+"""The time limit of a call that has no deadline, and the longest one of a call from another Raft group."""
+CLIENT_ID_LENGTH_MAX: Final = 512
+STOP_WAIT_S: Final = 1.0
+"""How long a stopping node waits for its clients' unfinished calls."""
+_STOP_POLL_S: Final = 0.01
+_TELEMETRY: Final = "Telemetry"
+_WAITING_METHODS: Final = frozenset({_TELEMETRY, "ReceiveMessage"})
+_STOPPING: Final = "this broker is stopping"
+
+
+class _Client:
+    """Caches who made the last call on a connection. A stock client's headers change only once a second."""
+
+    __slots__ = ("headers", "principal", "sender")
+
+    def __init__(self) -> None:
+        self.headers: tuple[bytes | None, ...] = ()
+        self.sender = Sender("", 0, "", "")
+        self.principal: Principal | None = None
+
+
+class Front:
+    """Implements the gRPC server's `CallHandler` for a broker node. Its background tasks run in `nursery`."""
+
+    streaming_methods: Final = frozenset({_TELEMETRY})
+
+    def __init__(self, broker: BrokerContext, registration: Registration, nursery: trio.Nursery) -> None:
+        self._broker = broker
+        self._state = state = broker.state
+        self._group = broker.group
+        self._clock = broker.env.clock
+        self.handlers = handlers = Handlers(broker)
+        self._methods = methods = handlers.methods
+        self._gate = Gate(broker, methods) if broker.access.is_on else None
+        self.forwarder = LeaderForwarder(state, self, methods, self._withdrawn, self._admit, self._serve)
+        self._held = self.forwarder.backlog.held
+        self._other_groups = OtherGroups(state, registration, nursery, methods, self._withdrawn)
+        self.connections: dict[GrpcConnection, _Client] = {}
+        self._waiting: dict[WaitingRpc, None] = {}
+        self._is_stopping = False
+        if broker.authorizer.is_enforcing:
+            # First, so that a long poll is rejected before the services end it with an empty result.
+            broker.access.on_changed.insert(0, self._rights_changed)
+        for task in (self.forwarder.run, *handlers.tasks):
+            nursery.start_soon(task)
+
+    # ---------------------------------------------------------------------------------------------------- CallHandler
+
+    def on_open(self, connection: GrpcConnection) -> None:
+        connection.is_authenticated = not self._broker.authorizer.is_enforcing
+        self.connections[connection] = _Client()
+        if self._is_stopping:
+            connection.close(_STOPPING)  # a failed handshake makes the client try the next address
+
+    def on_close(self, connection: GrpcConnection) -> None:
+        del self.connections[connection]
+        self._state.flush_responses()
+
+    def on_calls(self, connection: GrpcConnection, calls: list[Call]) -> None:
+        """Handle the calls of one socket read, in order."""
+        self._group.defer_iteration()
+        client, methods, counts = self.connections[connection], self._methods, self._broker.grpc.calls
+        default_deadline, flush_later = self._clock.monotonic() + DEFAULT_TIMEOUT_S, self._state.flush_later
+        for call in calls:
+            name = call.method
+            method = methods.get(name)
+            if method is None:
+                call.finish(GrpcCode.UNIMPLEMENTED, f"the RPC {name} is not supported")
+                continue
+            counts[name] += 1
+            get = call.headers.get
+            headers = get(CLIENT_ID), get(LANGUAGE), get(AUTHORIZATION), get(DATE)
+            if headers != client.headers:
+                client.headers, client.principal = headers, None
+                client.sender = Sender.of(connection.peer, call.headers)
+            kind = WaitingRpc if name in _WAITING_METHODS else ClientRpc
+            rpc = kind(self, call, client.sender, client.principal, call.deadline or default_deadline, flush_later)
+            if isinstance(rpc, WaitingRpc):
+                rpc.track(self._waiting)
+            if client.principal is None and not self._identify(rpc, method, client):
+                continue
+            if name == _TELEMETRY:
+                call.on_message = partial(self._streamed, rpc, method)
+            else:
+                self._dispatch(rpc, method, connection)
+
+    def on_read_done(self) -> None:
+        """Propose the sends of this socket read as one log entry, and flush the responses and the forwarded calls."""
+        self._group.iterate_now_if_idle()
+        self._state.flush_responses()
+
+    # ------------------------------------------------------------------------------------------------------ admitting
+
+    def _identify(self, rpc: Rpc, method: Method, client: _Client | None = None) -> bool:
+        """Validate the call's client id and signature, and cache the result in `client`.
+
+        Returns False if the call has been rejected.
+        """
+        if not 0 < len(rpc.sender.client_id) <= CLIENT_ID_LENGTH_MAX:
+            text = f"the header {CLIENT_ID.decode()} must have 1 to {CLIENT_ID_LENGTH_MAX} characters"
+            rpc.reject(pb.Code.CLIENT_ID_REQUIRED, text)
+            return False
+        gate = self._gate
+        if gate is None or gate.is_open(method):
+            return True
+        if not gate.authenticate(rpc):
+            return False
+        if client is not None and rpc.principal is not None and rpc.principal.user:
+            # Other nodes get the user's name instead of the signature, which could be replayed.
+            client.sender = msgspec.structs.replace(rpc.sender, user=rpc.principal.user, authorization=b"", date=b"")
+            rpc.sender, client.principal = client.sender, rpc.principal
+            assert isinstance(rpc, ClientRpc)
+            rpc.call.connection.is_authenticated = True
+        return True
+
+    def serve_relayed(self, call: RelayedCall, deliver: Callable[[Sequence[bytes]], None]) -> None:
+        """Handle a call from a name server or another Raft group. `deliver` gets the encoded response messages."""
+        timeout_s = call.timeout_s if call.timeout_s < DEFAULT_TIMEOUT_S else DEFAULT_TIMEOUT_S
+        self._admit(RelayedRpc(self, call, self._clock.monotonic() + timeout_s, deliver))
+
+    def _admit(self, rpc: Rpc) -> None:
+        """Handle a call that another node has passed on."""
+        method = self._methods.get(rpc.method)
+        if method is None or rpc.method == _TELEMETRY:
+            rpc.reject(pb.Code.NOT_IMPLEMENTED, f"the RPC {rpc.method} cannot be forwarded to this broker")
+        elif self._identify(rpc, method):
+            self._dispatch(rpc, method, None)
+
+    def _streamed(self, rpc: Rpc, method: Method, body: bytes) -> None:
+        """Handle one message of a Telemetry stream."""
+        try:
+            command = method.request.FromString(body)
+        except DecodeError:
+            rpc.interrupt(pb.Code.BAD_REQUEST, "a message of the Telemetry stream is not a valid TelemetryCommand")
+            return
+        if self._gate is None or self._gate.authorize(rpc, method, command):
+            if command.HasField("settings"):
+                rpc.body = body  # the rights that the stream needs from now on
+            for listener in self.handlers.on_call:
+                listener(rpc)
+            self._run(rpc, method.handler, rpc, command)
+
+    def _dispatch(self, rpc: Rpc, method: Method, connection: GrpcConnection | None) -> None:
+        """Check the call's rights, and serve or forward it. `connection` is None if another node passed it on."""
+        request, gate = None, self._gate
+        if gate is not None and not gate.is_open(method):
+            request = _decode(rpc, method)
+            if request is None or not gate.authorize(rpc, method, request):
+                return
+        if connection is not None:
+            for listener in self.handlers.on_call:
+                listener(rpc)
+        # Calls that are still held go first, to keep the order.
+        if method.node is ANY or (self._group.is_ready_leader and not self._held):
+            self._serve(rpc, request)
+        else:
+            self.forwarder.submit(rpc)
+
+    def _withdrawn(self, rpc: Rpc) -> Failure | None:
+        gate = self._gate
+        return None if gate is None or gate.is_open(self._methods[rpc.method]) else gate.withdrawn(rpc)
+
+    def _rights_changed(self) -> None:
+        """End the streams, long polls and held calls that the new users or rules no longer allow."""
+        for rpc in list(self._waiting):
+            if not rpc.is_closed and (failure := self._withdrawn(rpc)) is not None:
+                rpc.interrupt(pb.Code.FORBIDDEN, failure.message)
+        self.forwarder.backlog.reject_withdrawn()
+        self._other_groups.reject_withdrawn()
+
+    # -------------------------------------------------------------------------------------------------------- serving
+
+    def _serve(self, rpc: Rpc, request: Any = None) -> None:
+        method = self._methods[rpc.method]
+        if request is None and (request := _decode(rpc, method)) is None:
+            return
+        if method.node is CONFIRMED:
+            self.confirm_leader(rpc, partial(method.handler, rpc, request))
+        else:
+            self._run(rpc, method.handler, rpc, request)
+
+    def _run(self, rpc: Rpc, handler: Callable[..., None], *arguments: Any) -> None:
+        """Call a handler, and end the call with an error if the handler raises one."""
+        rpc.caller.principal = rpc.principal  # one connection may carry the calls of several users
+        try:
+            handler(*arguments)
+        except LedgerError as error:
+            rpc.fail(failure_of(error))
+        except UNEXPECTED as error:
+            rpc.interrupt(pb.Code.INTERNAL_SERVER_ERROR, self._broker.failures.note(0, rpc.peer_text, error))
+
+    def confirm_leader(self, rpc: Rpc, then: Callable[[], None]) -> None:
+        """Call `then` once a quorum has confirmed that this node leads (ReadIndex, Raft paper, section 8)."""
+        version = self._broker.access.version
+
+        def checked(reason: str | None) -> None:
+            if rpc.is_closed:
+                return
+            if version != self._broker.access.version and (failure := self._withdrawn(rpc)) is not None:
+                rpc.fail(failure)
+            elif reason is None:
+                self._run(rpc, then)
+            else:
+                rpc.fail(NOT_LEADER)
+            self._group.schedule_iteration()
+
+        self._group.read_index(checked)
+
+    def to_leader(self, rpc: Rpc) -> None:
+        self.forwarder.submit(rpc)
+
+    def to_group(self, rpc: Rpc, broker_name: str, body: bytes) -> None:
+        if rpc.is_closed:
+            return
+        if rpc.is_final:
+            text = f"the brokers disagree on whether the call belongs to {broker_name}; nothing was stored, try again"
+            rpc.fail(Failure(ErrorCode.UNAVAILABLE, text))
+        else:
+            rpc.body, rpc.is_final = body, True
+            self._other_groups.submit(rpc, broker_name)
+
+    # ------------------------------------------------------------------------------------------------------- stopping
+
+    async def stop(self) -> None:
+        """Tell the clients to use another node, end their waiting calls, and briefly wait for their other calls."""
+        self._is_stopping = True
+        for connection in list(self.connections):
+            connection.go_away()
+        for listener in self.handlers.on_stop:
+            listener()
+        with self._clock.move_on_after(STOP_WAIT_S):
+            while any(connection.open_calls for connection in self.connections):
+                for rpc in list(self._waiting):
+                    self._end_waiting(rpc)
+                self._state.flush_responses()
+                await self._clock.sleep(_STOP_POLL_S)
+
+    def _end_waiting(self, rpc: WaitingRpc) -> None:
+        if rpc.method == _TELEMETRY:
+            rpc.call.cancel(GrpcCode.UNAVAILABLE, _STOPPING)
+            self._state.flush_later(rpc.call.connection)
+        else:
+            rpc.interrupt(pb.Code.MESSAGE_NOT_FOUND, f"no new message; {_STOPPING}")
+
+
+def _decode(rpc: Rpc, method: Method) -> Any:
+    """Return the call's request message. Reject the call and return None if the message is malformed."""
+    try:
+        return method.request.FromString(rpc.body)
+    except DecodeError:
+        rpc.reject(pb.Code.BAD_REQUEST, f"the request is not a valid {method.request.DESCRIPTOR.name}")
+        return None

@@ -1,0 +1,178 @@
+"""Passes gRPC calls to the brokers of other Raft groups.
+
+A message group's queue, or the message behind a handle, may belong to another Raft group than the client's node. All
+calls for one Raft group use one connection, which keeps them in order. If that connection fails, the calls that may be
+retried go to the group's next member, which forwards them to its leader.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Final
+
+import trio
+
+from broker.cluster.forwarding import RETRY_INTERVAL_S
+from broker.grpc.backlog import Backlog, Pending, Withdrawn
+from broker.grpc.methods import Method
+from broker.grpc.rpc import Rpc
+from quorate.grpc import messages as pb
+from quorate.grpc.relay import decode_responses, relay_request
+from quorate.remoting.codes import ResponseCode
+from quorate.remoting.errors import BodyError, RemotingError
+
+if TYPE_CHECKING:
+    from broker.cluster.registration import Registration
+    from broker.state.machine import BrokerState
+    from quorate.remoting.command import Command
+    from quorate.remoting.connection import Asked, Connection
+
+GROUPS_MAX: Final = 256
+"""The most Raft groups for which calls may wait at the same time. Clients can name groups that do not exist."""
+CONNECT_S: Final = 0.5
+WATCH_INTERVAL_S: Final = 0.05
+IDLE_S: Final = 60.0
+"""After this time without a call, the task for a Raft group ends."""
+UNSENT_BYTES_MAX: Final = 1024 * 1024
+"""Further calls are held while a connection has this many unsent bytes."""
+
+
+class _Link:
+    """Sends the calls for one other Raft group, and delivers their responses."""
+
+    def __init__(self, state: BrokerState, registration: Registration, name: str, backlog: Backlog) -> None:
+        self._state = state
+        self._clock = state.env.clock
+        self._registration = registration
+        self._name = name
+        self.backlog = backlog
+        self.wake = trio.Event()
+        self._asked: dict[int, Asked] = {}
+        self._count = 0
+        self._connection: Connection | None = None
+        self._addresses: list[str] = []
+        self._problem = "no connection yet"
+
+    async def run(self) -> None:
+        """Serve the backlog, and return once it has been empty for `IDLE_S`."""
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._keep_connected)
+            while self.backlog or self.wake.is_set():
+                if self.wake.is_set():
+                    self.wake = trio.Event()
+                self._collect()
+                self.backlog.expire(self._clock.monotonic(), self._why_held)
+                self._send()
+                self._state.flush_responses()
+                idle_s = IDLE_S if self._addresses else 0.0
+                with self._clock.move_on_after(WATCH_INTERVAL_S if self.backlog else idle_s):
+                    await self.wake.wait()
+            nursery.cancel_scope.cancel()
+
+    def _why_held(self) -> str:
+        return f"no broker of the Raft group {self._name} can be reached ({self._problem})"
+
+    def _collect(self) -> None:
+        for number, asked in list(self._asked.items()):
+            pending = self.backlog.in_flight.get(number)
+            if pending is not None and asked.response is None and asked.lost is None:
+                asked.event = self.wake
+                continue
+            del self._asked[number]
+            asked.drop()
+            if pending is not None and asked.response is not None:
+                self._deliver(pending, asked.response)
+            elif pending is not None:
+                self.backlog.lost(pending)
+
+    def _deliver(self, pending: Pending, response: Command) -> None:
+        rpc = self.backlog.remove(pending)
+        if response.code == ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
+            rpc.reject(pb.Code.UNSUPPORTED, f"the Raft group {self._name} does not serve gRPC; upgrade or enable it")
+        elif response.code != ResponseCode.SUCCESS:
+            rpc.reject(pb.Code.INTERNAL_SERVER_ERROR, f"{self._name} rejected this broker's request: {response.remark}")
+        else:
+            try:
+                rpc.reply(*decode_responses(bytes(response.body)))
+            except BodyError as error:
+                rpc.reject(pb.Code.INTERNAL_SERVER_ERROR, str(error))
+
+    def _send(self) -> None:
+        connection, now = self._connection, self._clock.monotonic()
+        for pending in self.backlog.in_order():
+            if connection is None or connection.is_closed or connection.outbox_bytes > UNSENT_BYTES_MAX:
+                return
+            self._count += 1
+            self._asked[self._count] = connection.ask(relay_request(pending.rpc.relayed(now)), self.wake)
+            self.backlog.sent(pending, self._count)
+
+    async def _keep_connected(self) -> None:
+        while True:
+            if self.backlog and (self._connection is None or self._connection.is_closed):
+                await self._connect()
+            if self.backlog:
+                await self._clock.sleep(RETRY_INTERVAL_S)
+            else:
+                await self.wake.wait()
+                await trio.lowlevel.checkpoint()
+
+    async def _connect(self) -> None:
+        """Connect to the first member that is reachable. If none is, ask the name servers for the members again."""
+        for address in self._addresses:
+            try:
+                self._connection = await self._registration.connect(address, CONNECT_S)
+            except RemotingError as error:
+                self._problem = str(error)
+            else:
+                self.wake.set()
+                return
+        try:
+            addresses = await self._registration.members_of(self._name)
+        except RemotingError as error:
+            self._problem = str(error)
+            return
+        if not addresses and not self._addresses:
+            for pending in self.backlog.in_order():
+                self.backlog.give_up(pending, pb.Code.NOT_FOUND, f"the name servers know no Raft group {self._name}")
+        self._addresses = addresses or self._addresses
+
+
+class OtherGroups:
+    """Passes calls to other Raft groups, with one task for each group that is in use."""
+
+    def __init__(
+        self,
+        state: BrokerState,
+        registration: Registration,
+        nursery: trio.Nursery,
+        methods: Mapping[str, Method],
+        withdrawn: Withdrawn,
+    ) -> None:
+        self._state = state
+        self._registration = registration
+        self._nursery = nursery
+        self._methods = methods
+        self._withdrawn = withdrawn
+        self._links: dict[str, _Link] = {}
+
+    def submit(self, rpc: Rpc, broker_name: str) -> None:
+        """Let the Raft group `broker_name` answer a call."""
+        link = self._links.get(broker_name)
+        if link is None:
+            if len(self._links) >= GROUPS_MAX:
+                rpc.reject(pb.Code.TOO_MANY_REQUESTS, "calls wait for too many Raft groups; try again")
+                return
+            backlog = Backlog(self._methods, self._withdrawn)
+            link = self._links[broker_name] = _Link(self._state, self._registration, broker_name, backlog)
+            self._nursery.start_soon(self._run, broker_name, link)
+        link.backlog.add(rpc)
+        link.wake.set()
+
+    async def _run(self, broker_name: str, link: _Link) -> None:
+        while link.backlog:  # a call may arrive while the link's tasks are ending
+            await link.run()
+        del self._links[broker_name]
+
+    def reject_withdrawn(self) -> None:
+        for link in self._links.values():
+            link.backlog.reject_withdrawn()
