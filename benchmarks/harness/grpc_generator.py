@@ -39,7 +39,8 @@ from benchmarks.harness.grpc_wire import (
 from quorate.grpc import messages as pb
 
 CONNECTIONS = 4
-WINDOW = 256
+WINDOW = 64
+"""Calls in flight on each connection. With many more, Apache rejects sends as busy and its acks time out."""
 RECEIVE_MESSAGES = 32
 RECEIVES = 2
 """The maximum number of ReceiveMessage calls in flight on a connection."""
