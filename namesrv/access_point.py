@@ -22,7 +22,7 @@ from quorate.grpc.http2 import GrpcCode
 from quorate.grpc.relay import RelayedCall, Sender, decode_responses, relay_request
 from quorate.grpc.server import Call, GrpcConnection
 from quorate.grpc.signature import Signature, identify
-from quorate.grpc.status import status_response
+from quorate.grpc.status import status_response, stream_error
 from quorate.remoting.codes import ResponseCode
 from quorate.remoting.connection import Connection
 from quorate.remoting.errors import RemotingError
@@ -45,12 +45,6 @@ _WITH_TOPIC: Final = {
 }
 _UNARY: Final = frozenset({*_WITH_TOPIC, "Heartbeat", "NotifyClientTermination"})
 """The RPCs besides Telemetry that clients send to their access point. All of them are safe to repeat."""
-_STREAM_ERRORS: Final = {
-    pb.Code.BAD_REQUEST: GrpcCode.INVALID_ARGUMENT,
-    pb.Code.CLIENT_ID_REQUIRED: GrpcCode.INVALID_ARGUMENT,
-    pb.Code.UNAUTHORIZED: GrpcCode.UNAUTHENTICATED,
-    pb.Code.FORBIDDEN: GrpcCode.PERMISSION_DENIED,
-}
 
 
 class AccessPoint:
@@ -172,4 +166,4 @@ def _respond(call: Call, responses: list[bytes]) -> None:
         if command.HasField("settings"):
             call.write(response)
         else:
-            call.finish(_STREAM_ERRORS.get(command.status.code, GrpcCode.UNAVAILABLE), command.status.message)
+            call.finish(stream_error(command.status.code), command.status.message)

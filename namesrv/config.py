@@ -35,6 +35,8 @@ class NamesrvConfig:
     tls: NodeTls | None = None
     secrets: ClusterSecrets = field(factory=ClusterSecrets)
     log: Logger = field(factory=lambda: get_logger("namesrv"))
+    grpc: bool = True
+    """Whether the port also serves the gRPC protocol."""
 
 
 def _boolean(text: str) -> bool:

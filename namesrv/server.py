@@ -92,7 +92,7 @@ class NameServer:
                     nursery.start_soon(self._drop_silent_brokers, processors)
                     nursery.start_soon(self._change_control_plane, registry)
                     handler = _Frames(processors, self.routes, self._submit, self._log.info, self._config.access.mode)
-                    grpc = partial(self._start_access_point, nursery)
+                    grpc = partial(self._start_access_point, nursery) if self._config.grpc else None
                     await nursery.start(partial(serve, self._env, listener, handler, log=self._log, grpc=grpc))
                     self.address = listener.address
                     self._log.info("name server started", listen=listener.address)

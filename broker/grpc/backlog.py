@@ -60,6 +60,9 @@ class Backlog:
         self.in_flight: dict[int, Pending] = {}
         self._nbytes = 0
         self._arrivals = 0
+        self._losses = 0
+        self.via = "/0"
+        """Changes whenever a response may have been lost, so that the next call does not count as its receipt."""
 
     def __len__(self) -> int:
         return len(self.held) + len(self.in_flight)
@@ -113,6 +116,8 @@ class Backlog:
 
     def lost(self, pending: Pending) -> None:
         """Retry or fail a call in flight whose response may never come."""
+        self._losses += 1
+        self.via = f"/{self._losses}"
         retry = self._methods[pending.rpc.method].retry
         if retry is Retry.NEVER:
             self.abandon(pending).fail(_LOST)

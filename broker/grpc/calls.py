@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from broker.grpc.rpc import Dispatcher, Rpc
 from quorate.grpc.relay import RelayedCall, Sender
+from quorate.grpc.status import stream_error
 
 if TYPE_CHECKING:
     from broker.service import Caller, Flushable
@@ -62,6 +63,15 @@ class WaitingRpc(ClientRpc):
         self._open_calls.pop(self, None)
         super()._respond(messages)
 
+
+class StreamRpc(WaitingRpc):
+    """A client's Telemetry stream. Clients expect its errors as a gRPC status instead of a response message."""
+
+    __slots__ = ()
+
+    def reject(self, code: int, text: str) -> None:
+        self.finish(stream_error(code), text)
+
     def write(self, message: Any) -> None:
         self.call.write(message if type(message) is bytes else message.SerializeToString())
         self._flush_later(self.call.connection)
@@ -83,7 +93,7 @@ class RelayedRpc(Rpc):
         self, front: Dispatcher, call: RelayedCall, deadline: float, deliver: Callable[[Sequence[bytes]], None]
     ) -> None:
         Rpc.__init__(self, front, call.method, call.body, call.sender, None, deadline)
-        self.is_final = call.is_final
+        self.is_final, self.via = call.is_final, call.via
         self._deliver = deliver
 
     def _respond(self, messages: Sequence[bytes]) -> None:

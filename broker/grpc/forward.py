@@ -113,7 +113,7 @@ class PeerRpc(Rpc):
 
     def __init__(self, front: Dispatcher, call: RelayedCall, now: float, follower: _Follower, number: int) -> None:
         Rpc.__init__(self, front, call.method, call.body, call.sender, None, now + call.timeout_s)
-        self.is_final = call.is_final
+        self.is_final, self.via = call.is_final, call.via
         self.follower = follower
         self.number = number
 
@@ -218,8 +218,8 @@ class LeaderForwarder:
             self._send(leader, bundle)
 
     def _send(self, leader: str, bundle: list[Pending]) -> bool:
-        now, first = self._clock.monotonic(), self._next_number
-        calls = [(number, pending.rpc.relayed(now)) for number, pending in enumerate(bundle, first)]
+        now, first, via = self._clock.monotonic(), self._next_number, self.backlog.via
+        calls = [(number, pending.rpc.relayed(now, via)) for number, pending in enumerate(bundle, first)]
         if not self._group.send_app(leader, _CALLS + _encode((calls, ()))):
             self._is_paused = True
             return False

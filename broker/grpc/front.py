@@ -15,7 +15,7 @@ import trio
 from google.protobuf.message import DecodeError
 
 from broker.errors import UNEXPECTED
-from broker.grpc.calls import ClientRpc, RelayedRpc, WaitingRpc
+from broker.grpc.calls import ClientRpc, RelayedRpc, StreamRpc, WaitingRpc
 from broker.grpc.forward import LeaderForwarder
 from broker.grpc.gate import Gate
 from broker.grpc.methods import ANY, CONFIRMED, Handlers, Method
@@ -41,7 +41,7 @@ STOP_WAIT_S: Final = 1.0
 """How long a stopping node waits for its clients' unfinished calls."""
 _STOP_POLL_S: Final = 0.01
 _TELEMETRY: Final = "Telemetry"
-_WAITING_METHODS: Final = frozenset({_TELEMETRY, "ReceiveMessage"})
+_KINDS: Final[dict[str, type[ClientRpc]]] = {_TELEMETRY: StreamRpc, "ReceiveMessage": WaitingRpc}
 _STOPPING: Final = "this broker is stopping"
 
 
@@ -110,7 +110,7 @@ class Front:
             if headers != client.headers:
                 client.headers, client.principal = headers, None
                 client.sender = Sender.of(connection.peer, call.headers)
-            kind = WaitingRpc if name in _WAITING_METHODS else ClientRpc
+            kind = _KINDS.get(name, ClientRpc)
             rpc = kind(self, call, client.sender, client.principal, call.deadline or default_deadline, flush_later)
             if isinstance(rpc, WaitingRpc):
                 rpc.track(self._waiting)
@@ -158,8 +158,8 @@ class Front:
     def _admit(self, rpc: Rpc) -> None:
         """Handle a call that another node has passed on."""
         method = self._methods.get(rpc.method)
-        if method is None or rpc.method == _TELEMETRY:
-            rpc.reject(pb.Code.NOT_IMPLEMENTED, f"the RPC {rpc.method} cannot be forwarded to this broker")
+        if method is None:
+            rpc.reject(pb.Code.NOT_IMPLEMENTED, f"the RPC {rpc.method} is not supported")
         elif self._identify(rpc, method):
             self._dispatch(rpc, method, None)
 
@@ -268,16 +268,9 @@ class Front:
         with self._clock.move_on_after(STOP_WAIT_S):
             while any(connection.open_calls for connection in self.connections):
                 for rpc in list(self._waiting):
-                    self._end_waiting(rpc)
+                    rpc.interrupt(pb.Code.MESSAGE_NOT_FOUND, _STOPPING)  # for a stream, this means UNAVAILABLE
                 self._state.flush_responses()
                 await self._clock.sleep(_STOP_POLL_S)
-
-    def _end_waiting(self, rpc: WaitingRpc) -> None:
-        if rpc.method == _TELEMETRY:
-            rpc.call.cancel(GrpcCode.UNAVAILABLE, _STOPPING)
-            self._state.flush_later(rpc.call.connection)
-        else:
-            rpc.interrupt(pb.Code.MESSAGE_NOT_FOUND, f"no new message; {_STOPPING}")
 
 
 def _decode(rpc: Rpc, method: Method) -> Any:

@@ -103,7 +103,8 @@ class _Link:
             if connection is None or connection.is_closed or connection.outbox_bytes > UNSENT_BYTES_MAX:
                 return
             self._count += 1
-            self._asked[self._count] = connection.ask(relay_request(pending.rpc.relayed(now)), self.wake)
+            request = relay_request(pending.rpc.relayed(now, self.backlog.via))
+            self._asked[self._count] = connection.ask(request, self.wake)
             self.backlog.sent(pending, self._count)
 
     async def _keep_connected(self) -> None:

@@ -66,7 +66,18 @@ class Rpc(ABC):
     the `Rpc` itself to a service whose wait must end with the call.
     """
 
-    __slots__ = ("_front", "body", "deadline", "is_closed", "is_final", "method", "on_cancel", "principal", "sender")
+    __slots__ = (
+        "_front",
+        "body",
+        "deadline",
+        "is_closed",
+        "is_final",
+        "method",
+        "on_cancel",
+        "principal",
+        "sender",
+        "via",
+    )
 
     is_forwarded = True
 
@@ -87,6 +98,8 @@ class Rpc(ABC):
         """Whether the call has been answered or cancelled."""
         self.is_final = False
         """Whether a broker of another Raft group has chosen this Raft group, so that the call must be served here."""
+        self.via = ""
+        """The `RelayedCall.via` of a call that another node has passed on."""
 
     @property
     def caller(self) -> Caller:
@@ -113,7 +126,7 @@ class Rpc(ABC):
     @property
     def path(self) -> str:
         """Identifies the connections over which the response will travel. It changes if one of them is replaced."""
-        return self.peer_text
+        return self.peer_text + self.via
 
     @property
     def attributes(self) -> dict[str, Any]:
@@ -161,9 +174,9 @@ class Rpc(ABC):
         if on_cancel is not None:
             on_cancel()
 
-    def relayed(self, now: float) -> RelayedCall:
+    def relayed(self, now: float, via: str) -> RelayedCall:
         """Return the form in which the call is passed to another node at the monotonic time `now`."""
-        return RelayedCall(self.method, self.sender, self.body, self.deadline - now, self.is_final)
+        return RelayedCall(self.method, self.sender, self.body, self.deadline - now, self.is_final, self.via + via)
 
     def write(self, message: Any) -> None:
         """Send one message without ending the call. Only a Telemetry stream supports this."""

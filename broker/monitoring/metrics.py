@@ -133,6 +133,23 @@ def _broker_families(broker: BrokerContext, labels: Mapping[str, str]) -> Iterat
     yield _gauge("rocketmq_consumer_connections", "Connected consumers.", labels, consumers)
     yield from _rejected_sends(broker, labels)
     yield from _access_families(broker.access, labels)
+    yield from _grpc_families(broker, labels)
+
+
+def _grpc_families(broker: BrokerContext, labels: Mapping[str, str]) -> Iterator[Any]:
+    front = broker.grpc.front
+    connections, waiting, forwarded = 0, 0, 0
+    if front is not None:
+        connections, waiting = len(front.connections), len(front.forwarder.backlog.held)
+        forwarded = front.forwarder.forwarded_total
+    yield _gauge("quorate_grpc_connections", "Open connections of gRPC clients.", labels, connections)
+    yield _gauge("quorate_grpc_held_calls", "gRPC calls that wait for a leader.", labels, waiting)
+    yield _counter("quorate_grpc_forwarded_calls", "gRPC calls forwarded to a leader since startup.", labels, forwarded)
+    text = "gRPC calls of this node's clients since startup."
+    family = CounterMetricFamily("quorate_grpc_calls", text, labels=[*labels, "method"])
+    for method, count in sorted(broker.grpc.calls.items()):
+        family.add_metric([*labels.values(), method], count)
+    yield family
 
 
 def _access_families(access: AccessControl, labels: Mapping[str, str]) -> Iterator[Any]:

@@ -417,6 +417,7 @@ def namesrv_config(assignment: Assignment) -> NamesrvConfig:
         access=access_config(config, node.name),
         tls=node_tls(config, node.name),
         secrets=secrets,
+        grpc=config.cluster.grpc,
     )
 
 
@@ -480,6 +481,7 @@ def broker_config(assignment: Assignment) -> BrokerConfig:
             ),
             data_dir=folder,
             metrics=member.metrics.pair if member.metrics is not None else None,
+            grpc=config.cluster.grpc,
             auto_create_topic=group.auto_create_topic,
             auto_create_group=group.auto_create_group,
             trace_topic=group.trace_topic,

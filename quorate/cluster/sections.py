@@ -91,6 +91,7 @@ class ClusterSection:
     alternate_secret_file: str | None = _setting(None, "file that contains the alternate secret")
     alternate_secret_env: str | None = _setting(None, "environment variable that contains the alternate secret")
     insecure: bool = _setting(False, "silence the warning about a cluster without access control off loopback")
+    grpc: bool = _setting(True, "serve RocketMQ 5's gRPC clients on the ports of brokers and name servers")
 
     @property
     def has_secret(self) -> bool:

@@ -46,6 +46,8 @@ class RelayedCall(msgspec.Struct, frozen=True, array_like=True, gc=False):
     timeout_s: float
     is_final: bool
     """Whether a broker has chosen the Raft group. If so, the call is not passed to yet another group."""
+    via: str = ""
+    """Changes for a client's later calls if a node on the way may have lost a response."""
 
 
 _CALL: Final = msgspec.msgpack.Decoder(RelayedCall)

@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any, NamedTuple
 
 from quorate.access.bodies import Export, encode_export
+from quorate.grpc.relay import RelayedCall, Sender, relay_request
 from quorate.remoting.codes import RequestCode as Code
 from quorate.remoting.codes import ResponseCode
 from quorate.remoting.message_codec import encode_batch_item
@@ -33,6 +34,7 @@ from tests.support.broker.secured import (
 
 Build = Callable[[Secured, str, str], Awaitable[Request]]
 """Prepares the brokers for a request of a user to a node, and returns that request. Called as (rig, user, node)."""
+_HEARTBEAT_CALL = relay_request(RelayedCall("Heartbeat", Sender("10.0.0.1", 1, "id", "GO", "root"), b"", 3, False)).body
 
 
 class Example(NamedTuple):
@@ -234,6 +236,7 @@ CHANGES = {
     ),
     Code.UPDATE_AND_CREATE_TOPIC_LIST: Example("manager topic-owner", fresh(_topics), True),
     Code.CREATE_CLUSTER_TOPICS: Example("", fresh(_topics), True),
+    Code.GRPC_CALL: Example("", fixed(body=_HEARTBEAT_CALL)),
     Code.DELETE_TOPIC_IN_BROKER: Example(
         "manager topic-owner",
         after(lambda n: create_topic(f"{T}-{n}"), lambda n, _: Request(0, {"topic": f"{T}-{n}"})),

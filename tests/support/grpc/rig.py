@@ -71,6 +71,19 @@ def ack_request(message: Any, group: str = G, topic: str = "") -> Any:
     return pb.AckMessageRequest(group=pb.Resource(name=group), topic=resource, entries=[entry])
 
 
+def producer_settings(topic: str = T) -> Any:
+    """Build the Telemetry message with which a producer starts."""
+    publishing = pb.Publishing(topics=[pb.Resource(name=topic)])
+    return pb.TelemetryCommand(settings=pb.Settings(client_type=pb.ClientType.PRODUCER, publishing=publishing))
+
+
+def consumer_settings(topic: str = T, group: str = G) -> Any:
+    """Build the Telemetry message with which a simple consumer starts."""
+    entry = pb.SubscriptionEntry(topic=pb.Resource(name=topic), expression=pb.FilterExpression(expression="*"))
+    wanted = pb.Subscription(group=pb.Resource(name=group), subscriptions=[entry])
+    return pb.TelemetryCommand(settings=pb.Settings(client_type=pb.ClientType.SIMPLE_CONSUMER, subscription=wanted))
+
+
 def status_in(responses: list[Any]) -> Any:
     """Return the status among a call's response messages."""
     return next(response.status for response in responses if response.HasField("status"))
@@ -196,7 +209,7 @@ async def grpc_rig(
     With access control, the nodes have the users of `tests.support.broker.secured`. `settings` go to `BrokerConfig`.
     """
     env = test_env(folder)
-    security: dict[str, Any] = {"secrets": SECRETS}
+    security: dict[str, Any] = {"secrets": SECRETS, "grpc": settings.get("grpc", True)}
     if mode is not AccessMode.OFF:
         security["access"] = settings.pop("access", None) or access_config(folder, mode)
     server = NameServer(env, NamesrvConfig(listen=("127.0.0.1", 0), data_dir=f"{folder}/ns0", **security))
