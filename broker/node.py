@@ -308,7 +308,7 @@ class BrokerNode:
             further=further,
             cut_frames=hot.cut_frames if hot is not None else None,
             fast_path=self.pull.fast_path,
-            grpc=self.broker.grpc.load if self.config.grpc else None,
+            grpc=self.broker.grpc.load_server if self.config.grpc else None,
             task_status=task_status,
         )
 

@@ -23,11 +23,11 @@ from quorate.remoting.codes import ResponseCode
 from quorate.remoting.command import Command, encode_response
 from quorate.remoting.connection import Connection
 from quorate.remoting.frames import Frame, decode_frame
-from quorate.remoting.server import serve
+from quorate.remoting.server import ServerResources, serve
 from quorate.runtime.env import Env
 
 if TYPE_CHECKING:
-    from quorate.grpc.server import CallHandler
+    from quorate.grpc.server import GrpcServer
 
 CHANGES_WAITING_MAX = 1_000
 """Maximum number of queued control-plane changes. Further ones are rejected with SYSTEM_BUSY."""
@@ -101,14 +101,15 @@ class NameServer:
                 with trio.CancelScope(shield=True):
                     await listener.aclose()
 
-    async def _start_access_point(self, nursery: trio.Nursery) -> CallHandler:
+    async def _start_access_point(self, nursery: trio.Nursery, resources: ServerResources) -> GrpcServer:
         """Load and start the handler of gRPC calls. The import runs in a thread, so that it stalls no other client."""
         await self._env.run_in_thread(import_module, "namesrv.access_point")
         from namesrv.access_point import AccessPoint
+        from quorate.grpc.server import GrpcServer
 
         access_point = AccessPoint(self._env, self._config, self.routes, self.access, self._log)
         await nursery.start(access_point.run)
-        return access_point
+        return GrpcServer(access_point, resources)
 
     def _make_registry(self) -> Registry:
         mirror = Mirror(self._env.files, f"{self._config.data_dir}/control.cbor")

@@ -1,13 +1,14 @@
 """The gRPC server. It turns the bytes of a connection into calls, and passes the calls of one read to a handler.
 
-`quorate.remoting.server` accepts and reads the connections, and imports this module when the first gRPC client arrives.
-No call has a task or timer of its own: one task ends the calls whose deadline has passed.
+`quorate.remoting.server` accepts and reads the connections. No call has a task or timer of its own: one task ends the
+calls whose deadline has passed.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Container, Mapping
+from collections.abc import Callable, Container, Iterator, Mapping
+from contextlib import contextmanager
 from typing import Any, Final, Protocol
 from urllib.parse import quote
 
@@ -27,9 +28,10 @@ from quorate.grpc.http2 import (
     message_size,
     take_message,
 )
-from quorate.remoting.connection import Connection, Limits, Log
+from quorate.remoting.connection import Connection
 from quorate.remoting.outbox import Backlog
-from quorate.runtime.env import Buffer, Clock
+from quorate.remoting.server import ServerResources
+from quorate.runtime.env import Buffer
 
 LARGE_BYTES_AT_ONCE: Final = 16 * 1024 * 1024
 """The total size of the large requests that one connection may be sending. Flow control pauses further ones."""
@@ -57,7 +59,8 @@ class CallHandler(Protocol):
     """The callbacks through which a server handles calls. All are synchronous and must not block.
 
     The server calls `on_calls` for each read from a socket, and then flushes that connection. After one or more such
-    reads it calls `on_read_done` once. Code that responds at any other time must flush the connection itself.
+    reads, and after it has cancelled calls, it calls `on_read_done` once. Code that responds outside `on_calls` must
+    flush the connection itself.
     """
 
     @property
@@ -151,6 +154,7 @@ class Call:
         """End the call with a gRPC status, and notify the handler through `on_cancel`."""
         if not self.is_done:
             on_cancel = self.on_cancel
+            self.connection.has_cancelled = True
             self.finish(grpc_code, text)
             if on_cancel is not None:
                 on_cancel()
@@ -160,6 +164,7 @@ class GrpcConnection:
     """The server side of one gRPC connection. It implements `shared_reader.Receiver` and `http2.StreamListener`."""
 
     is_forwarded = False
+    has_partial_frame = False
 
     def __init__(self, server: GrpcServer, connection: Connection) -> None:
         self.connection = connection
@@ -176,6 +181,8 @@ class GrpcConnection:
 
         The handler clears the flag in `on_open`, and sets it later. See `Limits.unauthenticated_bytes`.
         """
+        self.has_cancelled = False
+        """Whether a call has been cancelled during the current read."""
         self.http2 = Http2(self)
         self._server = server
         self._large = _LargeRequests(self.http2)
@@ -208,8 +215,6 @@ class GrpcConnection:
 
     # ------------------------------------------------------------------------------------------------------- receiving
 
-    has_partial_frame = False
-
     @property
     def must_wait(self) -> bool:
         """Whether so many bytes are unsent that the server must await `catch_up` before it reads again."""
@@ -226,8 +231,11 @@ class GrpcConnection:
         if not data or self.is_closed:
             self.close("closed by peer")
             return False
+        self.has_cancelled = False
         self.http2.receive(data)
-        calls, self._ready = [call for call in self._ready if not call.is_done], []
+        calls, self._ready = self._ready, []
+        if self.has_cancelled:
+            calls = [call for call in calls if not call.is_done]
         if calls:
             self._server.handler.on_calls(self, calls)
         streamed = self._streamed
@@ -243,7 +251,7 @@ class GrpcConnection:
             unfinished = len(self._receiving) + len(self._streaming)
             held = 0 if self.is_authenticated else self._incomplete_bytes + unfinished * HEADER_BYTES_MAX
             self._incomplete.update(held, made_progress=False)
-        return bool(calls or streamed)
+        return bool(calls or streamed or self.has_cancelled)
 
     def on_headers(self, stream_id: int, fields: Headers, is_last: bool) -> None:
         headers = dict(fields)
@@ -370,6 +378,8 @@ class GrpcConnection:
                 if deadline <= now:
                     call.cancel(GrpcCode.DEADLINE_EXCEEDED, f"the deadline of the {call.method} call has passed")
             self.flush()
+            if any(deadline <= now for _, deadline in deadlines):
+                self._server.on_read_done()
         return self._next_deadline
 
     # --------------------------------------------------------------------------------------------- sending and closing
@@ -475,38 +485,34 @@ def _seconds_of(timeout: bytes) -> float:
 
 
 class GrpcServer:
-    """The gRPC connections of one server, and what they share. Start `run` as a task.
+    """Serves the gRPC connections that `quorate.remoting.server.serve` hands over, and enforces their deadlines."""
 
-    `backlog` limits the memory of unsent responses, and `unauthenticated` that of unauthenticated connections'
-    incomplete requests. Both also count the server's remoting connections.
-    """
-
-    def __init__(
-        self, handler: CallHandler, clock: Clock, log: Log, limits: Limits, backlog: Backlog, unauthenticated: Backlog
-    ) -> None:
+    def __init__(self, handler: CallHandler, resources: ServerResources) -> None:
         self.handler = handler
+        self.on_read_done = handler.on_read_done
         self.streaming_methods = handler.streaming_methods
-        self.log = log
-        self.limits = limits
-        self.backlog = backlog
-        self.unauthenticated = unauthenticated
-        self._clock = clock
+        self.log = resources.log
+        self.limits = resources.limits
+        self.backlog = resources.backlog
+        self.unauthenticated = resources.unauthenticated
+        self._clock = resources.clock
         self._connections: dict[GrpcConnection, None] = {}
-        self._wake_at = clock.monotonic()
+        self._wake_at = self._clock.monotonic()
         self._woken = trio.Event()
 
-    def open(self, connection: Connection) -> GrpcConnection:
-        """Begin to serve gRPC on `connection`. The caller reads from it, and calls `release` in the end."""
+    @contextmanager
+    def open(self, connection: Connection) -> Iterator[GrpcConnection]:
+        """Serve gRPC on `connection` while the caller reads from it. Afterwards, close it and cancel its calls."""
         opened = GrpcConnection(self, connection)
         self._connections[opened] = None
         self.handler.on_open(opened)
-        return opened
-
-    def release(self, connection: GrpcConnection) -> None:
-        """Cancel the calls of a connection that has closed, and notify the handler."""
-        del self._connections[connection]
-        connection.cancel_calls()
-        self.handler.on_close(connection)
+        try:
+            yield opened
+        finally:
+            del self._connections[opened]
+            opened.close("server stopped")
+            opened.cancel_calls()
+            self.handler.on_close(opened)
 
     def wake_by(self, deadline: float) -> None:
         """Make sure that the server looks for expired calls at the monotonic time `deadline`."""

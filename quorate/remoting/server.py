@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from contextlib import AbstractContextManager, suppress
+from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
 
 import trio
+from attrs import frozen
 
 from quorate.remoting.connection import Connection, Limits, Log
 from quorate.remoting.frames import CutFrames, FrameReader
@@ -14,13 +15,12 @@ from quorate.remoting.outbox import Backlog
 from quorate.remoting.requests import FrameHandler, Requests
 from quorate.remoting.shared_reader import Receiver, SharedReader, ShortCut
 from quorate.remoting.time_slices import HARD_LIMIT_S, TimeSlices
-from quorate.runtime.env import Env, Listener, Stream
+from quorate.runtime.env import Clock, Env, Listener, Stream
 from quorate.runtime.limits import clients_max
 from quorate.runtime.net import SocketStream, TcpStream, give_up_after, negotiate
 from quorate.runtime.readable import CAN_WATCH
 
 if TYPE_CHECKING:
-    from quorate.grpc.server import CallHandler, GrpcServer
     from quorate.runtime.tls_self_signed import SelfSignedTls
 
 HTTP2_START = b"PRI "
@@ -28,6 +28,32 @@ HTTP2_START = b"PRI "
 TLS_START = b"\x16"
 REFUSALS_TOLD_EVERY_S = 60.0
 PARTIAL_FRAMES_REASON = "not authenticated, and such connections hold {} bytes of incomplete requests"
+
+
+@frozen
+class ServerResources:
+    """What the gRPC connections of a server share with its remoting connections."""
+
+    clock: Clock
+    log: Log
+    limits: Limits
+    backlog: Backlog
+    """Limits the memory of unsent responses."""
+    unauthenticated: Backlog
+    """Limits the memory of unauthenticated connections' incomplete requests."""
+
+
+class GrpcService(Protocol):
+    """Serves a server's HTTP/2 connections. `quorate.grpc.server.GrpcServer` implements it."""
+
+    def open(self, connection: Connection) -> AbstractContextManager[Receiver]: ...
+
+    def on_read_done(self) -> None: ...
+
+    async def run(self) -> None: ...
+
+
+LoadGrpc: TypeAlias = Callable[[ServerResources], Awaitable[GrpcService]]
 
 
 async def serve(
@@ -40,7 +66,7 @@ async def serve(
     further: Sequence[Listener] = (),
     cut_frames: CutFrames | None = None,
     fast_path: ShortCut | None = None,
-    grpc: Callable[[], Awaitable[CallHandler]] | None = None,
+    grpc: LoadGrpc | None = None,
     task_status: Any = trio.TASK_STATUS_IGNORED,
 ) -> None:
     """Accept connections on `listener` and serve them until cancelled, then close them all.
@@ -52,7 +78,7 @@ async def serve(
     `fast_path` serves repeated requests without calling `handler` (see `shared_reader.ShortCut`).
 
     With `grpc`, connections that begin as HTTP/2 are served as gRPC, under the same limits. The function is called
-    once, for the first such connection, and returns their handler. If the listener has no TLS of its own, gRPC clients
+    once, for the first such connection, and returns their server. If the listener has no TLS of its own, gRPC clients
     that ask for TLS get a self-signed certificate.
 
     Any exception from `handler` other than RemoteProtocolError is a bug and stops the server.
@@ -77,12 +103,12 @@ class _Server:
         limits: Limits,
         cut_frames: CutFrames | None,
         fast_path: ShortCut | None,
-        load_grpc: Callable[[], Awaitable[CallHandler]] | None,
+        load_grpc: LoadGrpc | None,
     ) -> None:
         self._env = env
         self._nursery = nursery
         self._load_grpc = load_grpc
-        self._grpc: tuple[GrpcServer, SharedReader | None] | None = None
+        self._grpc: tuple[GrpcService, SharedReader | None] | None = None
         self._grpc_lock = trio.Lock()
         self._self_signed: SelfSignedTls | None = None
         self._handler = handler
@@ -181,22 +207,16 @@ class _Server:
             self._grpc = server, reader = self._grpc or await self._start_grpc()
         # A connection with an open call is never closed as idle, so TCP has to detect a client host that has died.
         give_up_after(stream, self._limits.idle_s)
-        calls = server.open(connection)
-        try:
-            await self._exchange(stream, calls, first, reader, server.handler.on_read_done)
-        finally:
-            calls.close("server stopped")
-            server.release(calls)
+        with server.open(connection) as calls:
+            await self._exchange(stream, calls, first, reader, server.on_read_done)
 
-    async def _start_grpc(self) -> tuple[GrpcServer, SharedReader | None]:
-        """Load the gRPC handler, and start the tasks that serve all gRPC connections."""
+    async def _start_grpc(self) -> tuple[GrpcService, SharedReader | None]:
+        """Load the gRPC server, and start the tasks that serve all gRPC connections."""
         assert self._load_grpc is not None
-        handler = await self._load_grpc()
-        from quorate.grpc.server import GrpcServer  # only nodes with gRPC clients load HTTP/2
-
-        server = GrpcServer(handler, self._env.clock, self._log, self._limits, self._backlog, self._partial)
+        resources = ServerResources(self._env.clock, self._log, self._limits, self._backlog, self._partial)
+        server = await self._load_grpc(resources)
         self._nursery.start_soon(server.run)
-        return server, self._start_reader(handler.on_read_done, None)
+        return server, self._start_reader(server.on_read_done, None)
 
     def _start_reader(self, on_read_done: Callable[[], None], fast_path: ShortCut | None) -> SharedReader | None:
         if not CAN_WATCH:

@@ -8,9 +8,9 @@ from functools import partial
 
 import trio
 
-from quorate.grpc.server import Call, CallHandler, GrpcConnection
+from quorate.grpc.server import Call, GrpcConnection, GrpcServer
 from quorate.remoting.connection import Limits
-from quorate.remoting.server import serve
+from quorate.remoting.server import ServerResources, serve
 from quorate.runtime.env import Env, Net
 from tests.support.echo_server import Handler
 from tests.support.logs import RecordingLog
@@ -34,10 +34,10 @@ class EchoServer:
         self.cancelled: list[Call] = []
         self._is_enforcing = is_enforcing
 
-    async def load(self) -> CallHandler:
+    async def load(self, resources: ServerResources) -> GrpcServer:
         self.loads += 1
         await trio.lowlevel.checkpoint()
-        return self
+        return GrpcServer(self, resources)
 
     def on_open(self, connection: GrpcConnection) -> None:
         connection.is_authenticated = not self._is_enforcing

@@ -132,6 +132,7 @@ async def test_each_call_ends_at_its_own_deadline() -> None:
             assert (await error_of(streams[timeout])).code == GrpcCode.DEADLINE_EXCEEDED
             assert trio.current_time() - began == pytest.approx(timeout, abs=2 * DEADLINE_STEP_S)
         assert server.cancelled == [server.held[1], server.held[2], server.held[0]]
+        assert server.reads_done == len(server.batches) + 3
 
 
 @pytest.mark.parametrize(("text", "seconds"), [("2H", 7200), ("2M", 120), ("2S", 2), ("2000000u", 2), ("0n", 0)])
