@@ -17,16 +17,19 @@ ARROWS: dict[str, frozenset[str]] = {
     "quorate.runtime": frozenset(),
     "quorate.remoting": frozenset({"quorate.runtime"}),
     "quorate.access": frozenset({"quorate.remoting", "quorate.runtime"}),
+    "quorate.grpc": frozenset({"quorate.access", "quorate.remoting", "quorate.runtime"}),
     "dledger": frozenset({"quorate._native", "quorate.runtime"}),
     "dledger.core": frozenset({"quorate._native"}),
-    "namesrv": frozenset({"quorate.access", "quorate.remoting", "quorate.runtime"}),
-    "broker": frozenset({"dledger", "quorate._native", "quorate.access", "quorate.remoting", "quorate.runtime"}),
+    "namesrv": frozenset({"quorate.access", "quorate.grpc", "quorate.remoting", "quorate.runtime"}),
+    "broker": frozenset(
+        {"dledger", "quorate._native", "quorate.access", "quorate.grpc", "quorate.remoting", "quorate.runtime"}
+    ),
     "quorate._native": frozenset(),
     "quorate": frozenset({"quorate.access", "quorate.remoting", "quorate.runtime"}),
     "quorate.testing_chaos": frozenset({"quorate.cluster", "quorate.runtime", "chaos"}),
     "quorate.cluster": frozenset({"quorate", "quorate.access", "quorate.runtime"}),
     "chaos.pytest_plugin": frozenset({"quorate.testing_chaos"}),
-    "chaos": frozenset({"quorate", "quorate.cluster", "quorate.remoting", "quorate.runtime"}),
+    "chaos": frozenset({"quorate", "quorate.cluster", "quorate.grpc", "quorate.remoting", "quorate.runtime"}),
     "chaos.sim": frozenset({"quorate", "quorate.cluster", "quorate.runtime", "dledger", "broker", "namesrv"}),
     "chaos.selftest": frozenset({"quorate.remoting", "quorate.runtime", "dledger", "broker"}),
     "quorate.cli": frozenset(LAYERS),
@@ -91,6 +94,7 @@ def test_imports_follow_the_arrows() -> None:
         ("quorate.remoting.frames", "from quorate.runtime.env import Env"),
         ("quorate.remoting.frames", "from quorate.remoting.connection import Connection"),
         ("quorate.remoting.server", "from broker import router"),
+        ("quorate.remoting.server", "from quorate.grpc.server import GrpcServer"),
         ("namesrv.server", "from broker import router"),
         ("namesrv.server", "from namesrv import x\nimport pysyncobj"),
         ("quorate.runtime.net", "import quorate.remoting.frames"),
@@ -135,6 +139,7 @@ def test_third_party_imports_are_declared() -> None:
     ]
     declared = {re.split(r"[<>=~!;\[ ]", text)[0].lower().replace("-", "_") for text in wanted} | {
         "attr",
+        "google",
         "opentelemetry",
         "yaml",
     }

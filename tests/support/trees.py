@@ -19,6 +19,7 @@ LAYERS = (
     "quorate.runtime",
     "quorate.remoting",
     "quorate.access",
+    "quorate.grpc",
     "quorate.cluster",
     "quorate.cli",
     "quorate.__main__",
