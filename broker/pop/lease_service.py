@@ -31,6 +31,8 @@ FIRST_SIGN_WAIT_S: Final = 45.0
 """How long a leader waits for a sign of life of a consumer that it does not know. Heartbeats can be 30 s apart."""
 TIMED_OUT_S: Final = (-0.25, 2.0)
 """A request that arrives within this interval around the previous request's deadline suggests that one timed out."""
+RESENDS_MAX: Final = 3
+"""A client that cannot decode a response repeats its attempt id forever. Its messages are then redelivered instead."""
 ACK_WAIT_S: Final = 0.3
 """How long to wait for an acknowledgement, which would prove that a response has arrived, before repeating it."""
 
@@ -124,11 +126,12 @@ class LeaseService:
             done(failure)
         elif not self._is_untouched(lease):
             self._pops.receive(caller, request, done)
-        elif sum(len(batch.messages) for batch in batches) < lease.count:
+        elif lease.resends >= RESENDS_MAX or sum(len(batch.messages) for batch in batches) < lease.count:
             self._release(lease, self._clock.monotonic())  # redelivery copes with messages that cannot be read
             self._pops.receive(caller, request, done)
         else:
             lease.is_undelivered = False
+            lease.resends += 1
             key = batches[0].key
             resent = ("pop_lease_resent", *key, request.path, request.attempt_id)
             self._batcher.log((), (), lambda failed: done(failed or Popped(key.pop_ms, 0, batches)), ordered=[resent])

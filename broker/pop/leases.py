@@ -53,6 +53,8 @@ class Lease:
     """The monotonic time at which the client stopped waiting for this node's response. This is not replicated."""
     awaited_until: float | None = None
     """The monotonic time until which this leader waits for a first sign of life of the client. Not replicated."""
+    resends: int = 0
+    """How often this node has sent the messages again. This is not replicated."""
     is_released: bool = False
     """Whether this node has ended the invisible time because the client has gone. This is not replicated."""
 
