@@ -246,6 +246,9 @@ class Front:
     def to_leader(self, rpc: Rpc) -> None:
         self.forwarder.submit(rpc)
 
+    def takes_sends(self, broker_name: str) -> bool:
+        return self._other_groups.takes_sends(broker_name)
+
     def to_group(self, rpc: Rpc, broker_name: str, body: bytes) -> None:
         if rpc.is_closed:
             return

@@ -7,10 +7,12 @@ retried go to the group's next member, which forwards them to its leader.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Final
 
 import trio
+from google.protobuf.message import DecodeError
 
 from broker.cluster.forwarding import RETRY_INTERVAL_S
 from broker.grpc.backlog import Backlog, Pending, Withdrawn
@@ -35,6 +37,32 @@ IDLE_S: Final = 60.0
 """After this time without a call, the task for a Raft group ends."""
 UNSENT_BYTES_MAX: Final = 1024 * 1024
 """Further calls are held while a connection has this many unsent bytes."""
+STALLED_S: Final = 2.5
+"""A Raft group that has served no send for this long, which is longer than an election, counts as unavailable."""
+PROBE_S: Final = 10.0
+"""An unavailable Raft group is offered one send at this interval, to find out whether it has recovered."""
+_SEND: Final = "SendMessage"
+
+
+class _SendHealth:
+    """A circuit breaker that tracks whether another Raft group serves sends."""
+
+    def __init__(self) -> None:
+        self._unserved_since = math.inf
+        self._last_sent = 0.0
+
+    def is_available(self, now: float) -> bool:
+        return now - self._unserved_since < STALLED_S or now - self._last_sent >= PROBE_S
+
+    def sent(self, now: float) -> None:
+        self._unserved_since, self._last_sent = min(self._unserved_since, now), now
+
+    def responded(self, code: int) -> None:
+        """Record the status `code` of a send. "Outcome unknown" shows neither success nor failure."""
+        if code in (pb.Code.HA_NOT_AVAILABLE, pb.Code.UNSUPPORTED):
+            self._unserved_since = -math.inf
+        elif code != pb.Code.PROXY_TIMEOUT:
+            self._unserved_since = math.inf
 
 
 class _Link:
@@ -47,6 +75,7 @@ class _Link:
         self._name = name
         self.backlog = backlog
         self.wake = trio.Event()
+        self.health = _SendHealth()
         self._asked: dict[int, Asked] = {}
         self._count = 0
         self._connection: Connection | None = None
@@ -88,13 +117,17 @@ class _Link:
     def _deliver(self, pending: Pending, response: Command) -> None:
         rpc = self.backlog.remove(pending)
         if response.code == ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
+            self.health.responded(pb.Code.UNSUPPORTED)
             rpc.reject(pb.Code.UNSUPPORTED, f"the Raft group {self._name} does not serve gRPC; upgrade or enable it")
         elif response.code != ResponseCode.SUCCESS:
             rpc.reject(pb.Code.INTERNAL_SERVER_ERROR, f"{self._name} rejected this broker's request: {response.remark}")
         else:
             try:
-                rpc.reply(*decode_responses(bytes(response.body)))
-            except BodyError as error:
+                messages = decode_responses(bytes(response.body))
+                if rpc.method == _SEND and messages:
+                    self.health.responded(pb.SendMessageResponse.FromString(messages[0]).status.code)
+                rpc.reply(*messages)
+            except (BodyError, DecodeError) as error:
                 rpc.reject(pb.Code.INTERNAL_SERVER_ERROR, str(error))
 
     def _send(self) -> None:
@@ -168,6 +201,13 @@ class OtherGroups:
             self._nursery.start_soon(self._run, broker_name, link)
         link.backlog.add(rpc)
         link.wake.set()
+        if rpc.method == _SEND:
+            link.health.sent(self._state.env.clock.monotonic())
+
+    def takes_sends(self, broker_name: str) -> bool:
+        """Return False if the Raft group `broker_name` has recently failed to serve sends."""
+        link = self._links.get(broker_name)
+        return link is None or link.health.is_available(self._state.env.clock.monotonic())
 
     async def _run(self, broker_name: str, link: _Link) -> None:
         while link.backlog:  # a call may arrive while the link's tasks are ending

@@ -51,6 +51,8 @@ class Dispatcher(Protocol):
 
     def to_leader(self, rpc: Rpc) -> None: ...
 
+    def takes_sends(self, broker_name: str) -> bool: ...
+
     def to_group(self, rpc: Rpc, broker_name: str, body: bytes) -> None: ...
 
     def confirm_leader(self, rpc: Rpc, then: Callable[[], None]) -> None: ...
@@ -150,6 +152,10 @@ class Rpc(ABC):
         elif not self.is_closed:
             self.on_cancel = None
             self._front.to_leader(self)
+
+    def group_takes_sends(self, broker_name: str) -> bool:
+        """Return False if another Raft group, `broker_name`, has recently failed to serve this node's sends."""
+        return self._front.takes_sends(broker_name)
 
     def forward_to_group(self, broker_name: str, request: Any = None) -> None:
         """Let the Raft group `broker_name` answer the call. `request` replaces the client's request message."""

@@ -70,9 +70,15 @@ class SendHandler:
         broker_name, queue_id = queues[(java_hash(group) if group else crc32(ids[0].encode())) % len(queues)]
         if broker_name == self._config.broker_name:
             self._store(rpc, request, ids, queue_id)
-        else:
-            call.messages[0].system_properties.queue_id = queue_id
-            rpc.forward_to_group(broker_name, call)
+            return
+        if not group and not rpc.group_takes_sends(broker_name):
+            # Availability matters more than deduplication here.
+            others = [queue for queue in queues if queue[0] != broker_name]
+            if others:
+                self._place(rpc, call, request, ids, group, route._replace(writable=tuple(others)))
+                return
+        call.messages[0].system_properties.queue_id = queue_id
+        rpc.forward_to_group(broker_name, call)
 
     def _store_anywhere(self, rpc: Rpc, request: SendRequest, ids: list[str]) -> bool:
         """Store unordered messages in any queue of this Raft group. Return False if it has no writable queue."""

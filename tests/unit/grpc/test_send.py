@@ -1,0 +1,209 @@
+"""SendMessage, EndTransaction and RecallMessage on whole nodes, and what remoting clients then read."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import trio
+
+from quorate.grpc import messages as pb
+from quorate.remoting.codes import RequestCode, ResponseCode
+from quorate.remoting.message import MessageExt, java_hash
+from quorate.remoting.message_codec import decode_stored_many
+from tests.support.broker.node_rig import send_ext
+from tests.support.broker.secured import T
+from tests.support.grpc.rig import NAME_SERVER, GrpcRig, grpc_rig, send_request, status_in
+from tests.support.grpc.sends import timestamp
+
+COMMIT, ROLLBACK = pb.TransactionResolution.COMMIT, pb.TransactionResolution.ROLLBACK
+TRANSACTION = pb.MessageType.TRANSACTION
+
+
+async def remote(rig: GrpcRig, code: int, ext: dict[str, Any], body: bytes = b"", group: str = "broker-a") -> Any:
+    cluster = rig.groups[group]
+    return await rig.remoting.invoke(cluster.address(await cluster.leader()), rig.remoting.request(code, ext, body), 10)
+
+
+async def stored(rig: GrpcRig, group: str = "broker-a", tag: str = "*") -> list[MessageExt]:
+    """Pull the topic's messages from one Raft group as a remoting consumer, queue by queue."""
+    found: list[MessageExt] = []
+    for queue_id in range(4):
+        ext = {
+            "consumerGroup": "reader", "topic": T, "queueId": queue_id, "queueOffset": 0, "maxMsgNums": 32,
+            "sysFlag": 4, "commitOffset": 0, "suspendTimeoutMillis": 0, "subscription": tag, "subVersion": 0,
+            "expressionType": "TAG",
+        }  # fmt: skip
+        response = await remote(rig, RequestCode.PULL_MESSAGE, ext, group=group)
+        if response.code == ResponseCode.SUCCESS:
+            found += decode_stored_many(response.body)
+    return found
+
+
+async def send(rig: GrpcRig, request: Any, at: str = "") -> Any:
+    return (await rig.ok("SendMessage", request, at)).entries[0]
+
+
+async def code_of(rig: GrpcRig, method: str, request: Any, at: str = "", timeout: float = 30) -> Any:
+    return status_in(await rig.call(method, request, at, timeout=timeout)).code
+
+
+def end(transaction_id: str, resolution: int = COMMIT, topic: str = T) -> Any:
+    return pb.EndTransactionRequest(topic=pb.Resource(name=topic), transaction_id=transaction_id, resolution=resolution)
+
+
+def recall(handle: str, topic: str = T) -> Any:
+    return pb.RecallMessageRequest(topic=pb.Resource(name=topic), recall_handle=handle)
+
+
+def due_in(rig: GrpcRig, seconds: int, body: bytes = b"delayed", **system: Any) -> Any:
+    return send_request(body=body, delivery_timestamp=timestamp(rig.env.clock.wall_ms() + seconds * 1000), **system)
+
+
+async def test_remoting_clients_read_and_find_what_grpc_stores(tmp_path: Path) -> None:
+    async with grpc_rig(tmp_path) as rig:
+        await send(rig, send_request(tag="other"))
+        request = send_request(tag="größe", keys=["k1", "k2"], born_timestamp=timestamp(1_234))
+        request.messages[0].user_properties.update({"region": "eu", "MY_UNIQ_KEY": "mine"})
+        entry = await send(rig, request)
+        (message,) = await stored(rig, tag="größe")
+        assert (message.message_id, message.queue_offset) == (entry.message_id, entry.offset)
+        assert (message.body, message.keys, message.born_timestamp) == (b"payload", "k1 k2", 1_234)
+        assert message.properties["region"] == "eu"
+        for key, is_id in (("k2", False), (entry.message_id, True)):
+            ext = {"topic": T, "key": key, "maxNum": 8, "beginTimestamp": 0, "endTimestamp": 2**62}
+            response = await remote(rig, RequestCode.QUERY_MESSAGE, {**ext, "_UNIQUE_KEY_QUERY": is_id})
+            assert [found.message_id for found in decode_stored_many(response.body)] == [entry.message_id]
+        assert rig.broker().stats.put.total == 2
+
+
+async def test_a_batch_is_stored_once_in_one_queue(tmp_path: Path) -> None:
+    async with grpc_rig(tmp_path) as rig:
+        batch = pb.SendMessageRequest(messages=[send_request(message_group="g").messages[0] for _ in range(3)])
+        first = await rig.ok("SendMessage", batch)
+        assert await rig.ok("SendMessage", batch) == first
+        assert [(each.message_id, each.queue_offset, each.queue_id) for each in await stored(rig)] == [
+            (entry.message_id, entry.offset, java_hash("g") % 4) for entry in first.entries
+        ]
+
+
+async def test_a_rejected_send_stores_nothing(tmp_path: Path) -> None:
+    async with grpc_rig(tmp_path, auto_create_topic=False) as rig:
+        await rig.create_topic("closed", perm=4)
+        await rig.create_topic("fifo", attributes="+message.type=FIFO")
+        await rig.ok("SendMessage", send_request("fifo", message_group="g"))
+        for request, code in (
+            (send_request("missing"), pb.Code.TOPIC_NOT_FOUND),
+            (send_request("a b"), pb.Code.ILLEGAL_TOPIC),
+            (send_request("SCHEDULE_TOPIC_XXXX"), pb.Code.ILLEGAL_TOPIC),
+            (send_request("closed"), pb.Code.FORBIDDEN),
+            (send_request("fifo"), pb.Code.MESSAGE_PROPERTY_CONFLICT_WITH_TYPE),
+            (send_request(lite_topic="lite"), pb.Code.MESSAGE_PROPERTY_CONFLICT_WITH_TYPE),
+            (send_request(body=b""), pb.Code.MESSAGE_BODY_EMPTY),
+            (due_in(rig, 10**9), pb.Code.ILLEGAL_DELIVERY_TIME),
+        ):
+            assert await code_of(rig, "SendMessage", request) == code, request
+        rig.broker().quotas.change(0, 0, 1, 0)
+        codes = [await code_of(rig, "SendMessage", send_request()) for _ in range(2)]
+        assert codes == [pb.Code.OK, pb.Code.TOO_MANY_REQUESTS]
+        assert rig.broker().stats.put.total == 2
+
+
+async def test_retries_ids_and_handles_work_on_every_node_and_after_an_election(tmp_path: Path) -> None:
+    async with grpc_rig(tmp_path, 3) as rig:
+        requests = [
+            send_request(body=b"normal"),
+            send_request(body=b"committed", message_type=TRANSACTION),
+            send_request(body=b"rolled back", message_type=TRANSACTION),
+            due_in(rig, 6),
+            due_in(rig, 6, b"recalled"),
+        ]
+        entries = [await send(rig, request) for request in requests]
+        for request in requests:
+            request.messages[0].system_properties.born_timestamp.nanos += 10**6  # clients stamp every attempt
+        for node in rig.cluster.nodes:
+            assert [await send(rig, request, node) for request in requests] == entries
+        await rig.cluster.kill(rig.leader)
+        assert [await send(rig, request, rig.follower) for request in requests] == entries
+        await rig.find_leader()
+        await rig.ok("EndTransaction", end(entries[1].transaction_id, 0), rig.follower)
+        assert [each.body for each in await stored(rig)] == [b"normal"]
+        for node in rig.cluster.nodes:
+            await rig.ok("EndTransaction", end(entries[1].transaction_id), node)
+            await rig.ok("EndTransaction", end(entries[2].transaction_id, ROLLBACK), node)
+        assert await code_of(rig, "EndTransaction", end(entries[2].transaction_id)) == pb.Code.INVALID_TRANSACTION_ID
+        recalled = await rig.ok("RecallMessage", recall(entries[4].recall_handle), NAME_SERVER)
+        assert recalled.message_id == entries[4].message_id
+        await trio.sleep(7)
+        assert sorted(each.body for each in await stored(rig)) == [b"committed", b"delayed", b"normal"]
+
+
+async def test_an_id_or_handle_works_only_for_its_own_topic(tmp_path: Path) -> None:
+    async with grpc_rig(tmp_path) as rig:
+        await rig.create_topic("mine")
+        own = (await send(rig, send_request(message_type=TRANSACTION))).transaction_id
+        # A remoting producer's group can have the name of another topic.
+        ext = {**send_ext(topic=T), "a": "mine", "f": 4, "i": "TRAN_MSG\x01true\x02PGROUP\x01mine\x02"}
+        half = (await remote(rig, RequestCode.SEND_MESSAGE_V2, ext, b"half")).ext
+        remoting_id = f"{half['queueOffset']}-{int(half['msgId'][16:], 16)}-broker-a"
+        forged = [end(own, topic="mine"), end(remoting_id, topic="mine"), end(remoting_id)]
+        forged += [end(text) for text in ("", "0-1-broker-a", "9-0-broker-a", f"{'9' * 30}-0-broker-a", "x")]
+        for request in forged:
+            assert await code_of(rig, "EndTransaction", request) == pb.Code.INVALID_TRANSACTION_ID, request
+        assert await code_of(rig, "EndTransaction", end("0-0-nowhere")) == pb.Code.NOT_FOUND
+        handle = (await send(rig, due_in(rig, 1))).recall_handle
+        for request in (recall(handle, "mine"), recall(""), recall("é")):
+            assert await code_of(rig, "RecallMessage", request) == pb.Code.BAD_REQUEST
+        await trio.sleep(2)
+        assert [each.body for each in await stored(rig)] == [b"delayed"]
+
+
+async def test_every_node_of_two_raft_groups_chooses_the_same_queue(tmp_path: Path) -> None:
+    async with grpc_rig(tmp_path, 2, groups=2) as rig:
+        nodes = ["n0", "broker-b/n0", "n1", "broker-b/n1"]
+        groups = "abcdefgh"
+        for turn, node in enumerate(nodes):
+            client = await rig.client(node)
+            requests = [send_request(body=b"%d" % (2 * turn + k), message_group=g) for k in (0, 1) for g in groups]
+            for stream in [client.start("SendMessage", request) for request in requests]:
+                assert status_in(await stream.responses()).code == pb.Code.OK
+        queues = [(name, queue_id) for name in rig.groups for queue_id in range(4)]
+        found = [(name, each) for name in rig.groups for each in await stored(rig, name)]
+        for group in groups:
+            assert [
+                (name, each.queue_id, each.body) for name, each in found if each.properties["__SHARDINGKEY"] == group
+            ] == [(*queues[java_hash(group) % 8], b"%d" % number) for number in range(8)]
+
+        for request in [send_request(message_id=f"M{number}") for number in range(8)]:
+            assert len({(await send(rig, request, node)).offset for node in nodes}) == 1
+        # The message group "d" belongs to broker-b.
+        half = await send(rig, send_request(message_group="d", message_type=TRANSACTION), "n0")
+        assert half.transaction_id.endswith("broker-b")
+        await rig.ok("EndTransaction", end(half.transaction_id), "n1")
+        await rig.ok("RecallMessage", recall((await send(rig, due_in(rig, 9, message_group="d"))).recall_handle), "n1")
+        assert sum([len(await stored(rig, name)) for name in rig.groups]) == len(found) + 8 + 1
+
+
+async def test_only_message_groups_depend_on_an_unavailable_raft_group(tmp_path: Path) -> None:
+    async with grpc_rig(tmp_path, 2, groups=2) as rig:
+        other = rig.groups["broker-b"]
+        victim = await other.leader()
+        await other.kill(victim)
+        for _ in range(2):
+            assert await code_of(rig, "SendMessage", send_request(message_group="d"), timeout=3) != pb.Code.OK
+            for number in range(8):
+                await send(rig, send_request(message_id=f"M{number}"))
+        assert len(await stored(rig)) == 8
+        await other.start(victim)
+        await send(rig, send_request(message_group="d"))
+        for number in range(8):
+            await send(rig, send_request(message_id=f"N{number}"))
+        assert len(await stored(rig, "broker-b")) > 1
+
+
+async def test_the_first_sends_create_a_topic_and_keep_their_order(tmp_path: Path) -> None:
+    async with grpc_rig(tmp_path) as rig:
+        client = await rig.client()
+        streams = [client.start("SendMessage", send_request("new", message_group="g")) for _ in range(5)]
+        assert [(await stream.responses())[0].entries[0].offset for stream in streams] == list(range(5))
+        assert (await send(rig, send_request("new", message_group="g"))).offset == 5
