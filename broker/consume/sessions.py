@@ -111,20 +111,22 @@ class SessionTable:
         return None if row is None else row.report
 
     def heartbeat(self, report: Report, principal: Principal | None, connection: Caller) -> Failure | None:
-        """Register a client that is connected to this node, and tell the other nodes. A failure changes nothing."""
+        """Register a client that is connected to this node, and tell the other nodes. A failure changes nothing.
+
+        The caller must have claimed the client id for the principal.
+        """
         payload = _encode(Event.ALIVE, report)
         if len(payload) > REPORT_BYTES_MAX:
             return _TOO_LARGE
-        failure = self._access.claim_client_id(principal, report.client_id)
-        failure = failure or self._register(report, principal, len(payload), connection)
+        failure = self._register(report, principal, len(payload), connection)
         if failure is None:
             self._broadcast(payload)
         return failure
 
-    def leave(self, client_id: str, user: str, event: Event) -> None:
-        """Record that the user's client has disconnected from this node or has terminated, and tell the other nodes."""
+    def leave(self, client_id: str, event: Event) -> None:
+        """Record that a client has disconnected from this node or has terminated, and tell the other nodes."""
         row = self._rows.get(client_id)
-        if row is not None and row.report.user == user:
+        if row is not None:
             self._broadcast(_encode(event, row.report))
             self._leave(row, event)
 
@@ -135,7 +137,7 @@ class SessionTable:
             if row.until <= now:
                 self._leave(row, Event.TERMINATED)
             elif row.connection is not None and row.connection.is_closed:
-                self.leave(client_id, row.report.user, Event.DISCONNECTED)
+                self.leave(client_id, Event.DISCONNECTED)
 
     def _register(
         self, report: Report, principal: Principal | None, nbytes: int, connection: Caller | None

@@ -5,19 +5,23 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
+from broker.consume.groups import group_not_found
 from broker.consume.subscriptions import SQL92, TAG, split_tags, tag_hashes
 from broker.grpc.ack import duration_ms
 from broker.grpc.handles import handle_prefix
 from broker.grpc.outgoing import fill_message
+from broker.grpc.routes import topic_not_found
 from broker.grpc.rpc import Rpc
 from broker.pop.ack import INVISIBLE_MAX_MS, Receipt
 from broker.pop.leases import Receiver
+from broker.pop.long_poll import ANY_QUEUE, Waiting
 from broker.pop.service import MESSAGES_MAX, Popped, PopRequest
 from broker.service import Failure, ignore_result
 from broker.state.topics import is_forbidden_to_send
 from broker.storage.records import decode_record
 from quorate.grpc import messages as pb
 from quorate.grpc.status import OK_RESPONSE, status_response
+from quorate.remoting.codes import DLQ_TOPIC_PREFIX, SYSTEM_TOPIC_TEMPLATE
 from quorate.remoting.names import validate_group, validate_subscription
 
 if TYPE_CHECKING:
@@ -42,6 +46,7 @@ class ReceiveHandler:
         self._state = broker.state
         self._leases = broker.leases
         self._acks = broker.acks
+        self._waits = broker.pop_waits
         self._dead_letters = broker.dead_letters
         self._broker_name = broker.config.broker_name
         self._clock = broker.env.clock
@@ -64,12 +69,19 @@ class ReceiveHandler:
         # A push consumer runs one loop per assigned queue. A simple consumer names another queue in each request.
         receiver = Receiver(group, topic, queue.id if request.auto_renew else -1, rpc.client_id)
         left_ms = int((rpc.deadline - self._clock.monotonic()) * 1000) - DEADLINE_MARGIN_MS
+        wait_ms = min(wait_ms, WAIT_MAX_MS, left_ms)
+        if self._state.groups.find(group) is None:
+            rpc.fail(group_not_found(group))
+            return
+        if self._state.topics.get_pending(topic) is None:
+            self._wait_for_topic(rpc, request, wait_ms)
+            return
         pop = PopRequest(
             group=group,
             topic=topic,
             messages_max=min(request.batch_size, MESSAGES_MAX),
             invisible_ms=invisible_ms,
-            wait_ms=min(wait_ms, WAIT_MAX_MS, left_ms),
+            wait_ms=wait_ms,
             from_end=True,
             expression=request.filter_expression.expression,
             expression_type=SQL92 if request.filter_expression.type == pb.FilterType.SQL else TAG,
@@ -81,6 +93,23 @@ class ReceiveHandler:
             deadline=rpc.deadline,
         )
         self._leases.receive(rpc, pop, partial(self._respond, rpc, pop))
+
+    def _wait_for_topic(self, rpc: Rpc, request: Any, wait_ms: int) -> None:
+        """Treat a topic that its first send will create as empty, so that consumers may start before producers."""
+        topic = request.message_queue.topic.name
+        if self._state.topics.get(SYSTEM_TOPIC_TEMPLATE) is None or topic.startswith(DLQ_TOPIC_PREFIX):
+            rpc.fail(topic_not_found(topic))
+            return
+
+        def retry() -> bool:
+            self.receive(rpc, request)
+            return True
+
+        waiting = Waiting(rpc, self._clock.monotonic() + wait_ms / 1000, retry, partial(rpc.reply, NO_MESSAGE))
+        if wait_ms <= 0:
+            rpc.reply(NO_MESSAGE)
+        elif not self._waits.park((request.group.name, topic, ANY_QUEUE), (topic,), waiting):
+            rpc.reject(pb.Code.TOO_MANY_REQUESTS, f"too many consumers wait for topic {topic}: try again later")
 
     def _respond(self, rpc: Rpc, pop: PopRequest, result: Popped | Failure) -> None:
         if isinstance(result, Failure):

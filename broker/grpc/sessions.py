@@ -79,7 +79,7 @@ class SessionHandlers:
         streams = self._streams.get(rpc.client_id, {})
         if streams.pop(rpc, None) is not None and not streams:
             del self._streams[rpc.client_id]
-            self._sessions.leave(rpc.client_id, _user_of(rpc), Event.DISCONNECTED)
+            self._sessions.leave(rpc.client_id, Event.DISCONNECTED)
 
     def heartbeat(self, rpc: Rpc, request: Any) -> None:
         """Keep the client registered, whether or not this node has seen its settings."""
@@ -111,17 +111,15 @@ class SessionHandlers:
 
     def terminate(self, rpc: Rpc, _request: Any) -> None:
         """Remove a client that is shutting down from its groups."""
-        self._sessions.leave(rpc.client_id, _user_of(rpc), Event.TERMINATED)
+        self._sessions.leave(rpc.client_id, Event.TERMINATED)
         rpc.reply(OK_RESPONSE)
 
     def _push_check_back(self, client_id: str, transaction: int, half: Record) -> bool:
         """Ask a producer for a transaction's outcome. Return False if it has no suitable stream to this node."""
-        access, topic = self._broker.authorizer, real_topic(half)
+        topic = real_topic(half)
         for rpc, report in reversed(self._streams.get(client_id, {}).items()):
+            # The front ends a stream as soon as its user may no longer send to one of these topics.
             if rpc.is_closed or topic not in report.topics:
-                continue
-            # The stream may be older than the user's current key, or belong to an earlier owner of the client id.
-            if access.is_enforcing and not access.may_receive_check_back(rpc.principal, half):
                 continue
             position = half.prepared_offset or half.physical_offset
             command = pb.RecoverOrphanedTransactionCommand(

@@ -28,7 +28,7 @@ from quorate.runtime.env import Env
 from tests.support.broker.node_rig import LOG, Cluster
 from tests.support.broker.secured import NO_KEY, SECRETS, USERS, WRONG_KEY, G, T, access_config
 from tests.support.env import test_env, wait_until
-from tests.support.grpc.client import GrpcClient
+from tests.support.grpc.client import ClientStream, GrpcClient
 
 NAME_SERVER = "ns"
 """In place of a node's name, this means the name server."""
@@ -82,6 +82,15 @@ def consumer_settings(topic: str = T, group: str = G) -> Any:
     entry = pb.SubscriptionEntry(topic=pb.Resource(name=topic), expression=pb.FilterExpression(expression="*"))
     wanted = pb.Subscription(group=pb.Resource(name=group), subscriptions=[entry])
     return pb.TelemetryCommand(settings=pb.Settings(client_type=pb.ClientType.SIMPLE_CONSUMER, subscription=wanted))
+
+
+def open_telemetry(client: GrpcClient, topic: str = T, group: str = "", **settings: Any) -> ClientStream:
+    """Open a stream with the settings of a consumer in `group`, or of a producer. `settings` replace their fields."""
+    command = consumer_settings(topic, group) if group else producer_settings(topic)
+    command.settings.MergeFrom(pb.Settings(**settings))
+    stream = client.open("Telemetry")
+    stream.send(command)
+    return stream
 
 
 def status_in(responses: list[Any]) -> Any:

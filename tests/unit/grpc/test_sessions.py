@@ -1,0 +1,139 @@
+"""Settings, heartbeats and check-backs of gRPC clients."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+import trio
+
+from broker.consume.sessions import RECONNECT_S
+from quorate.access.config import AccessMode
+from quorate.grpc import messages as pb
+from quorate.grpc.http2 import GrpcCode
+from quorate.grpc.settings import consumer_settings
+from quorate.remoting.bodies import (
+    ConsumerConnection,
+    CustomizedRetryPolicy,
+    ExponentialRetryPolicy,
+    GroupRetryPolicy,
+    SubscriptionGroupConfig,
+    decode_body,
+)
+from quorate.remoting.codes import RequestCode
+from tests.support.broker.secured import G, H, T
+from tests.support.env import wait_until
+from tests.support.grpc.client import GrpcError
+from tests.support.grpc.rig import NAME_SERVER, grpc_rig, headers_of, open_telemetry, send_request
+
+HEARTBEAT = pb.HeartbeatRequest(group={"name": G})
+APP = {"x-mq-client-id": "app@1", "x-mq-language": "GO"}
+QUICK_CHECKS: dict[str, Any] = {
+    "transaction_check_interval_ms": 500,
+    "transaction_timeout_ms": 500,
+    "transaction_check_max": 3,
+}
+
+
+def backoff(language: str, **policy: Any) -> Any:
+    group = SubscriptionGroupConfig(group_name="g", group_retry_policy=GroupRetryPolicy(**policy))
+    return consumer_settings(pb.Settings(), group, language).settings.backoff_policy
+
+
+def test_each_language_gets_a_back_off_that_it_understands() -> None:
+    assert backoff("PYTHON").max_attempts == 17
+    assert [step.seconds for step in backoff("PYTHON").customized_backoff.next][:4] == [1, 5, 10, 30]
+    curve = {"type": "EXPONENTIAL", "exponential_retry_policy": ExponentialRetryPolicy(initial=2_000, max=8_000)}
+    assert [step.seconds for step in backoff("PYTHON", **curve).customized_backoff.next] == [2, 4, 8]
+    node = backoff("HTTP", **curve).exponential_backoff
+    assert (node.initial.seconds, node.max.seconds, node.multiplier) == (2, 8, 2)
+    node = backoff("HTTP", customized_retry_policy=CustomizedRetryPolicy(next=[-5, 100])).exponential_backoff
+    assert (node.initial.seconds, node.max.seconds, node.multiplier) == (1, 1, 1)
+
+
+async def test_every_member_lists_a_client_until_it_terminates(tmp_path: Path) -> None:
+    async with grpc_rig(tmp_path, 3) as rig:
+        gone: list[str] = []
+        rig.broker().sessions.on_gone.append(gone.append)
+        client = await rig.connect(rig.follower, APP)
+        settings = (await open_telemetry(client, T, H).receive()).settings
+        assert (settings.subscription.group.name, settings.subscription.long_polling_timeout.seconds) == (H, 20)
+        await wait_until(lambda: rig.broker().state.groups.get(H))
+        client.close()
+        # The client continues on a node that has never seen its stream.
+        client = await rig.connect(rig.leader, APP)
+        assert (await client.call("Heartbeat", pb.HeartbeatRequest(group={"name": H})))[0].status.code == pb.Code.OK
+
+        async def ask(node: str, code: int) -> Any:
+            request = rig.remoting.request(code, {"consumerGroup": H, "clientId": "app@1"})
+            return await rig.remoting.invoke(rig.cluster.address(node), request, 3)
+
+        for node in rig.cluster.nodes:
+            body = decode_body((await ask(node, RequestCode.GET_CONSUMER_CONNECTION_LIST)).body, ConsumerConnection)
+            assert [(each.client_id, each.language) for each in body.connection_set] == [("app@1", "GO")]
+            assert body.subscription_table[T].sub_string == "*"
+        assert b"app@1" not in bytes((await ask(rig.leader, RequestCode.GET_CONSUMER_LIST_BY_GROUP)).body)
+        assert "gRPC client" in (await ask(rig.leader, RequestCode.GET_CONSUMER_RUNNING_INFO)).remark
+        assert not gone
+        await client.call("NotifyClientTermination", pb.NotifyClientTerminationRequest())
+        await wait_until(lambda: not any(broker.clients.consumer_group(H) for broker in rig.brokers()))
+        assert gone == ["app@1"]
+
+
+async def test_a_client_is_gone_once_it_disconnects_or_falls_silent(tmp_path: Path) -> None:
+    async with grpc_rig(tmp_path, client_expiry_s=20) as rig:
+        broker, names = rig.broker(), ("killed", "silent")
+        clients = [await rig.connect(headers={"x-mq-client-id": name}) for name in names]
+        for client in clients:
+            await open_telemetry(client, T, G).receive()
+        clients[0].close()
+        await trio.sleep(RECONNECT_S + 1)
+        assert [broker.sessions.is_alive(name) for name in names] == [False, True]
+        await trio.sleep(15)
+        assert broker.clients.consumer_group(G) is None
+        await clients[1].call("Heartbeat", HEARTBEAT)
+        assert broker.clients.groups_of_topic(T) == [G]
+
+
+async def test_invalid_settings_end_the_stream_and_register_nothing(tmp_path: Path) -> None:
+    async with grpc_rig(tmp_path) as rig:
+        for at in (rig.leader, NAME_SERVER):
+            client = await rig.connect(at, APP)
+            for stream in (
+                open_telemetry(client, "a b"),
+                open_telemetry(client, T, "a b"),
+                open_telemetry(client, T, G, client_type=pb.ClientType.LITE_PUSH_CONSUMER),
+            ):
+                with pytest.raises(GrpcError) as error:
+                    await stream.receive()
+                assert error.value.code == GrpcCode.INVALID_ARGUMENT
+        assert not rig.broker().sessions.is_alive("app@1")
+
+
+async def test_a_check_back_waits_for_a_stream_and_travels_through_a_follower(tmp_path: Path) -> None:
+    async with grpc_rig(tmp_path, 3, **QUICK_CHECKS) as rig:
+        client = await rig.client(rig.follower)
+        lost = open_telemetry(client)
+        assert (await lost.receive()).settings.publishing.max_body_size == 4 << 20
+        lost.cancel()
+        sent = await rig.ok("SendMessage", send_request(message_type=pb.MessageType.TRANSACTION), rig.follower)
+        await trio.sleep(4)
+        table = rig.broker().state.transactions
+        assert (table.is_open(0), table.times_checked(0)) == (True, 0)
+        stream = open_telemetry(client)
+        await stream.receive()
+        command = (await stream.receive()).recover_orphaned_transaction_command
+        assert (command.transaction_id, command.message.topic.name) == (sent.entries[0].transaction_id, T)
+        await wait_until(lambda: table.times_checked(0) == 1)
+
+
+async def test_a_client_id_is_reserved_for_its_user_on_every_member(tmp_path: Path) -> None:
+    async with grpc_rig(tmp_path, 3, mode=AccessMode.ENFORCE) as rig:
+        owner = await rig.connect(rig.follower, {**headers_of("producer"), **APP})
+        await owner.call("Heartbeat", pb.HeartbeatRequest())
+        await wait_until(lambda: rig.broker().sessions.is_alive("app@1"))
+        other = await rig.connect(rig.leader, {**headers_of("other"), **APP})
+        (response,) = await other.call("NotifyClientTermination", pb.NotifyClientTerminationRequest())
+        assert response.status.code == pb.Code.FORBIDDEN
+        assert rig.broker().sessions.is_alive("app@1")
