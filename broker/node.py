@@ -43,7 +43,7 @@ from quorate._native import hot
 from quorate.access.admin_file import AdminFile
 from quorate.remoting.bodies import TopicRouteData
 from quorate.remoting.connection import Limits
-from quorate.remoting.server import serve
+from quorate.remoting.server import GrpcService, ServerResources, serve
 from quorate.runtime.env import Env, Listener, Net
 from quorate.runtime.files import Locked
 from quorate.runtime.logs import Logger, get_logger
@@ -308,9 +308,15 @@ class BrokerNode:
             further=further,
             cut_frames=hot.cut_frames if hot is not None else None,
             fast_path=self.pull.fast_path,
-            grpc=self.broker.grpc.load_server if self.config.grpc else None,
+            grpc=self._load_grpc if self.config.grpc else None,
             task_status=task_status,
         )
+
+    async def _load_grpc(self, resources: ServerResources) -> GrpcService:
+        front = await self.broker.grpc.load()
+        from quorate.grpc.server import GrpcServer
+
+        return GrpcServer(front, resources)
 
     def _metrics_service(self, host: str, port: int) -> Callable[..., Awaitable[None]]:
         """Return the async function that serves metrics over HTTP.

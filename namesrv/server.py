@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 from importlib import import_module
-from typing import TYPE_CHECKING
 
 import trio
 from attrs import evolve
@@ -23,11 +22,8 @@ from quorate.remoting.codes import ResponseCode
 from quorate.remoting.command import Command, encode_response
 from quorate.remoting.connection import Connection
 from quorate.remoting.frames import Frame, decode_frame
-from quorate.remoting.server import ServerResources, serve
+from quorate.remoting.server import GrpcService, ServerResources, serve
 from quorate.runtime.env import Env
-
-if TYPE_CHECKING:
-    from quorate.grpc.server import GrpcServer
 
 CHANGES_WAITING_MAX = 1_000
 """Maximum number of queued control-plane changes. Further ones are rejected with SYSTEM_BUSY."""
@@ -101,7 +97,7 @@ class NameServer:
                 with trio.CancelScope(shield=True):
                     await listener.aclose()
 
-    async def _start_access_point(self, nursery: trio.Nursery, resources: ServerResources) -> GrpcServer:
+    async def _start_access_point(self, nursery: trio.Nursery, resources: ServerResources) -> GrpcService:
         """Load and start the handler of gRPC calls. The import runs in a thread, so that it stalls no other client."""
         await self._env.run_in_thread(import_module, "namesrv.access_point")
         from namesrv.access_point import AccessPoint

@@ -14,8 +14,6 @@ if TYPE_CHECKING:
     from broker.cluster.registration import Registration
     from broker.context import BrokerContext
     from broker.grpc.front import Front
-    from quorate.grpc.server import GrpcServer
-    from quorate.remoting.server import ServerResources
 
 WAITING_BYTES_MAX: Final = 64 * 1024 * 1024
 """The most memory for requests from other nodes that arrive while the front is loading."""
@@ -48,13 +46,6 @@ class GrpcLoader:
         await self._is_loaded.wait()
         assert self.front is not None
         return self.front
-
-    async def load_server(self, resources: ServerResources) -> GrpcServer:
-        """Return a gRPC server that passes its calls to the front."""
-        front = await self.load()
-        from quorate.grpc.server import GrpcServer
-
-        return GrpcServer(front, resources)
 
     def when_loaded(self, action: Callable[[Front], None], nbytes: int = 0) -> bool:
         """Call `action` with the front, now or once it has been built. Actions run in the order of these calls.
