@@ -84,3 +84,9 @@ def test_a_generator_above_half_a_core_marks_the_figure():
 def test_table_shows_small_ratios_as_fractions():
     document = measured({"cpu": {"quorate": [10.0], "dledger": [200.0]}})
     assert "1/20" in compare.table(document)
+
+
+def test_grpc_rows_have_the_same_goal_at_the_leader_and_through_a_follower():
+    ours = {"grpc_sends": 40, "grpc_sends_follower": 39, "grpc_receive": 29, "grpc_receive_follower": 30}
+    document = measured({row: {"quorate": [rate], "dledger": [10]} for row, rate in ours.items()})
+    assert [row_of(document, row)["reached"] for row in ours] == [True, False, False, True]
