@@ -19,6 +19,7 @@ from chaos.history import History, NodeChanged, RoleSeen
 from chaos.live.cluster import Cluster, shape_config
 from chaos.live.disks import Disks
 from chaos.live.scenario import Scenario, Topology
+from chaos.workloads.grpc_orders import GrpcOrders
 from quorate.cluster.config import ClusterConfig
 from quorate.cluster.layout import ClusterError, RunningNode
 from quorate.errors import QuorateError
@@ -121,6 +122,8 @@ def validate_scenario(files: Files, jars: str, scenario: Scenario, kinds: Iterab
     wrong = sorted(kinds - POSSIBLE)
     if wrong:
         raise ClusterError(f"{scenario.name} needs {', '.join(wrong)}, which only Quorate's brokers support")
+    if GrpcOrders.kind in scenario.workload.kinds:
+        raise ClusterError(f"{scenario.name} needs gRPC, which Apache's brokers do not serve without a proxy")
     if (scenario.cluster.brokers, scenario.cluster.namesrvs) != (3, 1):
         raise ClusterError(f"{scenario.name} needs a topology other than three brokers and one name server")
     reason = power.unavailable_reason() if "power-cut" in kinds else None

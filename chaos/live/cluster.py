@@ -15,6 +15,7 @@ from chaos.history import History, NodeChanged, RoleSeen
 from chaos.live.disks import Disks
 from chaos.live.links import Links
 from chaos.live.scenario import Topology
+from chaos.workloads.workload import AccessPoint
 from quorate.cluster.config import (
     ClusterConfig,
     ConfigError,
@@ -49,6 +50,8 @@ class Cluster:
     """Whether the brokers are Quorate's rather than Apache's."""
     workload_credentials: quorate.Credentials | None = None
     """The keys of the workloads' own user, or None if the workloads connect like the rest of the kit."""
+    lost: frozenset[str] = frozenset()
+    """The nodes that were killed for good. The final checks leave them out."""
 
     def __init__(self, env: Env, supervisor: Supervisor, disks: Disks | None, links: Links | None) -> None:
         self.env = env
@@ -75,6 +78,11 @@ class Cluster:
         credentials = credentials or cluster_credentials(self.env.files, self.config)
         return quorate.connect(namesrv or self.namesrv, env=self.env, credentials=credentials, **options)
 
+    def access_point(self) -> AccessPoint:
+        """Return the addresses and keys with which a workload's own client connects."""
+        credentials = self.workload_credentials or cluster_credentials(self.env.files, self.config)
+        return AccessPoint(self.env, self.namesrv.split(";"), credentials)
+
     async def create_workload_user(self, topics: Sequence[str]) -> None:
         """Create the user that the workloads connect as. This user may only send to and consume from `topics`."""
         async with self.connect() as client:
@@ -87,6 +95,10 @@ class Cluster:
 
     def brokers(self) -> list[str]:
         return [name for name, node in self.nodes().items() if node.kind == "broker"]
+
+    def remaining_brokers(self) -> list[str]:
+        """Return the brokers that have not been killed for good."""
+        return [name for name in self.brokers() if name not in self.lost]
 
     def leader(self) -> str | None:
         """Return the name of the node that was last reported as the leader of the cluster's first Raft group."""

@@ -66,7 +66,7 @@ async def compare(
         return [_broken(REPLICAS, f"{CATCH_UP_TIMEOUT_S:g} s after the load, {behind}", {})]
     async with cluster.connect() as client:
         nodes = cluster.nodes()
-        addresses = {name: nodes[name].listen for name in cluster.brokers()}
+        addresses = {name: nodes[name].listen for name in cluster.remaining_brokers()}
         try:
             statuses = {name: await client.admin.raft.describe(address) for name, address in addresses.items()}
             return [

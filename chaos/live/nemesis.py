@@ -79,7 +79,7 @@ class Nemesis:
                 nursery.start_soon(self._play_one, step, begin + seconds)
 
     def _busy(self) -> set[str]:
-        return {name for fault in self._active.values() for name in fault.targets}
+        return {name for fault in self._active.values() for name in fault.targets} | self._cluster.lost
 
     async def _is_tolerable(self, step: Step) -> bool:
         """Return whether the group tolerates this fault in addition to the active ones."""

@@ -29,7 +29,7 @@ async def why_not_caught_up(cluster: Cluster) -> str | None:
                 return await client.admin.raft.describe(nodes[name].listen, timeout=REQUEST_TIMEOUT_S)
 
             committed = (await ask(leader))["commit_index"]
-            status = {name: await ask(name) for name in cluster.brokers()}
+            status = {name: await ask(name) for name in cluster.remaining_brokers()}
     except (RequestRefused, Unavailable) as error:
         return f"a broker does not respond: {error}"
     return next((reason for name, each in status.items() if (reason := _lacks(name, each, committed))), None)

@@ -100,6 +100,9 @@ class Run:
     async def play(self) -> Outcome:
         """Start the workloads, inject the faults, let the consumers catch up, and return the checked outcome."""
         clock, phases = self._env.clock, self._scenario.phases
+        async with self._cluster.connect() as client:
+            for name in self._scenario.workload.kinds:
+                await WORKLOADS[name][0].prepare(client.admin)
         opened_before = open_files(self._cluster)
         begin = clock.monotonic()
         rng = self._rng("schedule")
@@ -133,6 +136,7 @@ class Run:
                 rate=wanted.rate / len(wanted.kinds),
                 bytes_max=wanted.body_bytes,
                 are_wall_clocks_right=not any(step.do in WALL_CLOCK_FAULTS for step in steps),
+                access_point=self._cluster.access_point(),
             )
             workload = self._make_workload(name, context)
             workload.is_busy = True

@@ -3,21 +3,31 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager
 from random import Random
-from typing import ClassVar, Final
+from typing import ClassVar, Final, NamedTuple
 
 from attrs import frozen
 
 from chaos.history import History, Received, Sent
+from quorate.access.credentials import Credentials
+from quorate.admin import Admin
 from quorate.client import Client, SendReceipt
 from quorate.errors import SendFailed, SendRefused
 from quorate.runtime.delay_levels import DELAY_LEVELS_TEXT, parse_levels
-from quorate.runtime.env import Clock
+from quorate.runtime.env import Clock, Env
 
 NUMBER_DIGITS: Final = 12
 REBALANCE_S: Final = 5.0
+
+
+class AccessPoint(NamedTuple):
+    """Tells a workload that has its own client how to reach the cluster."""
+
+    env: Env
+    namesrv: Sequence[str]
+    credentials: Credentials
 
 
 @frozen(kw_only=True)
@@ -39,6 +49,8 @@ class WorkloadContext:
     """The brokers' `messageDelayLevel`, in milliseconds."""
     are_wall_clocks_right: bool = True
     """Whether all wall clocks agree throughout the run, so that messages can be scheduled by timestamp."""
+    access_point: AccessPoint | None = None
+    """How to reach the cluster without `connect`. None in the simulator."""
 
 
 class Workload(ABC):
@@ -51,6 +63,10 @@ class Workload(ABC):
         self.context = context
         self.is_busy = False
         """Whether producers start new operations. Consumers run until the end regardless."""
+
+    @classmethod  # noqa: B027  # most workloads need nothing
+    async def prepare(cls, admin: Admin) -> None:
+        """Create the topics and consumer groups that need special settings. A live run calls this before `run`."""
 
     @abstractmethod
     async def run(self) -> None:

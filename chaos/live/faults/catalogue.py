@@ -9,6 +9,7 @@ from chaos.live.faults.fault import Fault
 
 KINDS: Final[tuple[type[Fault], ...]] = (
     processes.Kill,
+    processes.KillForGood,
     processes.Pause,
     processes.Restart,
     processes.FallBehind,

@@ -55,6 +55,15 @@ class Kill(Fault):
         return f"{', '.join(self.targets)} ready again"
 
 
+class KillForGood(Kill):
+    kind = "kill-for-good"
+    sentence = "kill -9, and never restart"
+
+    async def end(self) -> str:
+        self.cluster.lost |= set(self.targets)
+        return f"{', '.join(self.targets)} left down"
+
+
 class FallBehind(Kill):
     kind = "fall-behind"
     sentence = "kill -9, and restart when the fault ends; the load continues until the node has caught up"

@@ -50,7 +50,7 @@ class Played:
         env = make_env()
         nodes = {name: SimpleNamespace(state="up", kind="broker") for name in NODES}
         self.cluster: Any = SimpleNamespace(
-            env=env, nodes=lambda: nodes, brokers=lambda: list(NODES), leader=lambda: "n0"
+            env=env, nodes=lambda: nodes, brokers=lambda: list(NODES), leader=lambda: "n0", lost=frozenset()
         )
         self.history = History(env.clock.monotonic)
         self.events: list[object] = []
@@ -109,3 +109,8 @@ async def test_it_knows_who_led_before(played: Played) -> None:
     for node in ("n1", "n1"):
         played.history.add(NodeChanged(1.0, node, "leader", f"{node} leader elected"))
     assert played.nemesis.ex_leader == "n0"
+
+
+async def test_a_node_that_is_lost_for_good_uses_up_the_tolerance(played: Played) -> None:
+    played.cluster.lost = frozenset({"n2"})
+    assert await played.play("works", seconds=0.1) == []
