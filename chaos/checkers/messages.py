@@ -7,6 +7,7 @@ event per message.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from typing import ClassVar
 
 from chaos.checkers.column import EMPTY, Column, Topics
@@ -128,6 +129,8 @@ class StoredOnce(PlainMessageChecker):
     def __init__(self) -> None:
         super().__init__()
         self._places = Locations()
+        self._offsets_by_group: defaultdict[str, Column] = defaultdict(Column)
+        """For each consumer group, the queue offset of each message that it has received."""
         self._received = 0
         self._again = 0
 
@@ -139,8 +142,11 @@ class StoredOnce(PlainMessageChecker):
     def appears(self, event: Received | Stored) -> None:
         if event.topic.startswith(RETRY_TOPIC_PREFIX):
             return  # a popped message is copied to the retry topic for redelivery
-        self._again += type(event) is Received and event.message in self._places
-        self._received += type(event) is Received
+        if type(event) is Received:
+            offsets = self._offsets_by_group[event.group]
+            self._again += offsets[event.message] != EMPTY
+            self._received += 1
+            offsets[event.message] = event.offset
         is_twice = self._places.second(event)
         if is_twice:
             self.fail(is_twice, event)

@@ -13,7 +13,7 @@ import trio
 import quorate
 from broker.grpc.ack import AckHandlers
 from broker.grpc.send import SendHandler
-from broker.pop.select import OrderedSelector
+from broker.pop.service import PopService
 from chaos.history import History
 from chaos.live.workloads import WORKLOADS
 from chaos.sim.randomness import stream
@@ -21,6 +21,8 @@ from chaos.workloads.grpc_orders import INVISIBLE_S, GrpcOrders
 from chaos.workloads.workload import AccessPoint, WorkloadContext, number_in
 from quorate.grpc import messages as pb
 from tests.support.client.whole_cluster import whole_cluster
+
+pytestmark = pytest.mark.chaos
 
 OK = pb.Status(code=pb.Code.OK)
 
@@ -58,8 +60,16 @@ def acknowledgements_are_ignored(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(AckHandlers, "ack", lambda _self, rpc, _request: rpc.reply(pb.AckMessageResponse(status=OK)))
 
 
-def ordered_queues_are_not_blocked(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(OrderedSelector, "is_open", lambda *_: True)
+def batches_are_reversed(patch: pytest.MonkeyPatch) -> None:
+    deliver = PopService._deliver
+
+    def reverse(self: PopService, pop: Any, selections: list[Any], data: list[Any], pop_ms: int) -> None:
+        for selection, records in zip(selections, data, strict=True):
+            selection.messages.reverse()
+            records.reverse()
+        deliver(self, pop, selections, data, pop_ms)
+
+    patch.setattr(PopService, "_deliver", reverse)
 
 
 @pytest.mark.parametrize(
@@ -69,7 +79,7 @@ def ordered_queues_are_not_blocked(patch: pytest.MonkeyPatch) -> None:
         (a_send_is_confirmed_but_dropped, "pop-delivery"),
         (a_send_is_stored_twice, "duplicates"),
         (acknowledgements_are_ignored, "pop-visibility"),
-        (ordered_queues_are_not_blocked, "pop-order"),
+        (batches_are_reversed, "pop-order"),
     ],
 )
 async def test_the_checkers_judge_the_workload(
@@ -85,7 +95,7 @@ async def test_the_checkers_judge_the_workload(
             clock=mq.clock,
             rng=partial(stream, 1),
             history=history,
-            rate=40.0,
+            rate=2000.0,
             bytes_max=16,
             access_point=AccessPoint(mq.env, [namesrv], quorate.Credentials()),
         )
@@ -93,9 +103,9 @@ async def test_the_checkers_judge_the_workload(
         workload = GrpcOrders(context)
         workload.is_busy = True
         nursery.start_soon(workload.run)
-        await mq.clock.sleep(1.5)
+        await mq.clock.sleep(0.1)
         workload.is_busy = False
-        await mq.clock.sleep(INVISIBLE_S + 1 if inject is acknowledgements_are_ignored else 0.5)
+        await mq.clock.sleep(INVISIBLE_S + 1 if inject is acknowledgements_are_ignored else 2)
         nursery.cancel_scope.cancel()
     outcomes = [(verdict.checker, verdict.outcome) for verdict in (each.finish() for each in checkers)]
     if checker is None:  # only a read of the whole topic, which a live run ends with, shows durability

@@ -23,6 +23,8 @@ SCENARIO = 'name = "mine"\nsummary = "The leader is killed."\n[[fault]]\ndo = "k
 class Unhurt:
     """A cluster to which no signal gets through. Its nodes all have the process of this test."""
 
+    lost: frozenset[str] = frozenset()
+
     def __init__(self) -> None:
         self.env = test_env()
 
