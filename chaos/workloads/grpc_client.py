@@ -9,7 +9,7 @@ from typing import Any, Final
 import trio
 from attrs import Factory, define
 
-from quorate.access.credentials import Credentials
+from quorate import Credentials
 from quorate.grpc import messages as pb
 from quorate.grpc.http2 import SERVICE_PATH, BadMessage, Headers, Http2, frame_message, take_message
 from quorate.grpc.routes import JAVA, Address

@@ -11,7 +11,7 @@ from typing import ClassVar, Final, NamedTuple
 from attrs import frozen
 
 from chaos.history import History, Received, Sent
-from quorate.access.credentials import Credentials
+from quorate import Credentials
 from quorate.admin import Admin
 from quorate.client import Client, SendReceipt
 from quorate.errors import SendFailed, SendRefused
