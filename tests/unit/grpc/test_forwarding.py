@@ -62,6 +62,7 @@ async def test_the_sends_of_one_read_share_an_entry_and_keep_their_order(tmp_pat
 
 
 @pytest.mark.parametrize("event", ["kill", "transfer", "transfer away"])
+@pytest.mark.chaos
 async def test_sends_survive_a_change_of_leader_in_order(tmp_path: Path, event: str) -> None:
     async with grpc_rig(tmp_path, 3) as rig:
         at, old = rig.leader if event == "transfer away" else rig.follower, rig.leader
@@ -81,6 +82,7 @@ async def test_sends_survive_a_change_of_leader_in_order(tmp_path: Path, event: 
         assert rig.leader != old and stored(rig) == 41
 
 
+@pytest.mark.chaos
 async def test_without_a_leader_a_call_is_held_until_just_before_its_deadline(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -105,6 +107,7 @@ async def test_without_a_leader_a_call_is_held_until_just_before_its_deadline(
         assert len(held) == 0
 
 
+@pytest.mark.chaos
 async def test_a_forwarded_long_poll_waits_in_full_and_ends_with_its_client(tmp_path: Path) -> None:
     async with grpc_rig(tmp_path, 3) as rig:
         leader = rig.broker()
@@ -126,6 +129,7 @@ async def test_a_forwarded_long_poll_waits_in_full_and_ends_with_its_client(tmp_
             await wait_until(lambda: len(leader.pop_waits) == 0)
 
 
+@pytest.mark.chaos
 async def test_a_forwarded_long_poll_moves_to_the_new_leader(tmp_path: Path) -> None:
     async with grpc_rig(tmp_path, 3) as rig:
         at = rig.follower
@@ -136,6 +140,7 @@ async def test_a_forwarded_long_poll_moves_to_the_new_leader(tmp_path: Path) -> 
             assert [message.body for message in messages_in(await poll.responses())] == [b"next"]
 
 
+@pytest.mark.chaos
 async def test_a_response_that_a_broken_peer_connection_loses_is_delivered_again(tmp_path: Path) -> None:
     async with grpc_rig(tmp_path, 3) as rig:
         await rig.ok("SendMessage", fifo(b"once"))
@@ -166,6 +171,7 @@ async def test_a_leader_without_grpc_gives_a_clear_error(tmp_path: Path, monkeyp
             assert status.code == pb.Code.UNSUPPORTED and "finish the upgrade" in status.message
 
 
+@pytest.mark.chaos
 async def test_calls_for_another_raft_group_survive_its_election_in_order(tmp_path: Path) -> None:
     async with grpc_rig(tmp_path, 3, groups=2) as rig:
         other = rig.groups["broker-b"]
