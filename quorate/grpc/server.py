@@ -45,7 +45,7 @@ _TEXT_CHARS_MAX: Final = 512
 _METHODS_CACHED: Final = 32
 _METHOD_BYTES_MAX: Final = 64
 _TIMEOUT_DIGITS_MAX: Final = 20
-_TIMEOUT_UNITS: Final = {b"H": 3600.0, b"M": 60.0, b"S": 1.0, b"m": 1e-3, b"u": 1e-6, b"n": 1e-9}
+_TIMEOUT_UNITS: Final = dict(zip(b"HMSmun", (3600.0, 60.0, 1.0, 1e-3, 1e-6, 1e-9), strict=True))
 _CONTENT_TYPES: Final = frozenset({b"application/grpc", b"application/grpc+proto"})
 _RESPONSE_HEADERS: Final = ((b":status", b"200"), (b"content-type", b"application/grpc"))
 _OK_TRAILERS: Final = ((b"grpc-status", b"0"),)
@@ -128,8 +128,9 @@ class Call:
             data = _pack_prefix(0, len(messages[0])) + messages[0]
         else:
             data = b"".join([part for message in messages for part in (_pack_prefix(0, len(message)), message)])
-        self.connection.http2.respond(self._id, self._headers_to_send, data, _OK_TRAILERS)
-        self.connection.forget(self)
+        connection = self.connection
+        connection.http2.respond(self._id, self._headers_to_send, data, _OK_TRAILERS)
+        connection.forget(self)
 
     def write(self, message: bytes) -> None:
         """Write one response message, and leave the call open."""
@@ -185,6 +186,7 @@ class GrpcConnection:
         """Whether a call has been cancelled during the current read."""
         self.http2 = Http2(self)
         self._server = server
+        self._message_bytes_max = server.limits.frame_bytes
         self._large = _LargeRequests(self.http2)
         self._methods: dict[bytes | None, str] = {}
         """The name of the RPC for each path that this client has used."""
@@ -287,13 +289,17 @@ class GrpcConnection:
 
     def on_data(self, stream_id: int, data: bytes, is_last: bool) -> None:
         call = self._receiving.get(stream_id)
-        size = len(data) - PREFIX_BYTES
-        # Fast path: the whole request is in one frame.
-        if is_last and call is not None and call._buffer is None and size >= 0 and _unpack_prefix(data) == (0, size):
-            del self._receiving[stream_id]
-            call.body = data[PREFIX_BYTES:]
-            self._ready.append(call)
-            return
+        if is_last and call is not None:
+            # The last frame usually holds the whole request. A malformed one is diagnosed below.
+            whole = data if call._buffer is None else b"".join((call._buffer, data))
+            size = len(whole) - PREFIX_BYTES
+            if 0 <= size <= self._message_bytes_max and _unpack_prefix(whole) == (0, size):
+                if call._buffer is not None:
+                    self._drop_buffer(call)
+                del self._receiving[stream_id]
+                call.body = whole[PREFIX_BYTES:]
+                self._ready.append(call)
+                return
         call = call or self._streaming.get(stream_id)
         if call is None:
             return
@@ -305,7 +311,7 @@ class GrpcConnection:
             if stream_id in self._streaming:
                 self._take_streamed(call, call._buffer, is_last)
             else:
-                self._take_single(call, call._buffer, is_last)
+                self._check_unfinished(call, call._buffer, is_last)
             if call._buffer and self._incomplete_bytes > INCOMPLETE_BYTES_MAX:
                 raise BadMessage(
                     GrpcCode.RESOURCE_EXHAUSTED,
@@ -314,23 +320,17 @@ class GrpcConnection:
         except BadMessage as error:
             call.cancel(error.code, str(error))
 
-    def _take_single(self, call: Call, buffer: bytearray, is_last: bool) -> None:
-        """Check the bytes received so far of a request with one message, and queue the call if they are complete."""
-        size = message_size(buffer, self._server.limits.frame_bytes)
-        if size is not None and len(buffer) == PREFIX_BYTES + size:
-            if is_last:
-                call.body = bytes(memoryview(buffer)[PREFIX_BYTES:])
-                self._drop_buffer(call)
-                del self._receiving[call._id]
-                self._ready.append(call)
-        elif is_last or (size is not None and len(buffer) > PREFIX_BYTES + size):
+    def _check_unfinished(self, call: Call, buffer: bytearray, is_last: bool) -> None:
+        """Raise BadMessage unless `buffer` can still become a request with one message."""
+        size = message_size(buffer, self._message_bytes_max)
+        if is_last or (size is not None and len(buffer) > PREFIX_BYTES + size):
             raise BadMessage(GrpcCode.INTERNAL, f"a {call.method} request must consist of exactly one message")
-        elif size is not None and size > STREAM_WINDOW_BYTES:
+        if size is not None and size > STREAM_WINDOW_BYTES:
             self._large.add(call._id, PREFIX_BYTES + size)
 
     def _take_streamed(self, call: Call, buffer: bytearray, is_last: bool) -> None:
         """Queue the complete messages of a streaming request."""
-        while (message := take_message(buffer, self._server.limits.frame_bytes)) is not None:
+        while (message := take_message(buffer, self._message_bytes_max)) is not None:
             self._incomplete_bytes -= PREFIX_BYTES + len(message)
             if len(self._streamed) >= STREAMED_AT_ONCE:
                 raise BadMessage(GrpcCode.RESOURCE_EXHAUSTED, f"more than {STREAMED_AT_ONCE} messages arrived at once")
@@ -478,10 +478,10 @@ class _Share:
 
 def _seconds_of(timeout: bytes) -> float:
     """Parse the value of a grpc-timeout header. Raises BadMessage."""
-    digits, unit = timeout[:-1], _TIMEOUT_UNITS.get(timeout[-1:])
-    if unit is None or not digits.isdigit() or len(digits) > _TIMEOUT_DIGITS_MAX:
-        raise BadMessage(GrpcCode.INTERNAL, "the grpc-timeout header must be a number followed by H, M, S, m, u or n")
-    return int(digits) * unit
+    digits = timeout[:-1]
+    if digits.isdigit() and len(digits) <= _TIMEOUT_DIGITS_MAX and timeout[-1] in _TIMEOUT_UNITS:
+        return float(digits) * _TIMEOUT_UNITS[timeout[-1]]
+    raise BadMessage(GrpcCode.INTERNAL, "the grpc-timeout header must be a number followed by H, M, S, m, u or n")
 
 
 class GrpcServer:
@@ -529,6 +529,7 @@ class GrpcServer:
                 self._wake_at = now + self.limits.idle_s / 4
                 for connection in list(self._connections):
                     self.wake_by(connection.expire(now))
+                await clock.sleep(DEADLINE_STEP_S)
             self._woken = trio.Event()
             with clock.move_on_at(max(self._wake_at, now + DEADLINE_STEP_S)):
                 await self._woken.wait()

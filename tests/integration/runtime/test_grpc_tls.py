@@ -69,7 +69,7 @@ async def check_echo(server: EchoServer, context: ssl.SSLContext) -> None:
 @asynccontextmanager
 async def server_with(config: NodeTls | None = None) -> AsyncIterator[EchoServer]:
     with trio.fail_after(HANG_S):
-        async with echo_server(test_env(), net=config and security_of(config).clients) as server:
+        async with echo_server(test_env(), net=security_of(config).clients if config else None) as server:
             yield server
 
 
