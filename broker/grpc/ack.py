@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from broker.grpc.handles import Handle, handle_prefix, parse_handle
 from broker.grpc.rpc import Rpc, status_of
 from broker.pop.ack import Renewal, validate_invisible_time
-from broker.service import ErrorCode, Failure
+from broker.service import Done, ErrorCode, Failure
 from quorate.grpc import messages as pb
 from quorate.grpc.status import OK_RESPONSE
 
@@ -18,6 +19,8 @@ if TYPE_CHECKING:
 ENTRIES_MAX: Final = 1_024
 """Maximum number of messages that one AckMessage call acknowledges."""
 _OK: Final = pb.Status(code=pb.Code.OK, message="OK")
+_ONE_OK: Final = pb.AckMessageResponse(status=_OK, entries=[pb.AckMessageResultEntry(status=_OK)]).SerializeToString()
+_decode_ack_response: Final = pb.AckMessageResponse.FromString
 _MALFORMED: Final = Failure(
     ErrorCode.INVALID_MESSAGE,
     "the receipt handle, topic or consumer group is malformed: send them as they were when the message was received",
@@ -55,22 +58,25 @@ class AckHandlers:
         if not 0 < len(entries) <= ENTRIES_MAX:
             rpc.reject(pb.Code.BAD_REQUEST, f"acknowledge 1 to {ENTRIES_MAX} messages per call, not {len(entries)}")
             return
-        named = [(entry.message_id, entry.receipt_handle) for entry in entries]
-        results: dict[int, Failure | None] = {}
-        for number, (_message_id, text) in enumerate(named):
-            handle = parse_handle(group, topic, text)
+        # Stock clients send one entry per call, which needs no bookkeeping.
+        results: dict[int, Failure | None] | None = {} if len(entries) > 1 else None
+        for number in range(len(entries)):
+            entry = entries[number]
+            handle = parse_handle(group, topic, entry.receipt_handle)
+            done = (
+                partial(_ack_one, rpc, entry) if results is None else partial(_ack_each, rpc, entries, results, number)
+            )
             if handle is None:
-                _acknowledged(rpc, named, results, number, None, _MALFORMED)
+                done(_MALFORMED)
             elif handle.broker_name == self._broker_name:
                 # The time only decides what the client is told. The tables decide what the acknowledgement does.
                 is_late = handle.visible_ms < self._wall_ms() and not self._acks.is_in_flight(handle.receipt)
-                done = partial(_acknowledged, rpc, named, results, number, _EXPIRED if is_late else None)
-                self._acks.ack(rpc, handle.receipt, done)
+                self._acks.ack(rpc, handle.receipt, partial(_report_late, done) if is_late else done)
             elif number == 0 and not rpc.is_final:
                 rpc.forward_to_group(handle.broker_name)
                 return
             else:
-                _acknowledged(rpc, named, results, number, None, _OTHER_BROKER)
+                done(_OTHER_BROKER)
 
     def change_invisible_duration(self, rpc: Rpc, request: Any) -> None:
         """Handle ChangeInvisibleDuration, whose response has the handle to use from now on."""
@@ -115,30 +121,37 @@ class AckHandlers:
         return handle
 
 
-def _acknowledged(
-    rpc: Rpc,
-    named: list[tuple[str, str]],
-    results: dict[int, Failure | None],
-    number: int,
-    if_logged: Failure | None,
-    failure: Failure | None,
-) -> None:
-    """Record the result of one entry of an AckMessage call, and respond once every entry has a result.
+def _report_late(done: Done, failure: Failure | None) -> None:
+    done(failure or _EXPIRED)
 
-    `named` holds each entry's message id and handle. `if_logged` is the entry's result if `failure` is None.
-    """
-    results[number] = failure or if_logged
-    if len(results) < len(named):
+
+def _ack_one(rpc: Rpc, entry: Any, failure: Failure | None) -> None:
+    """Respond to an AckMessage call that has a single entry."""
+    if failure is not None:
+        _ack_each(rpc, [entry], {}, 0, failure)
+        return
+    response = _decode_ack_response(_ONE_OK)
+    result = response.entries[0]
+    result.message_id, result.receipt_handle = entry.message_id, entry.receipt_handle
+    rpc.reply(response.SerializeToString())
+
+
+def _ack_each(
+    rpc: Rpc, entries: Sequence[Any], results: dict[int, Failure | None], number: int, failure: Failure | None
+) -> None:
+    """Add the result of one entry of an AckMessage call to `results`, and respond once every entry has a result."""
+    results[number] = failure
+    if len(results) < len(entries):
         return
     response = pb.AckMessageResponse()
     codes = set()
-    for at, (message_id, text) in enumerate(named):
+    for at, entry in enumerate(entries):
         result = results[at]
         if result is not None and result.code in _NOT_COMMITTED:
             rpc.fail(result)
             return
         status = _OK if result is None else _status_of(result)
-        response.entries.add(message_id=message_id, receipt_handle=text, status=status)
+        response.entries.add(message_id=entry.message_id, receipt_handle=entry.receipt_handle, status=status)
         codes.add(status.code)
     response.status.CopyFrom(status if len(codes) == 1 else pb.Status(code=pb.Code.MULTIPLE_RESULTS))
     rpc.reply(response)

@@ -39,58 +39,97 @@ SYSTEM_PROPERTIES: Final = (
 TIMESTAMP_MAX_MS: Final = 253_402_300_799_999
 """The end of the year 9999. Clients throw on later timestamps, and a remoting producer may store any number."""
 _DEAD_LETTERS: Final = b"%DLQ%"
+_IDENTITY: Final = pb.Encoding.IDENTITY.value
+_MD5: Final = pb.DigestType.MD5.value
+"""The only digest that all stock clients format alike."""
 _INT32_MAX: Final = 2**31 - 1
 
 
 def message_of(record: Record, topic: str) -> Any:
     """Return a stored message as a `pb.Message` of `topic`, without a receipt handle."""
-    message = pb.Message()
-    fill_message(message, record, topic)
-    return message
+    return pb.ReceiveMessageResponse.FromString(MessageEncoder(topic).encode(record)).message
 
 
-def fill_message(message: Any, record: Record, topic: str, redeliveries: int = 0) -> None:
-    """Set the fields of the empty `pb.Message` to those of a stored message.
+class MessageEncoder:
+    """Encodes the stored messages of one response. `topic` is the topic that the client sees.
 
-    `topic` is the topic that the client sees. `redeliveries` counts earlier deliveries that the record does not show.
+    Consecutive messages usually share most fields, so the encoder changes the previous message instead of building
+    another. Protobuf frees replaced values only with the whole message, so an encoder must not be kept for long.
     """
-    properties = string_to_properties(record.properties.decode(errors="replace"))
-    message.topic.name = topic
-    system = message.system_properties
-    body, system.body_encoding = _body_of(record)
-    message.body = body
-    # MD5 is the only digest that all stock clients format alike.
-    system.body_digest.type = pb.DigestType.MD5
-    system.body_digest.checksum = md5(body, usedforsecurity=False).hexdigest().upper()
-    system.message_id = properties.get(PROPERTY_UNIQ_KEY) or _offset_id(record, properties)
-    system.born_host = properties.get("__BORNHOST") or bytes_to_host(record.born_host)
-    system.store_host = bytes_to_host(record.store_host)
-    _set_time(system.born_timestamp, record.born_timestamp)
-    _set_time(system.store_timestamp, record.store_timestamp)
-    system.queue_id = record.queue_id
-    system.queue_offset = record.queue_offset
-    system.delivery_attempt = min(max(record.reconsume_times, 0) + redeliveries + 1, _INT32_MAX)
-    if PROPERTY_TAGS in properties:
-        system.tag = properties[PROPERTY_TAGS]
-    if PROPERTY_KEYS in properties:
-        system.keys.extend(filter(None, properties[PROPERTY_KEYS].split(" ")))
-    if "TRACE_CONTEXT" in properties:
-        system.trace_context = properties["TRACE_CONTEXT"]
-    system.message_type = _fill_type(system, properties)
-    if record.topic.startswith(_DEAD_LETTERS) and PROPERTY_RETRY_TOPIC in properties:
-        system.dead_letter_queue.topic = properties[PROPERTY_RETRY_TOPIC]
-        system.dead_letter_queue.message_id = system.message_id
-    for name in properties.keys() - SYSTEM_PROPERTIES:
-        message.user_properties[name] = properties[name]
+
+    __slots__ = ("_born_ms", "_digest", "_message", "_response", "_shared", "_store_ms", "_system", "_topic", "tag")
+
+    def __init__(self, topic: str) -> None:
+        self._topic = topic
+        self._shared: tuple[Any, ...] = ()
+        self.tag = ""
+        """The tag of the last encoded message."""
+
+    def encode(self, record: Record, receipt_handle: str = "", redeliveries: int = 0) -> bytes:
+        """Return an encoded `pb.ReceiveMessageResponse` that holds the message.
+
+        `redeliveries` counts earlier deliveries that the record does not show.
+        """
+        properties = string_to_properties(record.properties.decode(errors="replace"))
+        message_id = properties.pop(PROPERTY_UNIQ_KEY, None) or _offset_id(record, properties)
+        keys = properties.pop(PROPERTY_KEYS, None)
+        body, encoding = _body_of(record) if record.sys_flag & SYSFLAG_COMPRESSED else (record.body, _IDENTITY)
+        attempt = max(record.reconsume_times, 0) + redeliveries + 1
+        shared = properties, record.born_host, record.store_host, record.queue_id, attempt, encoding, keys is None
+        if shared != self._shared or record.topic.startswith(_DEAD_LETTERS):
+            self._shared = shared
+            self._begin(record, properties, message_id, attempt, encoding)
+        system = self._system
+        self._message.body = body
+        self._digest.checksum = md5(body, usedforsecurity=False).hexdigest().upper()
+        system.message_id = message_id
+        system.queue_offset = record.queue_offset
+        if receipt_handle:
+            system.receipt_handle = receipt_handle
+        if keys is not None:
+            system.keys[:] = [key for key in keys.split(" ") if key]
+        if record.born_timestamp != self._born_ms:
+            self._born_ms = record.born_timestamp
+            _set_time(system.born_timestamp, record.born_timestamp)
+        if record.store_timestamp != self._store_ms:
+            self._store_ms = record.store_timestamp
+            _set_time(system.store_timestamp, record.store_timestamp)
+        encoded: bytes = self._response.SerializeToString()
+        return encoded
+
+    def _begin(self, record: Record, properties: dict[str, str], message_id: str, attempt: int, encoding: int) -> None:
+        """Start a new message with the fields that the following messages may share."""
+        self._response = pb.ReceiveMessageResponse()
+        self._message = message = self._response.message
+        self._system = system = message.system_properties
+        self._digest = system.body_digest
+        self._born_ms: int | None = None
+        self._store_ms: int | None = None
+        message.topic.name = self._topic
+        self._digest.type = _MD5
+        system.body_encoding = encoding
+        system.born_host = properties.get("__BORNHOST") or bytes_to_host(record.born_host)
+        system.store_host = bytes_to_host(record.store_host)
+        system.queue_id = record.queue_id
+        system.delivery_attempt = min(attempt, _INT32_MAX)
+        self.tag = properties.get(PROPERTY_TAGS, "")
+        if self.tag:
+            system.tag = self.tag
+        if "TRACE_CONTEXT" in properties:
+            system.trace_context = properties["TRACE_CONTEXT"]
+        system.message_type = _fill_type(system, properties)
+        if record.topic.startswith(_DEAD_LETTERS) and PROPERTY_RETRY_TOPIC in properties:
+            system.dead_letter_queue.topic = properties[PROPERTY_RETRY_TOPIC]
+            system.dead_letter_queue.message_id = message_id
+        for name in properties.keys() - SYSTEM_PROPERTIES:
+            message.user_properties[name] = properties[name]
 
 
 def _body_of(record: Record) -> tuple[bytes, int]:
-    """Return the body to deliver and its `pb.Encoding`.
+    """Return the body to deliver for a compressed message, and its `pb.Encoding`.
 
     The broker decompresses because no compression format is understood by all stock clients.
     """
-    if not record.sys_flag & SYSFLAG_COMPRESSED:
-        return record.body, pb.Encoding.IDENTITY
     try:
         return inflate_body(record.body, record.sys_flag, INFLATED_BYTES_MAX), pb.Encoding.IDENTITY
     except BodyError:

@@ -9,7 +9,7 @@ from broker.consume.groups import group_not_found
 from broker.consume.subscriptions import SQL92, TAG, split_tags, tag_hashes
 from broker.grpc.ack import duration_ms
 from broker.grpc.handles import handle_prefix
-from broker.grpc.outgoing import fill_message
+from broker.grpc.outgoing import MessageEncoder
 from broker.grpc.routes import topic_not_found
 from broker.grpc.rpc import Rpc
 from broker.pop.ack import INVISIBLE_MAX_MS, Receipt
@@ -127,6 +127,7 @@ class ReceiveHandler:
         is_filtered = pop.expression_type == TAG and tag_hashes(pop.expression) is not None
         tags = frozenset(split_tags(pop.expression)) if is_filtered else None
         group = self._state.groups.find(pop.group) if pop.is_ordered else None
+        encoder = MessageEncoder(pop.topic)
         bytes_left = 0 if rpc.is_closed else RESPONSE_BYTES
         for key, records, redeliveries in popped.batches:
             prefix = handle_prefix(key, pop.topic, pop.invisible_ms, self._broker_name, is_ordered=pop.is_ordered)
@@ -140,16 +141,13 @@ class ReceiveHandler:
                 if group is not None and times > group.retry_max_times:
                     self._dead_letters.move(rpc, Receipt(key, offset, pop.is_ordered), ignore_result)
                     continue
-                response = pb.ReceiveMessageResponse()
-                system = response.message.system_properties
-                fill_message(response.message, decode_record(data), pop.topic, times)
-                if tags is not None and system.tag not in tags:
+                response = encoder.encode(decode_record(data), f"{prefix}{offset}", times)
+                if tags is not None and encoder.tag not in tags:
                     # The queue's index has only the tag's hash, and gRPC clients do not compare the text.
                     self._acks.ack(rpc, Receipt(key, offset, pop.is_ordered), ignore_result)
                     continue
-                system.receipt_handle = f"{prefix}{offset}"
-                responses.append(response.SerializeToString())
-                bytes_left -= len(responses[-1])
+                responses.append(response)
+                bytes_left -= len(response)
         return responses
 
 

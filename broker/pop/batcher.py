@@ -186,6 +186,9 @@ class PopBatcher:
         topics, groups = self._state.topics, self._state.groups
         kept: list[_Request] = []
         for request in requests:
+            if not request.opened and not request.ordered:
+                kept.append(request)
+                continue
             queues = [key[:3] for key, _batch, _next in request.opened] + [op[1:4] for op in request.ordered]
             if any(topics.is_being_deleted(topic) for _group, topic, _queue_id in queues):
                 self._complete([request], TOPIC_DELETED)
@@ -211,9 +214,13 @@ class PopBatcher:
     def _propose(self, requests: list[_Request]) -> Failure | None:
         """Propose the requests as one entry. Return a failure if the proposal is rejected at once."""
         ops = [op for request in requests for op in request.ordered]
-        closed = [[*key, bits] for request in requests for key, bits in request.closed]
+        # Clients acknowledge one message at a time, and one row per batch is much cheaper to replicate and apply.
+        closed: dict[BatchKey, int] = {}
+        for request in requests:
+            for key, bits in request.closed:
+                closed[key] = closed.get(key, 0) | bits
         if closed:
-            ops.append(("pop_done", closed))
+            ops.append(("pop_done", [[*key, bits] for key, bits in closed.items()]))
         opened = [
             [*key[:3], next_offset, *key[3:], *batch]
             for request in requests
@@ -223,8 +230,7 @@ class PopBatcher:
             ops.append(("pop", opened))
 
         moved: list[QueueKey] = [(op[1], op[2], op[3]) for op in ops if op[0] == "pop_ordered"]
-        for request in requests:
-            moved += [key[:3] for key, _batch, next_offset in request.opened if next_offset != NO_OFFSET]
+        moved += [key[:3] for request in requests for key, _batch, to in request.opened if to != NO_OFFSET]
         rejection: Failure | None = None
 
         def logged(failure: Failure | None) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gzip
 import hashlib
+import random
 import zlib
 from pathlib import Path
 from typing import Any
@@ -15,7 +16,7 @@ import zstandard
 
 from broker.consume.lag import queue_lags
 from broker.grpc.handles import parse_handle
-from broker.grpc.outgoing import INFLATED_BYTES_MAX, message_of
+from broker.grpc.outgoing import INFLATED_BYTES_MAX, MessageEncoder, message_of
 from broker.storage.records import Record
 from quorate.grpc import messages as pb
 from quorate.remoting.codes import RequestCode
@@ -64,6 +65,30 @@ def test_odd_fields_of_a_remoting_producer_give_a_valid_message() -> None:
     assert (system.born_timestamp.seconds, system.delivery_timestamp.seconds) == (0, 0)
     assert system.delivery_attempt == system.priority == 2**31 - 1
     assert system.message_id == "0" * 31 + "6"
+
+
+def test_no_field_of_a_message_leaks_into_the_next_one() -> None:
+    rng, encoder = random.Random(1), MessageEncoder("T")
+    choices: dict[str, Any] = {
+        "properties": [
+            b"",
+            b"UNIQ_KEY\x01a",
+            b"KEYS\x01k l",
+            b"KEYS\x01m",
+            b"TAGS\x01t",
+            b"RETRY_TOPIC\x01T\x02u\x01v",
+        ],
+        "body": [b"", zlib.compress(b"text")],
+        "born_host": [bytes(8), bytes(range(8))],
+        "store_host": [bytes(8), bytes(range(8))],
+        **dict.fromkeys(("queue_id", "queue_offset", "physical_offset", "reconsume_times", "sys_flag"), (0, 1)),
+        **dict.fromkeys(("born_timestamp", "store_timestamp"), (0, 1_001)),
+    }
+    record = record_of()
+    for _ in range(500):
+        name = rng.choice(list(choices))
+        record = record._replace(**{name: rng.choice(choices[name])})
+        assert pb.ReceiveMessageResponse.FromString(encoder.encode(record)).message == message_of(record, "T")
 
 
 @pytest.mark.parametrize(
