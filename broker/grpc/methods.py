@@ -78,8 +78,9 @@ class Handlers:
             ),
         }
         sends, ends = SendHandler(broker, self.routes), TransactionHandler(broker)
+        resend = Retry.DEDUPLICATED if broker.state.dedup.enabled else Retry.NEVER
         self.methods |= {
-            "SendMessage": Method(pb.SendMessageRequest, sends.handle, LEADER, Retry.DEDUPLICATED, needs.send),
+            "SendMessage": Method(pb.SendMessageRequest, sends.handle, LEADER, resend, needs.send),
             "EndTransaction": Method(pb.EndTransactionRequest, ends.end, LEADER, Retry.IDEMPOTENT, needs.publish),
             "RecallMessage": Method(pb.RecallMessageRequest, ends.recall, LEADER, Retry.IDEMPOTENT, needs.publish),
         }

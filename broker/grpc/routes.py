@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
@@ -37,6 +38,7 @@ RESOLVED_MAX: Final = 1_000
 NEW_TOPIC_QUEUES: Final = 4
 """The number of queues per Raft group that a send asks for when it creates a topic, as remoting clients do."""
 
+_ORDER_PART: Final = re.compile(r"(?:^|;)([^:;]+):([0-9]{1,4})(?=;|$)")
 _TOO_MANY: Final = Failure(ErrorCode.OVERLOADED, "too many calls wait for a name server: try again later")
 _OK: Final = pb.Status(code=pb.Code.OK, message="OK")
 
@@ -48,6 +50,14 @@ class Route(NamedTuple):
     """The Raft groups that have the topic, sorted by broker name."""
     writable: tuple[tuple[str, int], ...]
     """The broker name and queue id of every writable queue, in the same order on all nodes."""
+    pinned: tuple[tuple[str, int], ...] = ()
+    """The queues for message groups, if the topic has an order configuration. They stay listed while they are down."""
+
+
+def pinned_queues(order_conf: str) -> tuple[tuple[str, int], ...]:
+    """Return the queues in an order configuration such as "broker-a:8;broker-b:8". Invalid parts are ignored."""
+    counts = {name: int(count) for name, count in _ORDER_PART.findall(order_conf)}
+    return tuple((name, queue_id) for name in sorted(counts) for queue_id in range(counts[name]))
 
 
 def topic_not_found(topic: str) -> Failure:
@@ -154,7 +164,8 @@ class RouteCache:
                 addresses = await self._addresses(brokers[queues.broker_name])
                 groups.append(GroupRoute(queues.broker_name, read, write, queues.perm, *addresses))
         writable = tuple((group.broker_name, queue_id) for group in groups for queue_id in range(group.writable))
-        return Route(tuple(groups), writable) if groups else topic_not_found(topic)
+        pinned = pinned_queues(data.order_topic_conf or "")
+        return Route(tuple(groups), writable, pinned) if groups else topic_not_found(topic)
 
     async def _route_data(self, topic: str) -> TopicRouteData | None:
         """Return the name servers' route of the topic. A broker without name servers describes only itself."""

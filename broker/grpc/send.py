@@ -13,7 +13,7 @@ from zlib import crc32
 from broker.grpc.incoming import InvalidMessage, read_send
 from broker.grpc.routes import NEW_TOPIC_QUEUES, Route, RouteCache, is_usable_topic
 from broker.grpc.transactions import transaction_id
-from broker.service import Failure
+from broker.service import NOT_LEADER, ErrorCode, Failure
 from quorate.grpc import messages as pb
 from quorate.grpc.status import OK_RESPONSE
 from quorate.remoting.codes import PERM_WRITE, SYSTEM_TOPIC_TEMPLATE
@@ -25,8 +25,7 @@ if TYPE_CHECKING:
     from broker.grpc.rpc import Rpc
     from broker.produce.request import SendRequest, SendResult
 
-_OK_ENTRY: Final = pb.SendMessageResponse(entries=[pb.SendResultEntry.FromString(OK_RESPONSE)]).SerializeToString()
-"""One successful result entry. Parsing a response from such parts is several times faster than building it."""
+_BYTES: Final = [bytes((number,)) for number in range(256)]
 
 
 class SendHandler:
@@ -34,6 +33,7 @@ class SendHandler:
 
     def __init__(self, broker: BrokerContext, routes: RouteCache) -> None:
         self._config = broker.config
+        self._state = broker.state
         self._topics = broker.state.topics
         self._service = broker.sends
         self._routes = routes
@@ -62,7 +62,7 @@ class SendHandler:
             if group or not self._store_anywhere(rpc, request, ids):
                 rpc.fail(route)
             return
-        queues = route.writable
+        queues = (route.pinned or route.writable) if group else route.writable
         if not queues:
             rpc.reject(pb.Code.FORBIDDEN, f"topic {request.topic} has no writable queue: check the topic's permission")
             return
@@ -94,7 +94,9 @@ class SendHandler:
         def done(result: SendResult | Failure) -> None:
             if isinstance(result, Failure):
                 self._service.counters.count(result, is_oneway=False)
-                rpc.fail(result)
+                # If this node lost its leadership while the send waited, the new leader takes the call.
+                is_deposed = result.code is ErrorCode.UNAVAILABLE and not self._state.is_ready_leader
+                rpc.fail(NOT_LEADER if is_deposed else result)
             else:
                 rpc.reply(self._response(request, ids, result))
 
@@ -105,16 +107,29 @@ class SendHandler:
         request.queue_id = queue_id if existing is None else existing
         self._service.send(rpc, request, done)
 
-    def _response(self, request: SendRequest, ids: list[str], result: SendResult) -> Any:
-        """Build the `pb.SendMessageResponse` for stored messages, with one entry for each."""
-        response = pb.SendMessageResponse.FromString(OK_RESPONSE + _OK_ENTRY * len(ids))
-        entries = response.entries
-        for row, message_id in enumerate(ids):
-            entry = entries[row]
-            entry.message_id = message_id
-            entry.offset = result.queue_offset + row
+    def _response(self, request: SendRequest, ids: list[str], result: SendResult) -> bytes:
+        """Encode the `pb.SendMessageResponse` for stored messages, with one entry for each."""
+        offset, rest = result.queue_offset, b""
         if request.message_type == TRANSACTION:
-            entry.transaction_id = transaction_id(self._config.broker_name, result.queue_offset, result.positions[0])
+            text = transaction_id(self._config.broker_name, offset, result.positions[0])
+            rest = pb.SendResultEntry(transaction_id=text).SerializeToString()
         elif result.recall_handle:
-            entry.recall_handle = result.recall_handle
-        return response
+            rest = pb.SendResultEntry(recall_handle=result.recall_handle).SerializeToString()
+        if len(ids) == 1:
+            return OK_RESPONSE + _entry(ids[0], offset, rest)
+        return OK_RESPONSE + b"".join([_entry(each, at, rest) for at, each in enumerate(ids, offset)])
+
+
+def _entry(message_id: str, offset: int, rest: bytes) -> bytes:
+    """Encode a successful result entry as field 2 of its response. `rest` holds further encoded fields of the entry.
+
+    The status, message id and offset are fields 1, 2 and 4. Protobuf's classes take three times as long to encode them.
+    """
+    encoded_id = message_id.encode()
+    entry = b"".join((OK_RESPONSE, b"\x12", _varint(len(encoded_id)), encoded_id, b"\x20", _varint(offset), rest))
+    return b"\x12" + _varint(len(entry)) + entry
+
+
+def _varint(number: int) -> bytes:
+    """Encode a non-negative integer in protobuf's variable-length format."""
+    return _BYTES[number] if number < 0x80 else _BYTES[number & 0x7F | 0x80] + _varint(number >> 7)

@@ -79,11 +79,13 @@ async def test_remoting_clients_read_and_find_what_grpc_stores(tmp_path: Path) -
 
 async def test_a_batch_is_stored_once_in_one_queue(tmp_path: Path) -> None:
     async with grpc_rig(tmp_path) as rig:
-        batch = pb.SendMessageRequest(messages=[send_request(message_group="g").messages[0] for _ in range(3)])
+        batch = pb.SendMessageRequest(messages=[send_request(message_group="g").messages[0] for _ in range(130)])
+        batch.messages[1].system_properties.message_id = "é" * 128
         first = await rig.ok("SendMessage", batch)
         assert await rig.ok("SendMessage", batch) == first
+        assert [entry.offset for entry in first.entries] == list(range(130))
         assert [(each.message_id, each.queue_offset, each.queue_id) for each in await stored(rig)] == [
-            (entry.message_id, entry.offset, java_hash("g") % 4) for entry in first.entries
+            (entry.message_id, entry.offset, java_hash("g") % 4) for entry in first.entries[:32]
         ]
 
 
@@ -199,6 +201,21 @@ async def test_only_message_groups_depend_on_an_unavailable_raft_group(tmp_path:
         for number in range(8):
             await send(rig, send_request(message_id=f"N{number}"))
         assert len(await stored(rig, "broker-b")) > 1
+
+
+async def test_an_order_configuration_keeps_message_groups_on_their_queues(tmp_path: Path) -> None:
+    async with grpc_rig(tmp_path, groups=2) as rig:
+        host, port = rig.name_server.address
+        conf = {"namespace": "ORDER_TOPIC_CONFIG", "key": T, "value": "broker-b:4;junk;broker-a:4"}
+        for request in (
+            rig.remoting.request(RequestCode.UPDATE_NAMESRV_CONFIG, {}, b"orderMessageEnable=true"),
+            rig.remoting.request(RequestCode.PUT_KV_CONFIG, conf),
+        ):
+            assert (await rig.remoting.invoke(f"{host}:{port}", request, 10)).code == ResponseCode.SUCCESS
+        await rig.groups["broker-b"].kill("n0")
+        assert await code_of(rig, "SendMessage", send_request(message_group="d"), timeout=1) != pb.Code.OK
+        await send(rig, send_request(message_group="a"))
+        assert [each.queue_id for each in await stored(rig)] == [java_hash("a") % 8]
 
 
 async def test_the_first_sends_create_a_topic_and_keep_their_order(tmp_path: Path) -> None:
