@@ -1,6 +1,6 @@
 """Encodes a topic's route for gRPC clients, in the form that each client language can use.
 
-Every queue lists all members of its Raft group as one set of endpoints. A client connects to any member that is up, so
+Every queue lists the members of its Raft group as one set of endpoints. A client connects to any member that is up, so
 a failover needs no new route.
 """
 
@@ -77,12 +77,14 @@ def route_queues(topic: Any, groups: Sequence[GroupRoute], types: Sequence[str],
     for group in groups:
         count = max(group.read_queues, group.write_queues, 1)
         addresses = _addresses(group, viewer)
-        brokers = [_broker(group, addresses, viewer)] * count
-        if TRANSACTION in types and viewer.language in (GO, PYTHON) and count > 1 and len(addresses) > 2:
+        sets = [addresses]
+        if TRANSACTION in types and viewer.language in (GO, PYTHON) and len(addresses) > 2 and len(group.addresses) > 1:
             # These clients need minutes to reopen a lost Telemetry stream, which check-backs travel on. They keep one
-            # stream per endpoint set, to its first address, so a set without that address gives them a spare stream.
-            brokers[-1] = _broker(group, addresses[1:], viewer)
-        for queue_id, broker in enumerate(brokers):
+            # stream per endpoint set, so if each member is missing from some set, no single node has all the streams.
+            sets = [[other for other in addresses if other != omitted] for omitted in addresses]
+        brokers = [_broker(group, each, viewer) for each in sets]
+        for queue_id in range(count):
+            broker = brokers[queue_id % len(brokers)]
             permission = _PERMISSIONS[queue_id < group.readable, queue_id < group.writable]
             queues.append(_queue(topic, queue_id, permission, broker, types))
     return queues

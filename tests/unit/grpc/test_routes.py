@@ -40,7 +40,7 @@ def hosts_of(queue: Any) -> list[str]:
 
 
 def encoded(members: Any, language: str, types: Any = ("NORMAL",), *, needs_tls: bool = False) -> list[Any]:
-    group = GroupRoute("broker-a", 3, 2, 6, (("leader.example", 9),), members)
+    group = GroupRoute("broker-a", 3, 2, 6, (("leader.example", 9), ("follower.example", 9)), members)
     return route_queues(pb.Resource(name=T), [group], types, Viewer(language, needs_tls))
 
 
@@ -68,9 +68,17 @@ def test_clients_that_verify_certificates_get_one_name() -> None:
     assert len(hosts_of(encoded(V4, "JAVA", needs_tls=True)[0])) == 3
 
 
-@pytest.mark.parametrize(("language", "sizes"), [("GO", [3, 3, 2]), ("PYTHON", [3, 3, 2]), ("JAVA", [3, 3, 3])])
-def test_go_and_python_get_a_second_endpoint_set_for_check_backs(language: str, sizes: list[int]) -> None:
-    assert [len(hosts_of(queue)) for queue in encoded(V4, language, ["TRANSACTION"])] == sizes
+@pytest.mark.parametrize("language", ["GO", "PYTHON"])
+def test_no_member_is_in_every_endpoint_set_of_a_client_that_keeps_its_streams(language: str) -> None:
+    sets = [set(hosts_of(queue)) for queue in encoded(V4, language, ["TRANSACTION"])]
+    assert [len(each) for each in sets] == [2, 2, 2]
+    assert not set.intersection(*sets)
+
+
+def test_the_only_live_member_is_in_every_endpoint_set() -> None:
+    group = GroupRoute("broker-a", 3, 3, 6, V4[:1], V4)
+    queues = route_queues(pb.Resource(name=T), [group], ["TRANSACTION"], Viewer("GO", needs_tls=False))
+    assert [len(hosts_of(queue)) for queue in queues] == [3, 3, 3]
 
 
 def test_a_member_is_down_until_it_expires_or_its_address_is_reused() -> None:
