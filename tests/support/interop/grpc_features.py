@@ -10,6 +10,7 @@ import json
 import secrets
 import sys
 import tempfile
+import threading
 import time
 import traceback
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -349,22 +350,41 @@ def remoting(s: Session) -> None:
         expect({message.body.decode(): message.tag for message in pulled}, sent)
 
 
-def slow_listener(s: Session) -> None:
-    """A listener that takes 100 s gets its message once, although another consumer of the group is waiting."""
+def shutdown(s: Session) -> None:
+    """A consumer is listed as a member of its group until it is closed."""
     s.create()
+    consumer = s.simple()
+    wait_for(lambda: s.mq.admin.consumer_connections(s.group), HANG_S, "a member", 0.5)
+    consumer.call("close")
+    wait_for(lambda: not s.mq.admin.consumer_connections(s.group), HANG_S, "no member", 0.5)
+
+
+def start_slow_listener(s: Session) -> Callable[[], None]:
+    """Give a message to a slow listener, and start a second consumer. Return a function that checks the outcome."""
+    s.create()
+    done = threading.Event()
 
     def work(message: Message) -> str:
         time.sleep(SLOW_LISTENER_S)
+        done.set()
         return "SUCCESS"
 
     delivered = s.push(work)
     s.producer().send("slow")
     wait_for_count(delivered, 1)
     other = s.push()
-    time.sleep(SLOW_LISTENER_S)
-    expect(bodies(delivered + other), ["slow"])
-    s.wait_for_no_lag()
-    expect(bodies(delivered + other), ["slow"])
+
+    def finish() -> None:
+        assert done.wait(SLOW_LISTENER_S + HANG_S)
+        s.wait_for_no_lag()
+        expect(bodies(delivered + other), ["slow"])
+
+    return finish
+
+
+def slow_listener(s: Session) -> None:
+    """A listener that takes 100 s gets its message once, although another consumer of the group is waiting."""
+    start_slow_listener(s)()
 
 
 FEATURES: Mapping[str, Callable[[Session], None]] = {
@@ -372,7 +392,7 @@ FEATURES: Mapping[str, Callable[[Session], None]] = {
     for check in (
         *(slow_listener, check_back, dead_letter, fifo_dead_letter, invisible_time, change_invisible_time),
         *(recall, delay, normal, push, large, tag_filter, sql_filter, fifo, fifo_simple, transaction, priority),
-        *(wrong_type, remoting),
+        *(wrong_type, remoting, shutdown),
     )
 }
 """The checks by name. Those that mostly wait come first, so that the others run meanwhile."""
