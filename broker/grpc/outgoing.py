@@ -62,6 +62,8 @@ class MessageEncoder:
     def __init__(self, topic: str) -> None:
         self._topic = topic
         self._shared: tuple[Any, ...] = ()
+        self._born_ms: int | None = None
+        self._store_ms: int | None = None
         self.tag = ""
         """The tag of the last encoded message."""
 
@@ -103,8 +105,7 @@ class MessageEncoder:
         self._message = message = self._response.message
         self._system = system = message.system_properties
         self._digest = system.body_digest
-        self._born_ms: int | None = None
-        self._store_ms: int | None = None
+        self._born_ms = self._store_ms = None
         message.topic.name = self._topic
         self._digest.type = _MD5
         system.body_encoding = encoding

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from itertools import accumulate, pairwise
 from typing import Any, Final, NamedTuple
 
 from attrs import Factory, define, frozen
@@ -342,12 +343,21 @@ class PopService:
                 self._waits.wake(*selection.queue)  # other pops may take these messages now
             pop.done(failure)
             return
-        read = self._state.group.read_cached
-        data = [[read(position, size) for _offset, position, size in each.messages] for each in selections]
-        if all(record is not None for records in data for record in records):
+        data = [self._read_cached(selection) for selection in selections]
+        if all(None not in records for records in data):
             self._deliver(pop, selections, data, pop_ms)
         elif not self._jobs.start(partial(self._read_cold, pop, selections, pop_ms), pop.done, pop.caller.peer_text):
             pop.done(_DISK_BUSY)
+
+    def _read_cached(self, selection: Selection) -> list[bytes | None]:
+        """Return the stored records of the selected messages, with None for each one that is not in memory."""
+        group = self._state.group
+        ranges = [row[1:] for row in selection.messages]
+        ends = list(accumulate(size for _position, size in ranges))
+        joined = group.read_parts(ranges, ends[-1]) if len(ranges) > 1 and group.is_hot(ranges[0][0]) else None
+        if joined is None:
+            return [group.read_cached(position, size) for position, size in ranges]
+        return [joined[start:end] for start, end in pairwise([0, *ends])]
 
     async def _read_cold(self, pop: _Pop, selections: list[Selection], pop_ms: int) -> None:
         read = self._state.group.read_cold

@@ -52,7 +52,7 @@ class RecordError(ValueError):
 
 
 class Record(NamedTuple):
-    """A decoded message record. Only slow paths use it, such as redelivery, delayed delivery and duplicate checks."""
+    """A decoded message record."""
 
     size: int
     body_crc: int
@@ -75,6 +75,8 @@ class Record(NamedTuple):
 def decode_record(data: bytes | memoryview, start: int = 0) -> Record:
     """Decode one record. Raises RecordError if there is none at `start`."""
     try:
+        if type(data) is bytes and (common := _decode_common(data, start)) is not None:
+            return common
         size, magic, body_crc, queue_id, flag, queue_offset, physical_offset, sys_flag, born_timestamp = (
             _BEFORE_HOSTS.unpack_from(data, start)
         )
@@ -125,6 +127,19 @@ def decode_record(data: bytes | memoryview, start: int = 0) -> Record:
         topic,
         properties,
     )
+
+
+def _decode_common(data: bytes, start: int) -> Record | None:
+    """Fast path of `decode_record`. Returns None unless the record is complete, has version 1 and uses IPv4."""
+    head = HEAD.unpack_from(data, start)
+    end, body_end = start + head[0], start + HEAD_BYTES + head[14]
+    if head[1] != MAGIC_V1 or head[7] & (SYS_BORN_IPV6 | SYS_STORE_IPV6) or head[14] < 0 or end > len(data):
+        return None
+    at = body_end + data[body_end] + 3
+    if at + (data[at - 2] << 8 | data[at - 1]) != end:
+        return None
+    parts = data[start + HEAD_BYTES : body_end], data[body_end + 1 : at - 2], data[at:end]
+    return tuple.__new__(Record, head[:1] + head[2:14] + parts)
 
 
 def store_timestamp_of(head: bytes | memoryview) -> int:

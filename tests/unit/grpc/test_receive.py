@@ -123,7 +123,7 @@ async def test_invalid_requests_are_rejected(tmp_path: Path) -> None:
     cases: list[tuple[dict[str, Any], int]] = [
         ({"topic": "a b"}, pb.Code.ILLEGAL_TOPIC),
         ({"topic": "RMQ_SYS_TRANS_HALF_TOPIC"}, pb.Code.ILLEGAL_TOPIC),
-        ({"topic": "Missing"}, pb.Code.TOPIC_NOT_FOUND),
+        ({"topic": "%DLQ%Missing"}, pb.Code.TOPIC_NOT_FOUND),
         ({"group": ""}, pb.Code.ILLEGAL_CONSUMER_GROUP),
         ({"invisible_duration": pb.Duration(seconds=9)}, pb.Code.ILLEGAL_INVISIBLE_TIME),
         ({"invisible_duration": pb.Duration(seconds=2**62)}, pb.Code.ILLEGAL_INVISIBLE_TIME),
