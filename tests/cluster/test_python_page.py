@@ -94,5 +94,9 @@ def test_a_job_is_done(project: Path) -> None:
     assert working.returncode == 0
 
 
+def test_the_higher_priority_comes_first(project: Path) -> None:
+    assert run("urgent.py") == "2 password reset\n0 weekly report\n"
+
+
 def test_a_test_runs(project: Path) -> None:
     assert "1 passed" in run("-m", "pytest", "-p", "no:cacheprovider", "test_shop.py")

@@ -47,10 +47,11 @@ async def test_only_a_send_that_names_its_type_is_checked(tmp_path: Path) -> Non
     rig = ProcessorRig(tmp_path)
     rig.create_topic("T", attributes="+message.type=FIFO")
     results: list[SendResult | Failure] = []
-    for kind in ("NORMAL", "FIFO"):
+    for kind in ("NORMAL", "FIFO", "NORMAL"):  # the first send enables the fast path
         rig.broker.sends.send(rig.conn, SendRequest("T", b"x", queue_id=0, message_type=kind), results.append)
     rig.group.commit()
-    rejected, stored = results
+    rejected, rejected_again, stored = results
+    assert rejected_again == rejected
     assert isinstance(rejected, Failure) and rejected.code is ErrorCode.WRONG_MESSAGE_TYPE
     assert "topic T accepts FIFO messages, not NORMAL" in rejected.message
     assert isinstance(stored, SendResult) and stored.queue_offset == 0
