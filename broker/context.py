@@ -122,7 +122,7 @@ class BrokerContext:
         self.recalls = RecallService(state)
         self.transactions = TransactionService(state, self.jobs, self.authorizer)
         self.forwarder = Forwarder(state, lambda: self.master_address, self.sends.counters)
-        self.grpc = GrpcLoader(self)
+        self.grpc = GrpcLoader(state)
         self.settings_changed()
         state.on_topics_changed.append(self._topics_changed)
         state.on_groups_changed.append(self._groups_changed)

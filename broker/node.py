@@ -9,7 +9,8 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from contextlib import ExitStack
 from functools import partial
-from typing import Any, Final
+from importlib import import_module
+from typing import Any, Final, cast
 
 import trio
 from attrs import evolve
@@ -21,6 +22,7 @@ from broker.consume.long_poll import SWEEP_INTERVAL_S
 from broker.consume.pull import COLD_READERS
 from broker.context import BrokerContext
 from broker.errors import DISK_FULL, NodeStopped, StartupError
+from broker.grpc.loader import LoadedFront
 from broker.pop.revive import PopReviver
 from broker.remoting.client_calls import connection_of
 from broker.remoting.pull import PullProcessor
@@ -247,7 +249,7 @@ class BrokerNode:
             nursery.start_soon(self.broker.leases.run)
             await nursery.start(TimerService(self.state).run)
             nursery.start_soon(self.broker.forwarder.run)
-            nursery.start_soon(self.broker.grpc.run, self.registration)
+            nursery.start_soon(self.broker.grpc.run, self._build_grpc_front)
             await nursery.start(self.broker.replies.relay.run)
             for _ in range(COLD_READERS):
                 nursery.start_soon(self.broker.pulls.run_cold_reader)
@@ -314,9 +316,16 @@ class BrokerNode:
 
     async def _load_grpc(self, resources: ServerResources) -> GrpcService:
         front = await self.broker.grpc.load()
-        from quorate.grpc.server import GrpcServer
+        from quorate.grpc.server import CallHandler, GrpcServer
 
-        return GrpcServer(front, resources)
+        return GrpcServer(cast(CallHandler, front), resources)
+
+    async def _build_grpc_front(self, nursery: trio.Nursery) -> LoadedFront:
+        """Import and build the gRPC front. The import runs in a thread, so that it stalls no other client."""
+        await self.env.run_in_thread(import_module, "broker.grpc.front")
+        from broker.grpc.front import Front
+
+        return Front(self.broker, self.registration, nursery)
 
     def _metrics_service(self, host: str, port: int) -> Callable[..., Awaitable[None]]:
         """Return the async function that serves metrics over HTTP.

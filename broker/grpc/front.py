@@ -6,6 +6,7 @@ checks its rights. It is then served, served once this node has confirmed its le
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
@@ -18,6 +19,7 @@ from broker.errors import UNEXPECTED
 from broker.grpc.calls import ClientRpc, RelayedRpc, StreamRpc, WaitingRpc
 from broker.grpc.forward import LeaderForwarder
 from broker.grpc.gate import Gate
+from broker.grpc.loader import FrontStatistics
 from broker.grpc.methods import ANY, CONFIRMED, Handlers, Method
 from broker.grpc.other_groups import OtherGroups
 from broker.grpc.rpc import Rpc
@@ -74,12 +76,17 @@ class Front:
         self._other_groups = OtherGroups(state, registration, nursery, methods, self._withdrawn)
         self.connections: dict[GrpcConnection, _Client] = {}
         self._waiting: dict[WaitingRpc, None] = {}
+        self._counts: Counter[str] = Counter()
         self._is_stopping = False
         if broker.authorizer.is_enforcing:
             # First, so that a long poll is rejected before the services end it with an empty result.
             broker.access.on_changed.insert(0, self._rights_changed)
         for task in (self.forwarder.run, *handlers.tasks):
             nursery.start_soon(task)
+
+    def statistics(self) -> FrontStatistics:
+        calls = tuple(sorted(self._counts.items()))
+        return FrontStatistics(len(self.connections), len(self._held), self.forwarder.forwarded_total, calls)
 
     # ---------------------------------------------------------------------------------------------------- CallHandler
 
@@ -96,7 +103,7 @@ class Front:
     def on_calls(self, connection: GrpcConnection, calls: list[Call]) -> None:
         """Handle the calls of one socket read, in order."""
         self._group.defer_iteration()
-        client, methods, counts = self.connections[connection], self._methods, self._broker.grpc.calls
+        client, methods, counts = self.connections[connection], self._methods, self._counts
         default_deadline, flush_later = self._clock.monotonic() + DEFAULT_TIMEOUT_S, self._state.flush_later
         for call in calls:
             name = call.method

@@ -2,52 +2,62 @@
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Callable
-from typing import TYPE_CHECKING, Final
+from collections.abc import Awaitable, Callable, Sequence
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 import trio
 
 from broker.cluster.peer_messages import GRPC_KINDS
 
 if TYPE_CHECKING:
-    from broker.cluster.registration import Registration
-    from broker.context import BrokerContext
-    from broker.grpc.front import Front
+    from broker.state.machine import BrokerState
+    from quorate.grpc.relay import RelayedCall
 
 WAITING_BYTES_MAX: Final = 64 * 1024 * 1024
 """The most memory for requests from other nodes that arrive while the front is loading."""
 _OVERHEAD_BYTES: Final = 1_024
 
 
-def _import_front() -> type[Front]:
-    from broker.grpc.front import Front
+class FrontStatistics(NamedTuple):
+    """The gRPC front's figures for the metrics page."""
 
-    return Front
+    connections: int = 0
+    held_calls: int = 0
+    forwarded_calls: int = 0
+    calls: tuple[tuple[str, int], ...] = ()
+    """For each RPC, the number of calls from this node's own clients."""
+
+
+class LoadedFront(Protocol):
+    """The parts of `broker.grpc.front.Front` that the rest of the broker uses, without importing that module."""
+
+    def serve_relayed(self, call: RelayedCall, deliver: Callable[[Sequence[bytes]], None]) -> None: ...
+
+    def statistics(self) -> FrontStatistics: ...
+
+    async def stop(self) -> None: ...
 
 
 class GrpcLoader:
-    """Holds a node's gRPC front, and the counters that exist before the front does."""
+    """Holds a node's gRPC front, and the requests of other nodes that wait for it to be built."""
 
-    def __init__(self, broker: BrokerContext) -> None:
-        self._broker = broker
-        self.front: Front | None = None
-        self.calls: Counter[str] = Counter()
-        """The calls of this node's own clients, by RPC."""
+    def __init__(self, state: BrokerState) -> None:
+        self._state = state
+        self.front: LoadedFront | None = None
         self._is_wanted = trio.Event()
         self._is_loaded = trio.Event()
-        self._waiting: list[Callable[[Front], None]] = []
+        self._waiting: list[Callable[[LoadedFront], None]] = []
         self._waiting_bytes = 0
-        broker.state.peer_messages.subscribe(self._received_early, *GRPC_KINDS)
+        state.peer_messages.subscribe(self._received_early, *GRPC_KINDS)
 
-    async def load(self) -> Front:
+    async def load(self) -> LoadedFront:
         """Return the front, building it first if necessary. Cancel-safe."""
         self._is_wanted.set()
         await self._is_loaded.wait()
         assert self.front is not None
         return self.front
 
-    def when_loaded(self, action: Callable[[Front], None], nbytes: int = 0) -> bool:
+    def when_loaded(self, action: Callable[[LoadedFront], None], nbytes: int = 0) -> bool:
         """Call `action` with the front, now or once it has been built. Actions run in the order of these calls.
 
         `nbytes` is the memory that `action` holds. Returns False, and drops `action`, if too much is already waiting.
@@ -65,19 +75,16 @@ class GrpcLoader:
     def _received_early(self, peer_id: str, payload: bytes) -> None:
         """Keep another node's message until the front has subscribed its own handler for that kind of message."""
         if self.front is None:
-            messages = self._broker.state.peer_messages
+            messages = self._state.peer_messages
             self.when_loaded(lambda _front: messages.received(peer_id, payload), len(payload))
 
-    async def run(self, registration: Registration) -> None:
-        """Wait until the front is needed, and then build and run it until cancelled."""
+    async def run(self, build: Callable[[trio.Nursery], Awaitable[LoadedFront]]) -> None:
+        """Wait until the front is needed, build it with `build`, and run its tasks until cancelled."""
         await self._is_wanted.wait()
-        front_class = await self._broker.env.run_in_thread(_import_front)
         async with trio.open_nursery() as nursery:
-            front = front_class(self._broker, registration, nursery)
-            self.front = front
+            self.front = front = await build(nursery)
             self._is_loaded.set()
             waiting, self._waiting = self._waiting, []
             for action in waiting:
                 action(front)
-            self._broker.state.flush_responses()
-            await trio.sleep_forever()
+            self._state.flush_responses()

@@ -37,11 +37,14 @@ IDLE_S: Final = 60.0
 """After this time without a call, the task for a Raft group ends."""
 UNSENT_BYTES_MAX: Final = 1024 * 1024
 """Further calls are held while a connection has this many unsent bytes."""
+SILENT_S: Final = 1.5
+"""A broker that has responded to nothing for this long may have lost power, so another member is tried."""
 STALLED_S: Final = 2.5
 """A Raft group that has served no send for this long, which is longer than an election, counts as unavailable."""
 PROBE_S: Final = 10.0
 """An unavailable Raft group is offered one send at this interval, to find out whether it has recovered."""
 _SEND: Final = "SendMessage"
+_RECEIVE: Final = "ReceiveMessage"
 
 
 class _SendHealth:
@@ -80,6 +83,9 @@ class _Link:
         self._count = 0
         self._connection: Connection | None = None
         self._addresses: list[str] = []
+        """The group's members in order of preference. A connection is always to the first one."""
+        self._unanswered_since = math.inf
+        """When the first call was sent since the last response. Long polls do not count."""
         self._problem = "no connection yet"
 
     async def run(self) -> None:
@@ -90,6 +96,7 @@ class _Link:
                 if self.wake.is_set():
                     self.wake = trio.Event()
                 self._collect()
+                self._leave_if_silent()
                 self.backlog.expire(self._clock.monotonic(), self._why_held)
                 self._send()
                 self._state.flush_responses()
@@ -109,10 +116,21 @@ class _Link:
                 continue
             del self._asked[number]
             asked.drop()
+            if asked.response is not None or asked.lost is not None:
+                self._unanswered_since = math.inf
             if pending is not None and asked.response is not None:
                 self._deliver(pending, asked.response)
             elif pending is not None:
                 self.backlog.lost(pending)
+
+    def _leave_if_silent(self) -> None:
+        """Close the connection to a broker that does not respond, and prefer the group's other members from now on."""
+        if self._connection is not None and self._clock.monotonic() - self._unanswered_since > SILENT_S:
+            self._unanswered_since = math.inf
+            if len(self._addresses) > 1:
+                self._addresses.append(self._addresses.pop(0))
+                self._connection.close(f"no response for {SILENT_S} s")
+                self._collect()
 
     def _deliver(self, pending: Pending, response: Command) -> None:
         rpc = self.backlog.remove(pending)
@@ -139,6 +157,8 @@ class _Link:
             request = relay_request(pending.rpc.relayed(now, self.backlog.via))
             self._asked[self._count] = connection.ask(request, self.wake)
             self.backlog.sent(pending, self._count)
+            if pending.rpc.method != _RECEIVE:
+                self._unanswered_since = min(self._unanswered_since, now)
 
     async def _keep_connected(self) -> None:
         while True:
@@ -152,12 +172,13 @@ class _Link:
 
     async def _connect(self) -> None:
         """Connect to the first member that is reachable. If none is, ask the name servers for the members again."""
-        for address in self._addresses:
+        for at, address in enumerate(self._addresses):
             try:
                 self._connection = await self._registration.connect(address, CONNECT_S)
             except RemotingError as error:
                 self._problem = str(error)
             else:
+                self._addresses.insert(0, self._addresses.pop(at))
                 self.wake.set()
                 return
         try:

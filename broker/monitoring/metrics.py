@@ -14,6 +14,7 @@ from prometheus_client import CollectorRegistry, generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
 
 from broker.consume.lag import consumed_topics, queue_lags
+from broker.grpc.loader import FrontStatistics
 from broker.state.topics import HALF_TOPIC
 from dledger.core.types import Role
 from quorate.access.audit import LINES_PER_WINDOW
@@ -138,16 +139,13 @@ def _broker_families(broker: BrokerContext, labels: Mapping[str, str]) -> Iterat
 
 def _grpc_families(broker: BrokerContext, labels: Mapping[str, str]) -> Iterator[Any]:
     front = broker.grpc.front
-    connections, waiting, forwarded = 0, 0, 0
-    if front is not None:
-        connections, waiting = len(front.connections), len(front.forwarder.backlog.held)
-        forwarded = front.forwarder.forwarded_total
+    connections, waiting, forwarded, calls = FrontStatistics() if front is None else front.statistics()
     yield _gauge("quorate_grpc_connections", "Open connections of gRPC clients.", labels, connections)
     yield _gauge("quorate_grpc_held_calls", "gRPC calls that wait for a leader.", labels, waiting)
     yield _counter("quorate_grpc_forwarded_calls", "gRPC calls forwarded to a leader since startup.", labels, forwarded)
     text = "gRPC calls of this node's clients since startup."
     family = CounterMetricFamily("quorate_grpc_calls", text, labels=[*labels, "method"])
-    for method, count in sorted(broker.grpc.calls.items()):
+    for method, count in calls:
         family.add_metric([*labels.values(), method], count)
     yield family
 

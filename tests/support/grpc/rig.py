@@ -131,7 +131,9 @@ class GrpcRig:
         return [node.broker for cluster in self.groups.values() for node in cluster.nodes.values()]
 
     async def front(self, at: str = "") -> Front:
-        return await self.broker(at).grpc.load()
+        front = await self.broker(at).grpc.load()
+        assert isinstance(front, Front)
+        return front
 
     async def find_leader(self) -> None:
         """Wait until the running nodes of broker-a agree on a leader, and set `leader` and `follower`."""

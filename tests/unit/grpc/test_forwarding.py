@@ -190,6 +190,15 @@ async def test_calls_for_another_raft_group_survive_its_election_in_order(tmp_pa
         await wait_until(lambda: list(rig.broker().grpc.front._other_groups._links) == ["broker-b"])  # type: ignore[union-attr]
 
 
+@pytest.mark.chaos
+async def test_a_silent_broker_of_another_raft_group_is_avoided(tmp_path: Path) -> None:
+    async with grpc_rig(tmp_path, 3, groups=2) as rig:
+        await rig.ok("SendMessage", fifo())
+        silent = await rig.front(f"broker-b/{await rig.groups['broker-b'].leader()}")
+        silent.serve_relayed = lambda _call, _deliver: None  # type: ignore[method-assign,assignment]
+        assert (await rig.call("SendMessage", fifo(), timeout=3))[0].entries[0].offset == 1
+
+
 async def test_a_stopping_node_sends_its_clients_elsewhere(tmp_path: Path) -> None:
     async with grpc_rig(tmp_path, 3) as rig:
         client = await rig.client(rig.follower)

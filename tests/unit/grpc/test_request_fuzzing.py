@@ -123,7 +123,11 @@ async def test_every_request_gets_a_status(tmp_path: Path, nodes: int, mode: Acc
                 assert responses or method == "Telemetry", (method, body)
                 for response in responses[:1]:
                     status = pb.HeartbeatResponse.FromString(response).status
-                    assert status.code not in (0, pb.Code.INTERNAL_SERVER_ERROR), (method, body[:300], status)
+                    assert status.code not in (pb.Code.CODE_UNSPECIFIED, pb.Code.INTERNAL_SERVER_ERROR), (
+                        method,
+                        body[:300],
+                        status,
+                    )
         await rig.ok("SendMessage", send_request(), rig.follower, "root")
         assert [broker.failures.count for broker in rig.brokers()] == [0] * nodes
 
