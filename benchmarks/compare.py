@@ -186,7 +186,7 @@ class Comparison:
             if self.rows & _LOAD_ROWS:
                 self._load_stage(kept)
             if self.rows & _GRPC_ROWS:
-                self._grpc_stage(kept.get(DLEDGER))
+                self._grpc_stage()
             if self.rows & _KILL_ROWS:
                 self._kill_stage(kept)
         finally:
@@ -231,7 +231,7 @@ class Comparison:
             if system in VARIANTS:
                 continue
             keep = system != OURS and bool(
-                self.rows & (_LOAD_ROWS | (_KILL_ROWS | _GRPC_ROWS if system == DLEDGER else frozenset()))
+                self.rows & (_LOAD_ROWS | (_KILL_ROWS if system == DLEDGER else frozenset()))
             )
             if not keep and not self.rows & (_IDLE_ROWS | {"startup"}):
                 continue
@@ -346,18 +346,19 @@ class Comparison:
         log_progress(f"{cluster.title}: {mode} {figure:,.2f}, generator {found['generator_cpu'] * 100:.0f} % of a core")
         return found
 
-    def _grpc_stage(self, apache: ApacheCluster | None) -> None:
-        """Measure the gRPC rows. Apache's proxy runs only during this stage, so that it affects no other row."""
+    def _grpc_stage(self) -> None:
+        """Measure the gRPC rows. They have their own DLedger group, so that the proxy affects no other row."""
         systems = [system for system in self.systems if system in (OURS, DLEDGER)]
-        if apache is None:
+        if DLEDGER not in systems:
             self._interleave(systems, {}, self._grpc_round)
             return
-        apache.thaw()
-        apache.start_proxy()
-        self._warm_proxy(apache)
-        apache.freeze()
-        self._interleave(systems, {DLEDGER: apache}, self._grpc_round)
-        apache.stop_proxy()
+        # Every thaw causes an election, and only the member that led during the warm-up has compiled a leader's code.
+        with ApacheCluster(DLEDGER, data=self.data, leader="n0") as apache:
+            apache.start()
+            apache.start_proxy()
+            self._warm_proxy(apache)
+            apache.freeze()
+            self._interleave(systems, {DLEDGER: apache}, self._grpc_round)
 
     def _warm_proxy(self, cluster: ApacheCluster) -> None:
         """Alternate between sending and consuming for `warm_seconds`, then wait until the acks have been processed."""
@@ -406,9 +407,9 @@ class Comparison:
     def _report_acks(self, cluster: Cluster, check: AckCheck) -> None:
         text = (
             f"{cluster.title}: {check.withheld_redelivered} of {check.withheld} messages without an ack and "
-            f"{check.acknowledged_redelivered} acknowledged messages were redelivered within {check.seconds:.0f} s"
+            f"{check.others_redelivered} other messages were redelivered within {check.seconds:.0f} s"
         )
-        if check.withheld_redelivered == check.withheld and not check.acknowledged_redelivered:
+        if check.withheld_redelivered == check.withheld and not check.others_redelivered:
             log_progress(text)
         else:
             self.results.note(text)

@@ -50,6 +50,7 @@ class ApacheCluster(Cluster):
     :param data: parent of the temporary data directory
     :param heap: heap size of each broker, in JVM notation
     :param settings: extra properties for each broker's configuration file
+    :param leader: the name of a DLedger member, such as ``n0``, to which leadership returns after every election
     """
 
     def __init__(
@@ -59,6 +60,7 @@ class ApacheCluster(Cluster):
         data: Path | None = None,
         heap: str = HEAP,
         settings: Mapping[str, str] | None = None,
+        leader: str | None = None,
     ) -> None:
         if mode not in ("dledger", "plain"):
             raise ValueError(f"unknown mode: {mode}")
@@ -73,7 +75,8 @@ class ApacheCluster(Cluster):
         self._base = port_base
         self._parent = data
         self._heap = heap
-        self._settings = dict(settings or {})
+        self._settings = dict(settings or {}) | ({} if leader is None else {"preferredLeaderId": leader})
+        self._preferred = leader
         self._folder: Path | None = None
         self._servers: list[java.Server] = []
         self._frozen = False
@@ -171,10 +174,6 @@ class ApacheCluster(Cluster):
 
         wire.wait_until(ready, _PROXY_LIMIT_S, "Apache's proxy to start", pause=0.2)
 
-    def stop_proxy(self) -> None:
-        """Kill the proxy, and leave the other servers as they are."""
-        java.kill([server for server in self._servers if server.kind == "proxy"])
-
     def stop(self) -> None:
         """Kill all processes and delete the data. Idempotent."""
         java.kill(self._servers)
@@ -203,7 +202,7 @@ class ApacheCluster(Cluster):
         self.wait_until_stable()
 
     def wait_until_stable(self, quiet: float = 3.0) -> None:
-        """Wait until every probe send has succeeded for ``quiet`` consecutive seconds.
+        """Wait until every probe send has succeeded for ``quiet`` consecutive seconds, under the preferred leader.
 
         :raises TimeoutError: the cluster did not stabilize within three minutes
         """
@@ -214,7 +213,7 @@ class ApacheCluster(Cluster):
             while good_since is None or time.monotonic() - good_since < quiet:
                 if time.monotonic() > end:
                     raise TimeoutError(f"{self.title} did not stabilize within 180 s")
-                if not probe.try_send():
+                if not probe.try_send() or not self._has_preferred_leader():
                     good_since = None
                 elif good_since is None:
                     good_since = time.monotonic()
@@ -222,6 +221,15 @@ class ApacheCluster(Cluster):
         finally:
             probe.close()
         self.wait_until_healthy()
+
+    def _has_preferred_leader(self) -> bool:
+        if self._preferred is None:
+            return True
+        try:
+            node = self.leader()
+        except wire.WireError:  # The name server is slow to respond right after a thaw.
+            return False
+        return node is not None and node.name == self._preferred
 
 
 def jar_folder() -> Path:

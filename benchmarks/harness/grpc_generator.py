@@ -40,12 +40,12 @@ from quorate.grpc import messages as pb
 
 CONNECTIONS = 4
 WINDOW = 64
-"""Calls in flight on each connection. With many more, Apache rejects sends as busy and its acks time out."""
+"""Calls in flight on each connection. With many more, Apache can reject sends and let acks time out."""
 RECEIVE_MESSAGES = 32
 RECEIVES = 2
 """The maximum number of ReceiveMessage calls in flight on a connection."""
 WITHHELD = 256
-"""The number of messages at the end of the topic that a verifying run leaves unacknowledged."""
+"""The maximum number of messages at the end of the topic that a verifying run leaves unacknowledged."""
 INVISIBLE_S = 10
 """The shortest invisible time that Apache's proxy accepts."""
 REST_S = 0.001
@@ -68,7 +68,7 @@ class AckCheck:
 
     withheld: int
     withheld_redelivered: int
-    acknowledged_redelivered: int
+    others_redelivered: int
     seconds: float
     """The time from the last ack to the end of the check."""
 
@@ -333,13 +333,13 @@ def run_receive(
 
     :param broker: a broker's address for the remoting protocol, through which the consumer group is created
     :param verify: leave the last messages unacknowledged, and check that only those are redelivered
-    :raises wire.WireError: a connection failed, the topic has too few messages, or deliveries stopped
+    :raises wire.WireError: a connection failed, the topic is empty, or deliveries stopped
     :raises wire.Rejected: the broker did not create the consumer group
     """
     group, messages = _new_group(broker, topic, queues)
-    if messages < 2 * WITHHELD:
-        raise wire.WireError(f"topic {topic} has only {messages} messages; send more first")
-    backlog = _Backlog(messages, WITHHELD if verify else 0)
+    if not messages:
+        raise wire.WireError(f"topic {topic} is empty; send to it first")
+    backlog = _Backlog(messages, min(WITHHELD, messages // 2) if verify else 0)
     queue = pb.MessageQueue(
         topic=pb.Resource(name=topic), permission=pb.Permission.READ_WRITE, broker=pb.Broker(name=broker_name)
     )
@@ -361,7 +361,7 @@ def run_receive(
         run_until(lambda: len(backlog.received) >= messages // 10 and loop.succeeded + loop.errors.total() > 0)
         meter, before = Meter(list(pids)), loop.succeeded
         run_until(lambda: len(backlog.received) >= messages and not any(c.has_acks_in_flight for c in consumers))
-        result = meter.read(loop.succeeded - before - len(backlog.redelivered), loop.errors)
+        result = meter.read(loop.succeeded - before, loop.errors)
         return result, _check_acks(loop, backlog) if verify else None
 
 
@@ -373,7 +373,7 @@ def _check_acks(loop: _Loop, backlog: _Backlog) -> AckCheck:
     return AckCheck(
         withheld=len(backlog.withheld),
         withheld_redelivered=len(backlog.withheld & backlog.redelivered),
-        acknowledged_redelivered=len(backlog.redelivered - backlog.withheld),
+        others_redelivered=len(backlog.redelivered - backlog.withheld),
         seconds=time.monotonic() - begin,
     )
 

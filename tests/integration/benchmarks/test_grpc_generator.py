@@ -130,4 +130,4 @@ def test_verifying_reports_the_acks_that_had_no_effect(server, monkeypatch, lost
     assert result.errors == {}
     assert 0 < result.messages <= 600 - grpc_generator.WITHHELD
     assert check.withheld == check.withheld_redelivered == grpc_generator.WITHHELD
-    assert check.acknowledged_redelivered == len(lost_acks)
+    assert check.others_redelivered == len(lost_acks)
