@@ -12,7 +12,6 @@ import pytest
 from tests.support.env import HANG_S
 from tests.support.interop.grpc_drivers import CLIENTS, python_command
 from tests.support.interop.programs import SOURCES, go_program, java_class_path, node_program
-from tests.support.interop.target import make_topics
 from tests.support.trees import ROOT
 
 pytestmark = [pytest.mark.interop, pytest.mark.timeout(600)]
@@ -41,7 +40,6 @@ def test_the_program_sends_and_receives(target, suffix, tmp_path, client):
     [text] = re.findall(rf"^```\w+\n((?://|#) {re.escape(program.name)}\n.*?)^```", guide, re.DOTALL | re.MULTILINE)
     word = f"{client.replace('.', '')}-{suffix}"
     program.write_text(re.sub(r"\b(orders|billing)\b", rf"\1-{word}", text).replace("127.0.0.1:9876", target.namesrv))
-    make_topics(target, [f"orders-{word}"])
     environment = os.environ | {"HOME": str(tmp_path)}
     command = command_for(client, program)
     done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=HANG_S, env=environment)
