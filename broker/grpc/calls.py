@@ -7,7 +7,8 @@ from typing import TYPE_CHECKING, Any
 
 from broker.grpc.rpc import Dispatcher, Rpc
 from quorate.grpc.relay import RelayedCall, Sender
-from quorate.grpc.status import stream_error
+from quorate.grpc.routes import NODE
+from quorate.grpc.status import status_response, stream_error
 
 if TYPE_CHECKING:
     from broker.service import Caller, Flushable
@@ -70,6 +71,9 @@ class StreamRpc(WaitingRpc):
     __slots__ = ()
 
     def reject(self, code: int, text: str) -> None:
+        if self.language == NODE and not self.is_closed:
+            # Node's startup() fails only on a status message. After a gRPC error alone, it reconnects forever.
+            self.write(status_response(code, text))
         self.finish(stream_error(code), text)
 
     def write(self, message: Any) -> None:

@@ -12,7 +12,7 @@ from namesrv.route_manager import DOWN_MEMBER_S, Registration, RouteManager
 from quorate.access.config import AccessMode
 from quorate.grpc import messages as pb
 from quorate.grpc.http2 import GrpcCode
-from quorate.grpc.routes import GroupRoute, Viewer, route_queues
+from quorate.grpc.routes import NODE, GroupRoute, Viewer, route_queues
 from quorate.remoting.bodies import DataVersion
 from quorate.remoting.codes import RequestCode
 from quorate.remoting.errors import ConnectFailed
@@ -188,3 +188,12 @@ async def test_a_name_server_passes_the_signature_to_the_broker(tmp_path: Path) 
         with pytest.raises(GrpcError) as error:
             await open_telemetry(client, T, H).receive()
         assert error.value.code == GrpcCode.PERMISSION_DENIED
+
+
+async def test_node_gets_a_status_before_its_rejected_stream_ends(tmp_path: Path) -> None:
+    async with grpc_rig(tmp_path, mode=AccessMode.ENFORCE) as rig:
+        for who, code in (("other", pb.Code.FORBIDDEN), (NO_KEY, pb.Code.UNAUTHORIZED)):
+            stream = open_telemetry(await rig.connect(rig.leader, headers_of(who) | {"x-mq-language": NODE}))
+            assert (await stream.receive()).status.code == code
+            with pytest.raises(GrpcError):
+                await stream.receive()
