@@ -37,7 +37,7 @@ class BrokerConfig:
     group: GroupConfig
     data_dir: str
     metrics: tuple[str, int] | None = None
-    """Address of the HTTP endpoint for Prometheus metrics, or None to disable it."""
+    """Address of the HTTP port for Prometheus metrics and health checks, or None to disable it."""
     access: AccessConfig = field(factory=AccessConfig)
     tls: NodeTls | None = None
     secrets: ClusterSecrets = field(factory=ClusterSecrets)

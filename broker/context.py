@@ -16,6 +16,7 @@ from broker.consume.pull import PullService
 from broker.consume.sessions import SessionTable
 from broker.grpc.loader import GrpcLoader
 from broker.jobs import Jobs
+from broker.monitoring.health import BrokerHealth
 from broker.monitoring.stats import BrokerStats
 from broker.pop.ack import AckService
 from broker.pop.batcher import PopBatcher
@@ -123,6 +124,7 @@ class BrokerContext:
         self.transactions = TransactionService(state, self.jobs, self.authorizer)
         self.forwarder = Forwarder(state, lambda: self.master_address, self.sends.counters)
         self.grpc = GrpcLoader(state)
+        self.health = BrokerHealth(state, self.access)
         self.settings_changed()
         state.on_topics_changed.append(self._topics_changed)
         state.on_groups_changed.append(self._groups_changed)

@@ -328,7 +328,7 @@ class BrokerNode:
         return Front(self.broker, self.registration, nursery)
 
     def _metrics_service(self, host: str, port: int) -> Callable[..., Awaitable[None]]:
-        """Return the async function that serves metrics over HTTP.
+        """Return the async function that serves metrics and health checks over HTTP.
 
         Call this method before the node starts, because it imports modules, which blocks the event loop.
         """
@@ -339,7 +339,15 @@ class BrokerNode:
             listener = await self._listen_at(self._metrics_net, host, port)
             self.metrics_address = listener.address
             page = partial(metrics_page_in_steps, self.broker)
-            await serve_metrics(self.env, listener, page, self.log, task_status=task_status)
+            await serve_metrics(
+                self.env,
+                listener,
+                page,
+                self.log,
+                health=self.broker.health,
+                metrics_need_tls=self.broker.tls is not None and self.broker.tls.metrics_need_tls,
+                task_status=task_status,
+            )
 
         return serve
 
@@ -350,6 +358,7 @@ class BrokerNode:
         (default: as configured). The node stops even if this call is cancelled.
         """
         self._drain_s = self.config.drain_s if drain_s is None else drain_s
+        self.broker.health.is_stopping = True
         self._stop_wanted.set()
         await self._stopped.wait()
 

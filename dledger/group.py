@@ -365,6 +365,11 @@ class RaftGroup:
         if self._driver is not None and self._driver.role is Role.LEADER:
             self._driver.leadership.transfer(target)
 
+    def postpone_preferred_leader(self) -> None:
+        """Restart the period of stability after which a leader transfers leadership to a voter of higher priority."""
+        if self._driver is not None:
+            self._driver.core.postpone_preferred_leader(self._env.clock.monotonic())
+
     async def transfer_and_wait(self, target: str | None = None) -> str | None:
         """Transfer leadership and wait for the outcome, for at most a few election timeouts.
 

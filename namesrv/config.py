@@ -37,6 +37,8 @@ class NamesrvConfig:
     log: Logger = field(factory=lambda: get_logger("namesrv"))
     grpc: bool = True
     """Whether the port also serves the gRPC protocol."""
+    metrics: tuple[str, int] | None = None
+    """Address of the HTTP port for metrics and health checks, or None to disable it."""
 
 
 def _boolean(text: str) -> bool:

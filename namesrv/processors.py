@@ -11,6 +11,7 @@ from collections.abc import Callable
 
 from namesrv.access import NamesrvAccess, Permission
 from namesrv.config import Settings
+from namesrv.health import NamesrvHealth
 from namesrv.registry import Change, Registry
 from namesrv.route_manager import EXPIRY_S, DeltaMismatch, Ignored, Registration, Rejected, RouteManager
 from quorate.remoting.bodies import (
@@ -43,6 +44,7 @@ from quorate.remoting.connection import Connection
 from quorate.remoting.errors import BodyError, HeaderError
 from quorate.remoting.headers import optional, require
 from quorate.remoting.topic_versions import TOPICS_GONE, TOPICS_SINCE, TOPICS_VERSION
+from quorate.runtime.health import CHECKS, verdicts_body
 from quorate.runtime.logs import Logger
 
 ORDER_NAMESPACE = "ORDER_TOPIC_CONFIG"
@@ -65,7 +67,9 @@ class Processors:
         save_settings: Callable[[Settings], None],
         now: Callable[[], float],
         log: Logger,
+        health: NamesrvHealth,
     ) -> None:
+        self._health = health
         self._routes = routes
         self._registry = registry
         self._access = access
@@ -101,6 +105,7 @@ class Processors:
             RequestCode.ACCESS_FETCH_TABLE: (access.fetch_table, Permission.NODE),
             RequestCode.ACCESS_CHANGE_TABLE: (access.change_table, Permission.NODE),
             RequestCode.ACCESS_DESCRIBE: (access.describe, Permission.SUPER),
+            RequestCode.NODE_HEALTH: (self._node_health, Permission.GET_CLUSTER),
         }
 
     def handle(self, request: Command, connection: Connection) -> bytes | Change | None:
@@ -119,6 +124,10 @@ class Processors:
             return handler(request, connection)
         except (HeaderError, BodyError) as error:
             return encode_response(request, ResponseCode.SYSTEM_ERROR, remark=str(error))
+
+    def _node_health(self, request: Command, connection: Connection) -> bytes:
+        body = verdicts_body({name: self._health.verdict(name) for name in CHECKS})
+        return encode_response(request, ResponseCode.SUCCESS, body=body)
 
     # ------------------------------------------------------------------------------------------------------- KV config
 

@@ -214,6 +214,13 @@ class Registry(Protocol):
     def stale(self) -> bool:
         """Whether `state` may be out of date because this name server cannot reach a quorum."""
 
+    @property
+    def is_leader(self) -> bool:
+        """Whether this name server orders the changes of the `ControlState`."""
+
+    def connected_peers(self) -> list[str]:
+        """Return the names of the other name servers to which this one has a connection."""
+
     def older_peers(self) -> list[str]:
         """Return the names of the other name servers that may run a release too old to store users."""
 
@@ -244,6 +251,13 @@ class LocalRegistry:
     @property
     def stale(self) -> bool:
         return False
+
+    @property
+    def is_leader(self) -> bool:
+        return True
+
+    def connected_peers(self) -> list[str]:
+        return []
 
     def older_peers(self) -> list[str]:
         return []

@@ -333,6 +333,15 @@ class ReplicatedRegistry:
         """Whether this name server cannot reach a quorum. It then serves reads from its last known state."""
         return self._library is None or not self._library.isReady() or not self._library.hasQuorum
 
+    @property
+    def is_leader(self) -> bool:
+        return self._library is not None and bool(self._library._isLeader())
+
+    def connected_peers(self) -> list[str]:
+        library = self._library
+        connected = [] if library is None else [node.id for node in library.otherNodes if library.isNodeConnected(node)]
+        return [name for name, (host, port) in self._config.peers.items() if f"{host}:{port}" in connected]
+
     def older_peers(self) -> list[str]:
         """Return the names of the peers that may run a version too old to store users and access rules.
 

@@ -11,6 +11,7 @@ from attrs import evolve
 
 from namesrv.access import NamesrvAccess
 from namesrv.config import NamesrvConfig, Settings
+from namesrv.health import NamesrvHealth
 from namesrv.mirror import Mirror
 from namesrv.processors import Processors
 from namesrv.registry import Change, CommandRejected, LocalRegistry, OutcomeUnknown, Registry, RegistryUnavailable
@@ -51,6 +52,7 @@ class NameServer:
         self.registry: Registry | None = None
         self.address: tuple[str, int] | None = None
         """The listening address, set once `run` has started."""
+        self.metrics_address: tuple[str, int] | None = None
 
     async def run(self, *, task_status: trio.TaskStatus[tuple[str, int]] = trio.TASK_STATUS_IGNORED) -> None:
         """Serve until cancelled. Passes the listening address to `task_status.started`.
@@ -66,6 +68,7 @@ class NameServer:
             listener = await self._env.net.listen(*self._config.listen)
             try:
                 registry = self.registry = self._make_registry()
+                health = NamesrvHealth(self._env.clock, self._config, registry, self.routes)
                 processors = Processors(
                     self.routes,
                     registry,
@@ -74,6 +77,7 @@ class NameServer:
                     save_settings=self._save_settings,
                     now=self._env.clock.monotonic,
                     log=self._log,
+                    health=health,
                 )
                 registry.listen(lambda state: self.routes.set_wiped(frozenset(state.wiped)))
                 self.access.follow(registry)
@@ -90,12 +94,36 @@ class NameServer:
                     handler = _Frames(processors, self.routes, self._submit, self._log.info, self._config.access.mode)
                     grpc = partial(self._start_access_point, nursery) if self._config.grpc else None
                     await nursery.start(partial(serve, self._env, listener, handler, log=self._log, grpc=grpc))
+                    if self._config.metrics is not None:
+                        await nursery.start(self._serve_http, self._config.metrics, health)
                     self.address = listener.address
                     self._log.info("name server started", listen=listener.address)
                     task_status.started(listener.address)
             finally:
                 with trio.CancelScope(shield=True):
                     await listener.aclose()
+
+    async def _serve_http(
+        self,
+        address: tuple[str, int],
+        health: NamesrvHealth,
+        task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
+    ) -> None:
+        """Serve the HTTP port until cancelled. Raises OSError if the port is taken."""
+        from quorate.runtime.http import serve_metrics
+
+        tls = self.tls
+        listener = await (self._env.net if tls is None else tls.metrics).listen(*address)
+        self.metrics_address = listener.address
+        await serve_metrics(
+            self._env,
+            listener,
+            None,
+            self._log,
+            health=health,
+            metrics_need_tls=tls is not None and tls.metrics_need_tls,
+            task_status=task_status,
+        )
 
     async def _start_access_point(self, nursery: trio.Nursery, resources: ServerResources) -> GrpcService:
         """Load and start the handler of gRPC calls. The import runs in a thread, so that it stalls no other client."""

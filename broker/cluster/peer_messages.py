@@ -33,6 +33,9 @@ GRPC_RESULTS: Final = 49
 """Message kinds for forwarding gRPC calls to the leader (`broker.grpc.forward`)."""
 GRPC_KINDS: Final = range(48, 64)
 """The message kinds that are reserved for the gRPC front. A node that receives one loads that front."""
+HEALTH_QUERY: Final = 64
+HEALTH_REPORT: Final = 65
+"""Message kinds with which a node asks its peers whether they are ready or stopping (`broker.monitoring.health`)."""
 
 
 def first_request_id(ids: Ids) -> int:

@@ -3,6 +3,7 @@
 | code | request body | response body |
 |---|---|---|
 | RAFT_DESCRIBE | - | all of `GroupStatistics`, and the identity of the group and node |
+| NODE_HEALTH | - | `ok` and `reason` for each health check |
 | RAFT_TRANSFER | `target` (node id, or null for the most up to date) | `leader` |
 | RAFT_CHANGE_MEMBERS | `action` (add_learner, promote, remove), `node`, `address` (host:port) | `voters`, `learners` |
 | RAFT_ACCEPT_LOSS | - | `recovering`, `damaged`, `first_index`, `last_index`, `durable_index`, `commit_index` |
@@ -28,6 +29,7 @@ from dledger.store.checkpoint import pack_checkpoint, read_checkpoint
 from quorate.remoting.codes import ResponseCode
 from quorate.remoting.command import Command, encode_response
 from quorate.remoting.errors import BodyError
+from quorate.runtime.health import CHECKS, verdicts_body
 from quorate.runtime.limits import open_files_max
 
 if TYPE_CHECKING:
@@ -93,6 +95,14 @@ class RaftProcessor:
     def describe(self, request: Command, conn: Client) -> bytes:
         """Handle RAFT_DESCRIBE: return this node's Raft status and settings."""
         return _json(request, description(self._broker))
+
+    def health(self, request: Command, conn: Client) -> bytes | None:
+        """Handle NODE_HEALTH: run all health checks of this node."""
+        return self._in_job(self._health, request, conn, None)
+
+    async def _health(self, request: Command, conn: Client, _nothing: None) -> bytes:
+        body = verdicts_body({name: await self._broker.health.check(name) for name in CHECKS})
+        return encode_response(request, ResponseCode.SUCCESS, body=body)
 
     # --------------------------------------------------------------------------------------------------------- changes
 

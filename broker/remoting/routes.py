@@ -375,6 +375,7 @@ def _raft(raft: RaftProcessor) -> Routes:
             raft.delete_expired_log, LEADER, ASSUMED, LOG, CHANGES, needs.UPDATE_CLUSTER
         ),
         RequestCode.RAFT_DESCRIBE: Route(raft.describe, ANY, ASSUMED, NO_LOG, READS, needs.GET_CLUSTER),
+        RequestCode.NODE_HEALTH: Route(raft.health, ANY, ASSUMED, NO_LOG, READS, needs.GET_CLUSTER),
         RequestCode.RAFT_TRANSFER: Route(raft.transfer, LEADER, ASSUMED, LOG, CHANGES, needs.TRANSFER),
         RequestCode.RAFT_CHANGE_MEMBERS: Route(raft.change_members, LEADER, ASSUMED, LOG, CHANGES, needs.SUPER_CHANGE),
         RequestCode.RAFT_ACCEPT_LOSS: Route(raft.accept_loss, ANY, ASSUMED, NO_LOG, CHANGES, needs.SUPER_CHANGE),

@@ -209,6 +209,10 @@ class Raft:
 
     # Queries of the driver
 
+    def postpone_preferred_leader(self, now: float) -> None:
+        """Restart the period of stability that must pass before a transfer to a voter of higher priority."""
+        self._transfers.undisturbed_since = now
+
     @property
     def is_leader(self) -> bool:
         return self.role is Role.LEADER

@@ -418,6 +418,7 @@ def namesrv_config(assignment: Assignment) -> NamesrvConfig:
         tls=node_tls(config, node.name),
         secrets=secrets,
         grpc=config.cluster.grpc,
+        metrics=None if node.metrics is None else node.metrics.pair,
     )
 
 

@@ -96,6 +96,8 @@ def to_plain(config: ClusterConfig) -> dict[str, Any]:
     document["cluster"] = {
         key: value for key, value in document["cluster"].items() if value or key in ("name", "data", "secret")
     }
+    if config.tls is not None and not config.tls.plaintext_health:
+        del document["tls"]["plaintext_health"]
     return {key: value for key, value in document.items() if value is not None}
 
 
@@ -126,6 +128,7 @@ def from_plain(document: Mapping[str, Any]) -> ClusterConfig:
                 listen=parse_address(n["listen"]),
                 advertise=address(n["advertise"]),
                 peer=address(n["peer"]),
+                metrics=address(n.get("metrics")),
             )
             for n in document["namesrvs"]
         ),

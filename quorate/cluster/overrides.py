@@ -105,6 +105,7 @@ def with_port_base(config: ClusterConfig, base: int) -> ClusterConfig:
             listen=namesrv.listen.at(base + i),
             peer=None if namesrv.peer is None else namesrv.peer.at(base + _NAMESRV_PORTS // 2 + i),
             advertise=None,
+            metrics=None,
         )
         for i, namesrv in enumerate(config.namesrvs)
     )

@@ -120,6 +120,9 @@ class TlsSection:
     client_certificates: Literal["none", "optional", "required"] = _setting(
         "none", "whether TLS clients present a certificate: none, optional or required", "tls.server.need.client.auth"
     )
+    plaintext_health: bool = _setting(
+        False, "serve the health checks without TLS even if `mode` is enforcing; `/metrics` still needs TLS"
+    )
 
     @property
     def node_mode(self) -> Mode:
@@ -149,6 +152,7 @@ class NamesrvSection:
     listen: Address = _setting(_DEFAULT_NAMESRV, "address to listen on", "listenPort")  # noqa: RUF009
     advertise: Address | None = _setting(None, "address that brokers and clients use, if not `listen`")  # noqa: RUF009
     peer: Address | None = _setting(None, "address for other name servers; required if there are any")  # noqa: RUF009
+    metrics: Address | None = _setting(None, "HTTP address for Prometheus metrics and health checks")  # noqa: RUF009
 
 
 @frozen(kw_only=True)
@@ -176,7 +180,7 @@ class NodeSection:
     removed: bool = _setting(
         False, "true after `quorate raft remove-node`; a removed initial member must stay in the file"
     )
-    metrics: Address | None = _setting(None, "address of the Prometheus metrics endpoint")  # noqa: RUF009
+    metrics: Address | None = _setting(None, "HTTP address for Prometheus metrics and health checks")  # noqa: RUF009
 
     @property
     def peer_bind(self) -> Address:
@@ -328,6 +332,7 @@ class ClusterConfig:
                 id=namesrv.name,
                 listen=namesrv.listen,
                 peer=namesrv.peer if len(self.namesrvs) > 1 else None,
+                metrics=namesrv.metrics,
             )
         for number, group in enumerate(self.groups):
             for node in group.present:

@@ -68,6 +68,7 @@ def node_tls(config: ClusterConfig, node: str) -> NodeTls | None:
         mode=TlsMode(tls.mode),
         between_nodes=TlsMode(tls.node_mode),
         client_certificates=tls.client_certificates,
+        plaintext_health=tls.plaintext_health,
         host=None if host in ALL_ADDRESSES else host.partition("%")[0],
     )
 

@@ -147,7 +147,10 @@ class NodeSecurity:
         self.buffers = ReceiveBuffers()
         mode, between = config.mode, config.between_nodes
         self.clients = NodeNet(self, "client", mode, lambda: self.contexts.for_clients)
-        self.metrics = NodeNet(self, "metrics", mode, lambda: self.contexts.for_metrics)
+        self.metrics_need_tls = mode is TlsMode.ENFORCING
+        """Whether the HTTP server must refuse /metrics on the plaintext connections that `plaintext_health` admits."""
+        http_mode = TlsMode.PERMISSIVE if self.metrics_need_tls and config.plaintext_health else mode
+        self.metrics = NodeNet(self, "metrics", http_mode, lambda: self.contexts.for_metrics)
         self.peers = NodeNet(self, "peer", between, lambda: self.contexts.for_peers)
 
     @property

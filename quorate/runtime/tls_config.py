@@ -32,6 +32,8 @@ class NodeTls:
     client_certificates: Literal["none", "optional", "required"] = "none"
     host: str | None = None
     """The host name or IP address that clients dial, if known. The certificate must list it."""
+    plaintext_health: bool = False
+    """Whether the metrics port serves health checks without TLS although `mode` is ENFORCING."""
 
 
 @frozen(kw_only=True)

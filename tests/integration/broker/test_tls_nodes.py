@@ -28,6 +28,7 @@ from tests.support.broker.node_rig import LOG, cluster_of, send_ext
 from tests.support.certificates import Certificates
 from tests.support.echo_server import ECHO, running_server
 from tests.support.env import HANG_S, test_env, wait_until
+from tests.support.http import get
 
 
 @asynccontextmanager
@@ -161,3 +162,21 @@ async def test_unfinished_handshakes_count_as_connections(tmp_path: Path) -> Non
             await client.call(address, ECHO, timeout=HANG_S)
         assert [event for event, _ in log.lines] == ["connections refused: too many"]
         silent.abort()
+
+
+@pytest.mark.parametrize("plaintext_health", [False, True])
+async def test_probes_need_no_certificate_with_plaintext_health(tmp_path: Path, plaintext_health: bool) -> None:
+    certificates = Certificates(tmp_path / "certs")
+    tls = evolve(certificates.node(client_certificates="required"), plaintext_health=plaintext_health)
+    env, anywhere = test_env(), ("127.0.0.1", 0)
+    secure = client_net(env.net, certificates.client("alice"))
+    server = NameServer(env, NamesrvConfig(anywhere, str(tmp_path / "ns"), tls=tls, metrics=anywhere))
+    async with trio.open_nursery() as nursery, cluster_of(1, tmp_path, tls=tls, metrics=anywhere) as (cluster, _):
+        await nursery.start(server.run)
+        broker = cluster.nodes["n0"].metrics_address
+        for address in (broker, server.metrics_address):
+            assert (await get(secure, address, "/health/alive"))[0] == 200
+            assert (await get(env.net, address, "/health/alive"))[0] == (200 if plaintext_health else 0)
+        assert (await get(secure, broker, "/metrics"))[0] == 200
+        assert (await get(env.net, broker, "/metrics"))[0] == (403 if plaintext_health else 0)
+        nursery.cancel_scope.cancel()

@@ -62,6 +62,7 @@ REQUESTS: dict[Code, tuple[set[str], bool, dict[str, object], bytes]] = {
     Code.GET_HAS_UNIT_SUB_TOPIC_LIST: (VIEWERS, False, {}, b""),
     Code.GET_HAS_UNIT_SUB_UNUNIT_TOPIC_LIST: (VIEWERS, False, {}, b""),
     Code.GET_NAMESRV_CONFIG: (VIEWERS, False, {}, b""),
+    Code.NODE_HEALTH: (VIEWERS, False, {}, b""),
     Code.NODE_CHALLENGE: (EVERYONE, False, {}, bytes(32)),
     Code.NODE_PROOF: (set(), False, {}, bytes(32)),
     Code.ACCESS_FETCH_TABLE: ({"node"}, False, {}, b""),
