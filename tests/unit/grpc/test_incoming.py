@@ -74,7 +74,7 @@ def test_no_text_adds_a_property() -> None:
         texts = ["x"] * 8
         texts[rng.randrange(8)] = "".join(rng.choices(["\x01", "\x02", "DELAY", "3", " ", "é"], k=rng.randrange(5)))
         message_id, tag, key, context, host, group, name, value = texts
-        fields = {"tag": tag, "keys": [key], "trace_context": context, "born_host": host, "message_group": group}
+        fields: Any = {"tag": tag, "keys": [key], "trace_context": context, "born_host": host, "message_group": group}
         try:
             request, _ids, _group = read_send([message(message_id, user={f"u{name}": value}, **fields)], LIMIT)
         except InvalidMessage:

@@ -205,6 +205,7 @@ async def test_only_message_groups_depend_on_an_unavailable_raft_group(tmp_path:
 
 async def test_an_order_configuration_keeps_message_groups_on_their_queues(tmp_path: Path) -> None:
     async with grpc_rig(tmp_path, groups=2) as rig:
+        assert rig.name_server.address is not None
         host, port = rig.name_server.address
         conf = {"namespace": "ORDER_TOPIC_CONFIG", "key": T, "value": "broker-b:4;junk;broker-a:4"}
         for request in (
