@@ -92,9 +92,12 @@ def to_plain(config: ClusterConfig) -> dict[str, Any]:
         return str(value) if isinstance(value, Address) else value
 
     document: dict[str, Any] = attrs.asdict(config, value_serializer=plain)
-    # Unused security settings are left out, so that earlier releases can still read the result.
+    # Newer settings are left out unless they were changed, so that earlier releases can still read the result.
+    defaults = attrs.asdict(ClusterSection())
     document["cluster"] = {
-        key: value for key, value in document["cluster"].items() if value or key in ("name", "data", "secret")
+        key: value
+        for key, value in document["cluster"].items()
+        if value != defaults[key] or key in ("name", "data", "secret")
     }
     return {key: value for key, value in document.items() if value is not None}
 

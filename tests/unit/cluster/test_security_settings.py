@@ -201,3 +201,11 @@ def test_a_literal_secret_that_an_earlier_release_stored_becomes_private(tmp_pat
         path.chmod(0o644)
     prepare(env, layout, config_with(LITERAL))
     assert env.files.permissions(layout.cluster_file) == 0o600
+
+
+@pytest.mark.parametrize(("setting", "is_on"), [("", True), ("grpc = false", False)])
+def test_the_grpc_setting_reaches_brokers_and_name_servers(tmp_path: Path, setting: str, is_on: bool) -> None:
+    config, layout = from_plain(to_plain(config_with(setting))), Layout(str(tmp_path))
+    for name, build in (("ns0", serve.namesrv_config), ("n0", serve.broker_config)):
+        assignment = serve.Assignment(config=config, node=config.find(name), layout=layout, is_format_allowed=False)
+        assert build(assignment).grpc is is_on
