@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import Any, Final
 
 from quorate.grpc import messages as pb
-from quorate.grpc.routes import NODE
+from quorate.grpc.routes import GO, NODE
 from quorate.remoting.bodies import RETRY_STEPS_MS, ExponentialRetryPolicy, GroupRetryPolicy, SubscriptionGroupConfig
 
 SEND_ATTEMPTS: Final = 3
@@ -36,7 +36,8 @@ def consumer_settings(settings: Any, group: SubscriptionGroupConfig, language: s
     response = _response(settings)
     subscription = response.settings.subscription
     subscription.fifo = group.consume_message_orderly
-    subscription.receive_batch_size = RECEIVE_BATCH
+    # While Go waits to retry a failed FIFO message, it consumes the rest of the batch, which would break the order.
+    subscription.receive_batch_size = 1 if subscription.fifo and language == GO else RECEIVE_BATCH
     subscription.long_polling_timeout.CopyFrom(_duration(LONG_POLL_S * 1_000))
     policy = pb.RetryPolicy(max_attempts=min(max(group.retry_max_times, 0) + 1, _INT32_MAX))
     delays = _delays_ms(group.group_retry_policy)

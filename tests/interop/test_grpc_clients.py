@@ -46,7 +46,8 @@ def outcomes(request, tmp_path_factory):
 
     @functools.cache
     def run(target, test, client):
-        selected = [item.callspec.params for item in request.session.items if item.originalname == test]
+        items = [item for item in request.session.items if item.path == request.path]
+        selected = [item.callspec.params for item in items if item.originalname == test]
         features = [parameters["feature"] for parameters in selected if parameters["client"] == client]
         keys = create_users(target, secrets.token_hex(3), "grpc") if target.credentials else {}
         with open_session(target, client, tmp_path_factory.mktemp(client)) as session:

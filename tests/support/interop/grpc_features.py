@@ -209,8 +209,9 @@ def fifo(s: Session) -> None:
     """A push consumer receives each message group in order, and a failed message holds back its successors."""
     s.create("FIFO")
     failures = {"b2": "FAILURE"}
-    delivered = s.push(lambda message: failures.pop(message["body"], "SUCCESS"))
     sent = _send_in_order(s)
+    # The consumer starts last, so that the successors can be in the same batch as the failed message.
+    delivered = s.push(lambda message: failures.pop(message["body"], "SUCCESS"))
     sent["b"].insert(2, "b2")
     expect(by_message_group(wait_for_count(delivered, 19)), sent)
 

@@ -52,6 +52,12 @@ def test_each_language_gets_a_back_off_that_it_understands() -> None:
     assert (node.initial.seconds, node.max.seconds, node.multiplier) == (1, 1, 1)
 
 
+@pytest.mark.parametrize(("language", "is_ordered", "size"), [("GO", True, 1), ("GO", False, 32), ("JAVA", True, 32)])
+def test_go_receives_ordered_messages_one_at_a_time(language: str, is_ordered: bool, size: int) -> None:
+    group = SubscriptionGroupConfig(group_name="g", consume_message_orderly=is_ordered)
+    assert consumer_settings(pb.Settings(), group, language).settings.subscription.receive_batch_size == size
+
+
 async def test_every_member_lists_a_client_until_it_terminates(tmp_path: Path) -> None:
     async with grpc_rig(tmp_path, 3) as rig:
         gone: list[str] = []
