@@ -20,7 +20,6 @@ from broker.pop.ack import AckService, Receipt
 from broker.pop.batcher import PopBatcher
 from broker.pop.leases import Lease, Receiver
 from broker.pop.long_poll import PopWaits
-from broker.pop.revive import read_stored
 from broker.pop.service import Popped, PoppedBatch, PopRequest, PopService
 from broker.pop.table import offsets_of
 from broker.service import Callback, Caller, Failure, ignore_result
@@ -118,7 +117,8 @@ class LeaseService:
         batches: list[PoppedBatch] = []
         for key, bits in list(lease.batches.items()):
             offsets = offsets_of(key.start, bits)
-            records = {offset: await read_stored(self._state, key.topic, key.queue_id, offset) for offset in offsets}
+            reader, queues = self._state.reader, self._state.queues
+            records = {offset: await reader.read_queued(queues, key.topic, key.queue_id, offset) for offset in offsets}
             window = self._state.tables.pop_order.get(key[:3]) if lease.is_ordered else None
             times = {message.offset: message.times for message in window.messages} if window is not None else {}
             batches.append(PoppedBatch(key, {offset: record for offset, record in records.items() if record}, times))

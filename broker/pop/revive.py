@@ -21,7 +21,6 @@ from broker.produce.destinations import one_queue_topic
 from broker.produce.reappend import Reappend, as_sent, propose_reappends
 from broker.produce.spent_properties import pairs_of_retry
 from broker.service import ignore_result
-from broker.state.machine import BrokerState
 from broker.state.topics import dlq_topic, retry_topic
 from broker.storage.records import decode_record, join_properties, properties_dict
 from dledger.errors import NotLeader, Overloaded, TooLarge
@@ -109,7 +108,7 @@ class PopReviver:
                 self._table.reschedule(key, now + RETRY_AFTER_S)
                 for offset in offsets_of(key.start, self._batcher.in_flight(key)):
                     bit = 1 << offset - key.start
-                    data = await read_stored(self._state, key.topic, key.queue_id, offset)
+                    data = await self._state.reader.read_queued(self._state.queues, key.topic, key.queue_id, offset)
                     if data is None:
                         continue
                     redelivery = self._redelivery_of(key, bit, data) if data else None
@@ -248,7 +247,7 @@ class RetryMigration:
         messages: list[Reappend] = []
         nbytes = 0
         while offset < end:
-            data = await read_stored(state, topic, queue_id, offset)
+            data = await state.reader.read_queued(state.queues, topic, queue_id, offset)
             if data is None or (messages and nbytes + len(data) > BYTES_PER_ENTRY):
                 break
             message = self._copy_of(group, topic, data) if data else None
@@ -290,24 +289,3 @@ class RetryMigration:
         properties = join_properties(pairs)
         message = as_sent(record, retry_topic(group).encode(), 0)
         return message._replace(properties=properties) if len(properties) <= PROPERTIES_MAX else message
-
-
-async def read_stored(state: BrokerState, topic: str, queue_id: int, offset: int) -> bytes | None:
-    """Return the message as stored, b"" if retention has removed it, or None if it cannot be read now."""
-    queues = state.queues
-    if offset < queues.min_offset(topic, queue_id):
-        return b""
-    try:
-        units = queues.units(topic, queue_id, offset, 1)
-    except OSError:
-        return None  # the units are being rebuilt, or no file descriptor is available
-    if not units:
-        return b""
-    position = int.from_bytes(units[:8])
-    cached = state.reader.read_message(position)
-    if cached is not None:
-        return bytes(cached)
-    data = await state.reader.read_message_cold(position)
-    if data is None and position < state.group.first_position:
-        return b""
-    return data

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 from broker.storage.records import HEAD_BYTES, MAGIC_V1, MAGIC_V2, Record, RecordError, decode_record
 
 if TYPE_CHECKING:
+    from broker.storage.consume_queue import QueueTable
     from dledger.group import RaftGroup
 
 
@@ -38,6 +39,25 @@ class MessageReader:
         size = _record_size(await self._group.read_cold(physical_offset, 8))
         data = await self._group.read_cold(physical_offset, size) if size else None
         return data if data is not None and _is_record(data, physical_offset) else None
+
+    async def read_queued(self, queues: QueueTable, topic: str, queue_id: int, offset: int) -> bytes | None:
+        """Return the message at a queue offset, b"" if retention has removed it, or None if it cannot be read now."""
+        if offset < queues.min_offset(topic, queue_id):
+            return b""
+        try:
+            units = queues.units(topic, queue_id, offset, 1)
+        except OSError:
+            return None  # the units are being rebuilt, or no file descriptor is available
+        if not units:
+            return b""
+        position = int.from_bytes(units[:8])
+        cached = self.read_message(position)
+        if cached is not None:
+            return bytes(cached)
+        data = await self.read_message_cold(position)
+        if data is None and position < self._group.first_position:
+            return b""
+        return data
 
     def read_records(self, physical_offset: int, count: int) -> list[Record] | None:
         """Decode `count` consecutive committed records. Return None if fewer can be read."""

@@ -200,6 +200,7 @@ class AdminProxy(Proxy[Admin]):
     create_topic = forwarded(Admin.create_topic)
     delete_topic = forwarded(Admin.delete_topic)
     topic_config = forwarded(Admin.topic_config)
+    group_config = forwarded(Admin.group_config)
     topic_stats = forwarded(Admin.topic_stats)
     view = forwarded(Admin.view)
     query_by_key = forwarded(Admin.query_by_key)
