@@ -39,6 +39,8 @@ class NamesrvConfig:
     """Whether the port also serves the gRPC protocol."""
     metrics: tuple[str, int] | None = None
     """Address of the HTTP port for metrics and health checks, or None to disable it."""
+    may_have_lost_data: bool = False
+    """Whether an empty data directory may be the replacement of a lost one (see `empty_start`)."""
 
 
 def _boolean(text: str) -> bool:

@@ -34,6 +34,7 @@ from cryptography.fernet import Fernet, InvalidToken
 
 from namesrv.config import NamesrvConfig
 from namesrv.control_journal import ControlJournal, adopt_library_journal
+from namesrv.empty_start import MARK_FILE, REPORT, ElectionGuard, report_of
 from namesrv.mirror import Mirror, MirrorDamaged
 from namesrv.registry import (
     ACCESS_COMMAND_LIMIT_BYTES,
@@ -54,6 +55,9 @@ from quorate.runtime.file_modes import FILE_MODE
 PROPOSAL_S = 5.0
 _RETRY_S = 0.2
 _BIND_TRIES = 3
+_CONNECTION_TIMEOUT_S = 2.0
+_DNS_CACHE_S = 1.0
+"""A container that restarts gets a new IP address, and its name resolves late. The library's default is 10 minutes."""
 FREE_BYTES_MIN = 1024 * 1024
 """With less free disk space than this, a name server rejects changes, because it might fail to persist them."""
 _PROTOCOL = 2
@@ -109,6 +113,8 @@ import pysyncobj.serializer  # noqa: E402
 import pysyncobj.syncobj  # noqa: E402
 from pysyncobj import FAIL_REASON, SyncObj, SyncObjConf, SyncObjException, replicated  # noqa: E402
 from pysyncobj.encryptor import getEncryptor  # noqa: E402
+from pysyncobj.monotonic import monotonic  # noqa: E402
+from pysyncobj.tcp_connection import CONNECTION_STATE  # noqa: E402
 from pysyncobj.transport import TCPTransport  # noqa: E402
 from pysyncobj.version import VERSION as PYSYNCOBJ_VERSION  # noqa: E402
 
@@ -177,13 +183,27 @@ class _Transport(TCPTransport):  # type: ignore[misc]  # the library has no type
         self._syncObj.stores_access_table[node.id] = False
         # `send` would drop the message, because a dialled connection is not yet marked as connected.
         self._connections[node].send(_STORES_ACCESS_TABLE)
+        self._connections[node].send(report_of(self._syncObj.journal))
         super()._onNodeConnected(node)
 
     def _onMessageReceived(self, node: Any, message: Any) -> None:
         if message == _STORES_ACCESS_TABLE:
             self._syncObj.stores_access_table[node.id] = True
-        else:
+            return
+        guard = self._syncObj.guard
+        if (guard is None or guard.admits(node.id, message)) and message["type"] != REPORT:
             super()._onMessageReceived(node, message)
+
+    def _connectIfNecessarySingle(self, node: Any) -> bool:
+        """Dial a peer if necessary, and give up an attempt that gets no response.
+
+        The library would wait for the kernel's timeout of two minutes, even if the peer's name has a new address.
+        """
+        connection = self._connections.get(node)
+        is_dialling = connection is not None and connection.state == CONNECTION_STATE.CONNECTING
+        if is_dialling and monotonic() - self._lastConnectAttempt[node] > _CONNECTION_TIMEOUT_S:
+            connection.disconnect()
+        return bool(super()._connectIfNecessarySingle(node))
 
     def _onOutgoingConnected(self, conn: Any) -> None:
         if isinstance(conn.encryptor, _TwoKeys):
@@ -195,6 +215,9 @@ class _Transport(TCPTransport):  # type: ignore[misc]  # the library has no type
 
         PySyncObj closes the listening socket when a peer aborts while connecting.
         """
+        host = self._selfNode.host
+        if self._selfNode.ip is None:
+            raise OSError(f"cannot listen on {host} for the other name servers: the name does not resolve")
         super()._createServer()
         unbind = self._server.unbind
 
@@ -208,8 +231,17 @@ class _Transport(TCPTransport):  # type: ignore[misc]  # the library has no type
 class _ReplicatedState(SyncObj):  # type: ignore[misc]  # the library has no types
     """Receives committed commands from PySyncObj and passes them to the state machine. Runs on PySyncObj's thread."""
 
-    def __init__(self, address: str, others: list[str], conf: Any, machine: _Machine, alternate: bytes | None) -> None:
+    def __init__(
+        self,
+        address: str,
+        others: list[str],
+        conf: Any,
+        machine: _Machine,
+        alternate: bytes | None,
+        guard: ElectionGuard | None,
+    ) -> None:
         self._machine = machine
+        self.guard = guard
         self._alternate_key = None if alternate is None else getEncryptor(alternate)
         self.journal: ControlJournal = conf.journalFile
         self.stores_access_table: dict[str, bool] = {}
@@ -373,6 +405,9 @@ class ReplicatedRegistry:
         # The library would ignore a damaged dump, and continue with an empty state.
         first_index = read_dump_file(files, dump_path)[2][1] if files.exists(dump_path) else 0
         adopt_library_journal(files, f"{data_dir}/control.journal", journal_path, self._log, _loads)
+        mark_path = f"{data_dir}/{MARK_FILE}"
+        if self._config.may_have_lost_data and not files.exists(journal_path):
+            files.write_atomic(mark_path, b"")
         journal = ControlJournal(files, journal_path, self._log)
         # After a stop between writing a dump and trimming the journal, the library would discard all later entries.
         journal.drop_before(first_index)
@@ -396,14 +431,18 @@ class ReplicatedRegistry:
             # The library splits a command that is larger than a batch, and can then drop its last part.
             appendEntriesBatchSizeBytes=2 * ACCESS_COMMAND_LIMIT_BYTES,
             connectionRetryTime=0.5,
-            connectionTimeout=2.0,
+            connectionTimeout=_CONNECTION_TIMEOUT_S,
+            dnsCacheTime=_DNS_CACHE_S,
+            dnsFailCacheTime=_DNS_CACHE_S,
             leaderFallbackTimeout=2.0,
             commandsWaitLeader=False,
             maxBindRetries=_BIND_TRIES,
             bindRetryTime=0.2,
         )
-        alternate = self._config.secrets.alternate
-        library = self._library = _ReplicatedState(own, sorted(addresses.values()), conf, machine, alternate)
+        alternate, others = self._config.secrets.alternate, sorted(addresses.values())
+        is_recovering = self._config.may_have_lost_data and files.exists(mark_path)
+        guard = ElectionGuard(files, mark_path, journal, others, self._log) if is_recovering else None
+        library = self._library = _ReplicatedState(own, others, conf, machine, alternate, guard)
         try:
             try:
                 await self._env.run_in_thread(library.waitBinded)

@@ -26,7 +26,7 @@ from quorate.access.bodies import Export, UserInfo, encode_export
 from quorate.access.changes import DeleteUser, Import, PutRules
 from tests.support.control_plane import LOG, access_command, rule, secret_of
 from tests.support.env import HANG_S, test_env, wait_until
-from tests.support.replicated_registry import Member, Touch
+from tests.support.replicated_registry import Member, Touch, three
 
 pytestmark = pytest.mark.filterwarnings("ignore::ResourceWarning")  # The library leaves its sockets to the collector.
 
@@ -46,16 +46,6 @@ def collected_sockets() -> Iterator[None]:
     gc.collect()
 
 
-def free_ports(count: int) -> list[int]:
-    held = [socket.socket() for _ in range(count)]
-    for one in held:
-        one.bind(("127.0.0.1", 0))
-    ports = [one.getsockname()[1] for one in held]
-    for one in held:
-        one.close()
-    return ports
-
-
 @asynccontextmanager
 async def members(folder: Path, peers: dict[str, tuple[str, int]]) -> AsyncIterator[list[Member]]:
     async with trio.open_nursery() as nursery:
@@ -65,10 +55,6 @@ async def members(folder: Path, peers: dict[str, tuple[str, int]]) -> AsyncItera
         yield started
         for member in started:
             await member.stop()
-
-
-def three() -> dict[str, tuple[str, int]]:
-    return {f"ns{number}": ("127.0.0.1", port) for number, port in enumerate(free_ports(3))}
 
 
 async def test_three_name_servers_agree_and_remember(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
