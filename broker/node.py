@@ -114,6 +114,11 @@ class BrokerNode:
         self.pull = PullProcessor(self.broker)
         self.router = Router(self.broker, routes_of(self.broker, self.send, self.pull), self.send)
         self.registration = Registration(self.broker)
+        self._first_start = None
+        if not config.group.may_begin_log:
+            from broker.cluster.first_start import FirstStart
+
+            self._first_start = FirstStart(self.broker, self.registration.invoke)
         self.address: tuple[str, int] | None = None
         """The address that the node listens on, or None before it runs."""
         self.metrics_address: tuple[str, int] | None = None
@@ -258,6 +263,8 @@ class BrokerNode:
                 await nursery.start(self._serve_metrics)
             server = await nursery.start(self._serve, listener)
             nursery.start_soon(self.registration.run)
+            if self._first_start is not None:
+                nursery.start_soon(self._first_start.run)
             nursery.start_soon(self.broker.cluster_topics.run, self.registration.route, self.registration.invoke)
             running()
             await self._stop_wanted.wait()

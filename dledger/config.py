@@ -75,6 +75,9 @@ class GroupConfig:
     join: bool = False
     """Whether a node with an empty data directory joins an existing group. The node formats the directory, and neither
     votes nor campaigns until it has caught up with a leader."""
+    may_begin_log: bool = True
+    """Whether a recovering node may help to elect a leader with an empty log. If not, it waits for a member that has
+    the log, or for `RaftGroup.set_new_log_rule`."""
     priorities: Mapping[str, int] = field(factory=dict)
     """Leadership priority by node id; higher is preferred. A priority never forces an election."""
     retention_hours: float = 72.0

@@ -89,6 +89,7 @@ class RaftGroup:
         self._driver: Driver | None = None
         """The driver that runs the Raft core, or None during recovery and repair."""
         self._checkpoints_in_progress = 0
+        self._empty_waits_for = ""
         self._life = LifeCycle(
             env,
             config,
@@ -114,6 +115,19 @@ class RaftGroup:
 
     def _serve_through(self, driver: Driver | None) -> None:
         self._driver = driver
+
+    def set_new_log_rule(self, *, may_begin: bool, waits_for: str) -> None:
+        """Change the setting `may_begin_log`. `statistics` reports `waits_for` as long as `waits_for_log` is true."""
+        self._life.may_begin_log = may_begin
+        self._empty_waits_for = waits_for
+        if self._driver is not None:
+            self._driver.core.may_begin_log = may_begin
+
+    @property
+    def waits_for_log(self) -> bool:
+        """Whether this node is recovering with an empty log, and knows no leader."""
+        core = None if self._driver is None else self._driver.core
+        return core is not None and core.recovering and not core.last_index and core.leader is None
 
     @property
     def group_uuid(self) -> str:
@@ -187,7 +201,7 @@ class RaftGroup:
         return evolve(
             now,
             state=life.state,
-            waits_for=life.waits_for,
+            waits_for=self._empty_waits_for if self.waits_for_log else life.waits_for,
             damaged=life.phase.damaged if life.phase is not None else (),
             power_lost_index=life.power_lost_index,
             flush_interval_ms=self.config.flush_interval_ms,

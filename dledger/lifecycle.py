@@ -106,6 +106,7 @@ class LifeCycle:
         self.counters: Counter[str] = Counter(dict.fromkeys(COUNTERS, 0))
         """Counts of events since the process started. Events in the current `Driver` are added only when it stops."""
         self.power_lost_index: int | None = None
+        self.may_begin_log = config.may_begin_log
         self.phase: RepairPhase | None = None
         self._installer: Installer | None = None
         self._catch_up: SegmentCatchUp | None = None
@@ -526,6 +527,7 @@ class LifeCycle:
             commit_index=commit_index,
             recovering=meta.saved.recovering,
             is_new=meta.saved.is_new,
+            may_begin_log=self.may_begin_log,
             configs=configs,
         )
 

@@ -36,6 +36,7 @@ from quorate.remoting.codes import (
     SYSTEM_TOPIC_TEMPLATE,
     VERSION_REGISTER_BODY,
     VERSION_STANDARD_JSON_ROUTE,
+    VOLUMES_NAMESPACE,
     RequestCode,
     ResponseCode,
 )
@@ -48,6 +49,8 @@ from quorate.runtime.health import CHECKS, verdicts_body
 from quorate.runtime.logs import Logger
 
 ORDER_NAMESPACE = "ORDER_TOPIC_CONFIG"
+_VOLUME_CODES = (RequestCode.GET_KV_CONFIG, RequestCode.PUT_KV_CONFIG)
+"""The requests that brokers send for `VOLUMES_NAMESPACE`."""
 
 
 Handler = Callable[[Command, Connection], bytes | Change | None]
@@ -117,6 +120,8 @@ class Processors:
                 remark=f" request type {request.code} not supported",
             )
         handler, permission = self._handlers[request.code]
+        if request.code in _VOLUME_CODES and request.ext.get("namespace") == VOLUMES_NAMESPACE:
+            permission = Permission.NODE_OR_SUPER
         reason = self._access.check(permission, request, connection)
         if reason is not None:
             return encode_response(request, ResponseCode.NO_PERMISSION, remark=reason)

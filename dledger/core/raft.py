@@ -143,6 +143,8 @@ class Raft:
     - `commit_index` is any index known to be committed.
     - `recovering` means that the node may have lost entries that it acknowledged.
     - `is_new` means that the node's data directory is newly formatted.
+    - Without `may_begin_log`, a recovering node supports no candidate with an empty log. The caller may change this
+      attribute at any time.
 
     Raises LocalError if there is no voter, or if `configs` are out of order or lie beyond the end of the log.
     """
@@ -160,6 +162,7 @@ class Raft:
         commit_index: int = 0,
         recovering: bool = False,
         is_new: bool = False,
+        may_begin_log: bool = True,
         configs: Sequence[tuple[int, Members]] = (),
     ) -> None:
         self.node_id = node_id
@@ -178,6 +181,7 @@ class Raft:
         self.leader: str | None = None
         self.recovering = recovering
         self.is_new = is_new
+        self.may_begin_log = may_begin_log
         self.failed: str | None = None
         self.is_disk_ok = True
         self.has_space = True
@@ -386,7 +390,7 @@ class Raft:
             self._follow(now, Cause.LEADER_SILENT, self.term, None)
             self._timer.arm(now)
             return
-        if not self.is_disk_ok:
+        if not self.is_disk_ok or self._would_begin_second_log(self.log.last_index):
             self._timer.arm(now)
             return
         self.role = ROLE_TRANSITIONS[self.role][cause]
@@ -637,7 +641,13 @@ class Raft:
                 self._follow(now, Cause.ROUND_LOST, self.term, None)
 
     def _accepts_log(self, message: msg.PreVote | msg.Vote) -> bool:
+        if self._would_begin_second_log(message.last_index):
+            return False
         return is_up_to_date(message.last_term, message.last_index, self.log.last_term, self.log.last_index)
+
+    def _would_begin_second_log(self, last_index: int) -> bool:
+        """Return whether a leader whose log ends at `last_index` might replace a log that this node has lost."""
+        return not last_index and self.recovering and not self.may_begin_log
 
     def _receive_pre_vote_reply(self, now: float, peer: str, message: msg.PreVoteReply) -> None:
         if message.term > self.term and not message.granted:

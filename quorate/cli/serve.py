@@ -77,6 +77,7 @@ class Assignment:
     layout: Layout
     is_format_allowed: bool
     is_join_allowed: bool = False
+    is_automatic: bool = False
     cluster_uuid: str | None = None
     supervisor_pid: int | None = None
     events: EventWriter | None = field(default=None)
@@ -96,6 +97,7 @@ Examples:
   quorate serve ns0 --config cluster.toml
   quorate serve n1 --config cluster.toml --data /var/lib/quorate --format    the first time
   quorate serve n1 --config cluster.toml --data /var/lib/quorate
+  quorate serve n1 --config cluster.toml --auto                              every time, as in a container
 """
 )
 @click.argument("node")
@@ -115,6 +117,12 @@ Examples:
     is_flag=True,
     help="Fill an empty data directory from the peers: for a new disk, or a node added with `quorate raft add-node`.",
 )
+@click.option(
+    "--auto",
+    "is_automatic",
+    is_flag=True,
+    help="Find out whether an empty data directory is a first start or a new disk. Safe to pass at every start.",
+)
 @click.option("--drain-s", type=click.FloatRange(0, 3600), help="Seconds to keep forwarding requests after SIGTERM.")
 @click.option("--managed", "supervisor_pid", type=int, hidden=True, help="Pid of the supervisor.")
 @click.option("--event-fd", type=int, hidden=True, help="Descriptor for event lines.")
@@ -126,6 +134,7 @@ def serve(
     groups: int | None,
     is_format_allowed: bool,
     is_join_allowed: bool,
+    is_automatic: bool,
     drain_s: float | None,
     supervisor_pid: int | None,
     event_fd: int | None,
@@ -140,6 +149,8 @@ def serve(
         raise click.UsageError(
             "--format creates a new Raft group and --join joins an existing one: pass only one of them"
         )
+    if is_automatic and (is_format_allowed or is_join_allowed):
+        raise click.UsageError("--auto replaces --format and --join: pass only one of them")
     if supervisor_pid is not None:
         die_with_parent(supervisor_pid)
     keep_freed_memory()
@@ -171,7 +182,8 @@ def serve(
             node=found,
             layout=layout,
             is_format_allowed=is_format_allowed,
-            is_join_allowed=is_join_allowed,
+            is_join_allowed=is_join_allowed or is_automatic,
+            is_automatic=is_automatic,
             cluster_uuid=cluster_uuid,
             supervisor_pid=supervisor_pid,
             events=EventWriter.on(event_fd) if event_fd is not None else None,
@@ -417,6 +429,7 @@ def namesrv_config(assignment: Assignment) -> NamesrvConfig:
         access=access_config(config, node.name),
         tls=node_tls(config, node.name),
         secrets=secrets,
+        may_have_lost_data=assignment.is_automatic,
         grpc=config.cluster.grpc,
         metrics=None if node.metrics is None else node.metrics.pair,
     )
@@ -469,6 +482,7 @@ def broker_config(assignment: Assignment) -> BrokerConfig:
                 alternate_secret=assignment.secrets.alternate,
                 format_if_empty=assignment.is_format_allowed,
                 join=assignment.is_join_allowed,
+                may_begin_log=not assignment.is_automatic,
                 cluster_uuid=assignment.cluster_uuid or group.identity,
                 priorities={peer.name: peer.priority for peer in group.nodes if peer.priority},
                 retention_hours=group.retention_hours,

@@ -355,7 +355,9 @@ def _node_problems(about: str, report: Mapping[str, Any]) -> Iterator[Finding]:
             "acknowledged messages may be lost if all nodes lost power together",
             'flush = "sync" keeps acknowledged messages across a power failure',
         )
-    if report["recovering"]:
+    if report["recovering"] and report["state"] == "serving" and report.get("waits_for"):
+        yield Finding(about, "warning", f"has no log yet, and is waiting for {report['waits_for']}")
+    elif report["recovering"]:
         yield Finding(
             about,
             "warning",

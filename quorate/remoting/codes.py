@@ -17,6 +17,9 @@ FLAG_ONEWAY: Final = 2
 VERSION: Final = 479
 """The protocol version that Quorate sends. It is the position of release 5.3.3 in RocketMQ's enum of versions."""
 
+VOLUMES_NAMESPACE: Final = "QUORATE_VOLUMES"
+"""The namespace of the name servers' key-value configuration that holds the id of each broker's first volume."""
+
 VERSION_REGISTER_BODY: Final = 37
 """The first protocol version in which REGISTER_BROKER has its current body format.
 
