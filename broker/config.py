@@ -38,6 +38,8 @@ class BrokerConfig:
     data_dir: str
     metrics: tuple[str, int] | None = None
     """Address of the HTTP port for Prometheus metrics and health checks, or None to disable it."""
+    group_address: str | None = None
+    """The "host:port" of a load balancer in front of the Raft group, which routes name as the master."""
     access: AccessConfig = field(factory=AccessConfig)
     tls: NodeTls | None = None
     secrets: ClusterSecrets = field(factory=ClusterSecrets)

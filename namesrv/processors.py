@@ -15,7 +15,9 @@ from namesrv.health import NamesrvHealth
 from namesrv.registry import Change, Registry
 from namesrv.route_manager import EXPIRY_S, DeltaMismatch, Ignored, Registration, Rejected, RouteManager
 from quorate.remoting.bodies import (
+    GROUP_ADDRESS,
     WITH_DOWN_MEMBERS,
+    WITH_LEADERS,
     DataVersion,
     GetBrokerMemberGroupResponseBody,
     KVTable,
@@ -198,6 +200,7 @@ class Processors:
             zone_name=ext.get("__ZONE_NAME"),
             raft_term=optional(ext, "raftTerm", int, None),
             raft_group=ext.get("raftGroup"),
+            group_address=ext.get(GROUP_ADDRESS) or None,
             topics_version=ext.get(TOPICS_VERSION),
             topics_since=ext.get(TOPICS_SINCE),
             topics_gone=[name for name in ext.get(TOPICS_GONE, "").split(",") if name],
@@ -265,7 +268,7 @@ class Processors:
 
     def _route(self, request: Command, connection: Connection) -> bytes:
         topic = require(request.ext, "topic", str)
-        route = self._routes.route(topic)
+        route = self._routes.route(topic) if WITH_LEADERS in request.ext else self._routes.balanced_route(topic)
         if route is None or (topic == SYSTEM_TOPIC_TEMPLATE and not _may_create_topics(route)):
             return encode_response(
                 request,
@@ -406,9 +409,9 @@ def _registered_topics(request: Command, body: bytes) -> TopicConfigSerializeWra
 
 
 def _may_create_topics(route: TopicRouteData) -> bool:
-    """Return whether the route of TBW102, RocketMQ's template for auto-created topics, includes a leader.
+    """Return whether the route of TBW102, RocketMQ's template for auto-created topics, includes a master.
 
-    Clients must not get this route without a leader, because a RocketMQ producer copies it for a new topic and never
+    Clients must not get this route without a master, because a RocketMQ producer copies it for a new topic and never
     refreshes the copy.
     """
     return any(MASTER_ID in broker.broker_addrs for broker in route.broker_datas)

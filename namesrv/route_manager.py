@@ -13,6 +13,7 @@ connection is any object, compared by identity.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
+from itertools import count
 
 from attrs import define, field, frozen
 
@@ -45,6 +46,8 @@ class Registration:
     raft_term: int | None = None
     raft_group: str | None = None
     """The UUID of the broker's Raft group, in hex."""
+    group_address: str | None = None
+    """The address of the load balancer in front of the broker's Raft group, if it has one."""
     topics_version: str | None = None
     """Version of the broker's whole topic table, if the broker sends one."""
     topics_since: str | None = None
@@ -109,6 +112,7 @@ class LiveBroker:
     ha_server_address: str
     raft_term: int | None
     raft_group: str | None
+    group_address: str | None = None
 
 
 @define
@@ -197,6 +201,7 @@ class RouteManager:
             ha_server_address=registration.ha_server_address,
             raft_term=registration.raft_term,
             raft_group=registration.raft_group,
+            group_address=registration.group_address,
         )
         if registration.is_leader:
             return Registered(topics_version=group.held_version)
@@ -375,9 +380,38 @@ class RouteManager:
         if not queues:
             return None
         names = sorted(queues)
-        return Route(
-            queue_datas=[queues[name] for name in names], broker_datas=[self._broker_data(name) for name in names]
-        )
+        brokers = [self._broker_data(name) for name in names]
+        for broker in brokers:
+            broker.group_address = self._group_address(broker)
+        return Route(queue_datas=[queues[name] for name in names], broker_datas=brokers)
+
+    def balanced_route(self, topic: str) -> Route | None:
+        """Return a topic's route for stock clients, in which a Raft group's address takes the place of its leader.
+
+        The group address is the master even during an election. The leader stays listed, under the lowest free id,
+        because a member serves a consumer's pulls only if it gets that consumer's heartbeats.
+        """
+        route = self.route(topic)
+        for broker in route.broker_datas if route is not None else ():
+            if broker.group_address is not None:
+                members = broker.broker_addrs
+                if MASTER_ID in members:
+                    members[next(number for number in count(1) if number not in members)] = members[MASTER_ID]
+                members[MASTER_ID] = broker.group_address
+                broker.broker_addrs, broker.group_address = dict(sorted(members.items())), None
+        return route
+
+    def _group_address(self, broker: BrokerData) -> str | None:
+        """Return the group address that the Raft group's members have registered, or None.
+
+        The members differ while a rolling restart changes the setting. The first one that has an address then decides,
+        beginning with the leader.
+        """
+        for address in broker.broker_addrs.values():
+            live = self._live.get((broker.cluster, address))
+            if live is not None and live.group_address is not None:
+                return live.group_address
+        return None
 
     def _broker_data(self, broker_name: str) -> BrokerData:
         group = self._groups[broker_name]

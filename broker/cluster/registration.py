@@ -3,7 +3,7 @@
 A follower's brokerId is its node number plus 1, so n0 registers as 1. The leader registers as brokerId 0, once it has
 applied the first entry of its term. A node registers every 30 s, and also immediately when its role or a topic changes
 or a connection is lost. A registration includes the Raft term (as DataVersion.stateVersion and `raftTerm`) and the Raft
-group's UUID (as `raftGroup`).
+group's UUID (as `raftGroup`), and the group address if there is one.
 
 A full registration lists every topic, and takes about 0.1 s with thousands of topics. It is avoided where possible:
 
@@ -24,7 +24,9 @@ from attrs import define, evolve, field, frozen
 from broker.state.topics import TopicChanges
 from quorate.access.config import AccessMode
 from quorate.remoting.bodies import (
+    GROUP_ADDRESS,
     WITH_DOWN_MEMBERS,
+    WITH_LEADERS,
     ClusterInfo,
     DataVersion,
     RegisterBrokerBody,
@@ -267,7 +269,7 @@ class Registration:
 
         Raises RemotingError if no name server responds.
         """
-        ext = {"topic": topic, WITH_DOWN_MEMBERS: "true"}
+        ext = {"topic": topic, WITH_DOWN_MEMBERS: "true", WITH_LEADERS: "true"}
         response = await self._ask_any(RequestCode.GET_ROUTEINFO_BY_TOPIC, ext)
         return decode_topic_route(response.body) if response.code == ResponseCode.SUCCESS else None
 
@@ -407,6 +409,8 @@ class Registration:
             "raftGroup": broker.group.group_uuid,
             TOPICS_VERSION: version_text(topics.data_version),
         }
+        if config.group_address is not None:
+            ext[GROUP_ADDRESS] = config.group_address
         if changed is not None and held is not None:
             ext[TOPICS_SINCE] = held
             ext[TOPICS_GONE] = ",".join(gone)

@@ -161,8 +161,10 @@ class RouteCache:
             if queues.broker_name in brokers and (not is_new or queues.perm & PERM_INHERIT):
                 counts = queues.read_queue_nums, queues.write_queue_nums
                 read, write = [min(NEW_TOPIC_QUEUES, counts[1])] * 2 if is_new else counts
-                addresses = await self._addresses(brokers[queues.broker_name])
-                groups.append(GroupRoute(queues.broker_name, read, write, queues.perm, *addresses))
+                broker = brokers[queues.broker_name]
+                addresses = await self._addresses(broker)
+                balancer = None if broker.group_address is None else parse_address(broker.group_address)
+                groups.append(GroupRoute(queues.broker_name, read, write, queues.perm, *addresses, balancer))
         writable = tuple((group.broker_name, queue_id) for group in groups for queue_id in range(group.writable))
         pinned = pinned_queues(data.order_topic_conf or "")
         return Route(tuple(groups), writable, pinned) if groups else topic_not_found(topic)

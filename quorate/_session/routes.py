@@ -9,7 +9,7 @@ import trio
 from attrs import field, frozen
 
 from quorate.errors import AccessDenied, CertificateError, NoRoute, NoTopic, QuorateError, RequestRefused, refusal
-from quorate.remoting.bodies import TopicRouteData, decode_topic_route
+from quorate.remoting.bodies import WITH_LEADERS, TopicRouteData, decode_topic_route
 from quorate.remoting.codes import (
     MASTER_ID,
     PERM_INHERIT,
@@ -269,7 +269,7 @@ class RouteCache:
         """Query the name servers for a topic's route. Returns None if none knows the topic. Raises NoRoute."""
         response = await self.ask_name_servers(
             RequestCode.GET_ROUTEINFO_BY_TOPIC,
-            {"topic": topic, "acceptStandardJsonOnly": True},
+            {"topic": topic, "acceptStandardJsonOnly": True, WITH_LEADERS: True},
             accept=(ResponseCode.SUCCESS, ResponseCode.TOPIC_NOT_EXIST),
             is_known=lambda response: response.code == ResponseCode.SUCCESS,
         )

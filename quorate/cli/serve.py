@@ -36,7 +36,7 @@ from quorate.runtime.limits import (
     warn_if_few_open_files,
 )
 from quorate.runtime.logs import Logger, configure_logging, get_logger
-from quorate.runtime.net import numeric_host
+from quorate.runtime.net import address_text, numeric_host
 from quorate.runtime.poller import start_poller
 from quorate.runtime.real import fault_plan, real_env
 from quorate.runtime.system.processes import EventWriter, absolute_path, die_with_parent, exit_now, is_orphan
@@ -496,6 +496,7 @@ def broker_config(assignment: Assignment) -> BrokerConfig:
             ),
             data_dir=folder,
             metrics=member.metrics.pair if member.metrics is not None else None,
+            group_address=None if group.address is None else address_text(group.address.pair),
             grpc=config.cluster.grpc,
             auto_create_topic=group.auto_create_topic,
             auto_create_group=group.auto_create_group,

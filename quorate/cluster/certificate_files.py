@@ -59,6 +59,7 @@ def hosts_of(config: ClusterConfig, name: str) -> list[str]:
     if node.group is None:
         addresses += [each.advertise for each in config.namesrvs if each.name == node.name]
     else:
+        addresses.append(config.group(node.group).address)
         for member in config.group(node.group).nodes:
             addresses += [member.advertise, member.peer] if member.name == node.id else [member.dial.get(node.id)]
     hosts = [address.host for address in addresses if address is not None]

@@ -101,6 +101,9 @@ def to_plain(config: ClusterConfig) -> dict[str, Any]:
     }
     if config.tls is not None and not config.tls.plaintext_health:
         del document["tls"]["plaintext_health"]
+    for group in document["groups"]:
+        if group["address"] is None:  # earlier releases do not know this key either
+            del group["address"]
     return {key: value for key, value in document.items() if value is not None}
 
 
@@ -121,7 +124,8 @@ def from_plain(document: Mapping[str, Any]) -> ClusterConfig:
 
     def group(plain: Mapping[str, Any]) -> GroupSection:
         shares = tuple(plain["disk_watermarks"])
-        return GroupSection(**{**plain, "disk_watermarks": shares, "nodes": tuple(map(node, plain["nodes"]))})
+        changed = {"address": address(plain.get("address")), "nodes": tuple(map(node, plain["nodes"]))}
+        return GroupSection(**{**plain, **changed, "disk_watermarks": shares})
 
     return ClusterConfig(
         cluster=ClusterSection(**document["cluster"]),

@@ -63,7 +63,8 @@ def with_groups(config: ClusterConfig, count: int) -> ClusterConfig:
             )
             for node in first.nodes
         )
-        groups.append(attrs.evolve(first, name=f"{stem}-{chr(ord('a') + number)}", nodes=nodes))
+        address = None if first.address is None else _moved(first.address, number * PORTS_PER_CLUSTER)
+        groups.append(attrs.evolve(first, name=f"{stem}-{chr(ord('a') + number)}", address=address, nodes=nodes))
     config = attrs.evolve(config, groups=tuple(groups))
     check(config)
     return config
@@ -124,7 +125,7 @@ def with_port_base(config: ClusterConfig, base: int) -> ClusterConfig:
             )
             for k, node in enumerate(group.nodes)
         )
-        groups.append(attrs.evolve(group, nodes=nodes))
+        groups.append(attrs.evolve(group, address=None, nodes=nodes))
     config = attrs.evolve(config, namesrvs=namesrvs, groups=tuple(groups))
     check(config)
     return config

@@ -198,6 +198,9 @@ class GroupSection:
     """A [[group]] table: the settings of one Raft group. Clients see the group as one broker name."""
 
     name: str = _setting("broker-a", "name of the Raft group", "brokerName")
+    address: Address | None = _setting(  # noqa: RUF009
+        None, "address of a load balancer in front of the group's nodes, which routes name as the master"
+    )
     flush: Literal["async", "sync"] = _setting(
         "async",
         "a message is acknowledged once a majority has it in the page cache (async) or on stable storage (sync)",

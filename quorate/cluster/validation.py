@@ -47,6 +47,7 @@ def _problems(config: ClusterConfig) -> Iterator[str]:
         yield from _group_problems(group)
     yield from _duplicate_names(config)
     yield from _duplicate_addresses(config)
+    yield from _group_address_problems(config)
     for group in config.groups:
         for node in group.nodes:
             if node.listen.host in ALL_ADDRESSES and node.advertise is None:
@@ -209,3 +210,21 @@ def _duplicate_addresses(config: ClusterConfig) -> Iterator[str]:
             other = seen.setdefault(address.pair, label)
             if other != label:
                 yield f"{address} is used twice, by {other} and {label}"
+
+
+def _group_address_problems(config: ClusterConfig) -> Iterator[str]:
+    owners = {
+        address.pair: f"node {node.name}"
+        for node in config.nodes()
+        for address in (node.listen, config.client_address(node), node.peer, node.metrics)
+        if address is not None
+    }
+    for group in config.groups:
+        if group.address is None:
+            continue
+        where = f'group "{group.name}": address {group.address}'
+        if group.address.host in ALL_ADDRESSES:
+            yield f"{where} is a wildcard address; set it to the address at which clients reach the load balancer"
+        if group.address.pair in owners:
+            yield f"{where} belongs to {owners[group.address.pair]}; give the group's load balancer its own address"
+        owners[group.address.pair] = f'group "{group.name}"'

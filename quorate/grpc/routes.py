@@ -1,7 +1,7 @@
 """Encodes a topic's route for gRPC clients, in the form that each client language can use.
 
 Every queue lists the members of its Raft group as one set of endpoints. A client connects to any member that is up, so
-a failover needs no new route.
+a failover needs no new route. If the Raft group has a group address, that is the only endpoint.
 """
 
 from __future__ import annotations
@@ -43,6 +43,8 @@ class GroupRoute(NamedTuple):
     """The advertised addresses of the live members, the leader's first."""
     members: tuple[Address, ...]
     """The IP addresses of all members, including those that are down, in a fixed order."""
+    group_address: Address | None = None
+    """The address of the load balancer in front of the members, if there is one."""
 
     @property
     def readable(self) -> int:
@@ -76,8 +78,8 @@ def route_queues(topic: Any, groups: Sequence[GroupRoute], types: Sequence[str],
     queues = []
     for group in groups:
         count = max(group.read_queues, group.write_queues, 1)
-        addresses = _addresses(group, viewer)
-        sets = [addresses]
+        addresses = _members(group, viewer)
+        sets = [_addresses(group, viewer)]
         if TRANSACTION in types and viewer.language in (GO, PYTHON) and len(addresses) > 2 and len(group.addresses) > 1:
             # These clients need minutes to reopen a lost Telemetry stream, which check-backs travel on. They keep one
             # stream per endpoint set, so if each member is missing from some set, no single node has all the streams.
@@ -113,6 +115,11 @@ def _queue(topic: Any, queue_id: int, permission: int, broker: Any, types: Seque
 
 def _addresses(group: GroupRoute, viewer: Viewer) -> Sequence[Address]:
     """Return the addresses of the Raft group to give to the client."""
+    return _members(group, viewer) if group.group_address is None else [group.group_address]
+
+
+def _members(group: GroupRoute, viewer: Viewer) -> Sequence[Address]:
+    """Return the addresses of those members of the Raft group that the client can use as one set of endpoints."""
     # Python and Node compare the certificate with the target's name, which a list of addresses does not have.
     is_verifying = viewer.needs_tls and viewer.language in (PYTHON, NODE)
     return group.addresses[:1] if is_verifying or len(group.members) < 2 else group.members

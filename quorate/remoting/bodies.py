@@ -327,10 +327,20 @@ class RegisterBrokerBody(Body):
 
 WITH_DOWN_MEMBERS = "withDownMembers"
 """A header field of GET_ROUTEINFO_BY_TOPIC, with which a broker asks a Quorate name server for `down_addrs`."""
+WITH_LEADERS = "withLeaders"
+"""A header field of GET_ROUTEINFO_BY_TOPIC, which asks for each Raft group's leader as id 0, and not its group address.
+
+Quorate's clients and brokers set it, because they switch to another member by themselves.
+"""
+GROUP_ADDRESS = "groupAddress"
+"""A header field of REGISTER_BROKER: the address of the load balancer in front of the broker's Raft group."""
 
 
 class BrokerData(Body):
-    """The addresses of the brokers in one Raft group, by broker id. Id 0 is the leader."""
+    """The addresses of the brokers in one Raft group, by broker id.
+
+    Id 0 is the leader. In a stock client's route, it is the group address if the Raft group has one.
+    """
 
     broker_name: str
     cluster: str = ""
@@ -339,6 +349,8 @@ class BrokerData(Body):
     zone_name: str | None = None
     down_addrs: list[str] | None = None
     """The members that were registered until recently. Set only if the request has the field WITH_DOWN_MEMBERS."""
+    group_address: str | None = None
+    """The address of the Raft group's load balancer, if any. Set only if the request has the field WITH_LEADERS."""
 
     def leader_address(self) -> str | None:
         return self.broker_addrs.get(0)
