@@ -15,6 +15,7 @@ from typing import Any, Final, cast
 import trio
 from attrs import evolve
 
+from broker.cluster.drain import Drain
 from broker.cluster.registration import Registration
 from broker.config import BrokerConfig
 from broker.consume.clients import SCAN_INTERVAL_S
@@ -127,7 +128,8 @@ class BrokerNode:
         self._listener = listener
         self._vip_listen = vip_listen
         self._stop_wanted = trio.Event()
-        self._drain_s = 0.0
+        self._drain = Drain(self.broker, lambda: self.router.open_connections > 0)
+        self._step_back: Callable[[], Awaitable[None]] = partial(self._step_back_for, 0.0)
         self._stopped = trio.Event()
         self.state.on_dispatch.append(self._dispatched)
         self.state.on_role.append(self._role_changed)
@@ -358,34 +360,40 @@ class BrokerNode:
 
         return serve
 
-    async def stop(self, drain_s: float | None = None) -> None:
+    async def stop(self, drain_s: float | None = None, *, wait_s: float = 0.0, awaits_routes: bool = False) -> None:
         """Stop the node gracefully, which makes `run` return.
 
         The node transfers its leadership, and keeps forwarding client requests to the new leader for `drain_s` seconds
-        (default: as configured). The node stops even if this call is cancelled.
+        (default: as configured). Until `wait_s` have passed, it stays longer if the quorum depends on it, or with
+        `awaits_routes` if clients may still send to it. The node stops even if this call is cancelled.
         """
-        self._drain_s = self.config.drain_s if drain_s is None else drain_s
+        drain_s = self.config.drain_s if drain_s is None else drain_s
+        if wait_s > 0 and len(self.group.members.all) > 1:
+            self._step_back = partial(self._drain.run, drain_s, wait_s, awaits_routes=awaits_routes)
+        else:
+            self._step_back = partial(self._step_back_for, drain_s)
         self.broker.health.is_stopping = True
         self._stop_wanted.set()
         await self._stopped.wait()
 
-    async def _leave(self, server: trio.CancelScope) -> None:
-        """Shut down gracefully.
-
-        The steps are: transfer leadership, keep forwarding client requests for a while, unregister from the name
-        servers, and write a checkpoint.
-        """
+    async def _step_back_for(self, drain_s: float) -> None:
+        """Transfer leadership, and keep forwarding client requests for exactly `drain_s` seconds."""
         clock = self.env.clock
         # Without another node there is nobody to forward to.
-        drain_until = clock.monotonic() + (self._drain_s if len(self.group.members.all) > 1 else 0.0)
+        drain_until = clock.monotonic() + (drain_s if len(self.group.members.all) > 1 else 0.0)
         if self.group.leader_id == self.group.node_id and len(self.config.group.peers) > 1:
             self.log.info("transferring leadership")
             self.group.transfer_leadership()
-            if self._drain_s > 0:
+            if drain_s > 0:
                 with clock.move_on_after(TRANSFER_WAIT_S):
                     while self.group.leader_id == self.group.node_id:
                         await clock.sleep(TRANSFER_POLL_S)
         await clock.sleep_until(drain_until)
+
+    async def _leave(self, server: trio.CancelScope) -> None:
+        """Shut down gracefully: drain, unregister from the name servers, and write a checkpoint."""
+        await self._step_back()
+        self.broker.health.is_leaving = True
         await self.registration.unregister()
         if self.broker.grpc.front is not None:
             await self.broker.grpc.front.stop()
@@ -416,6 +424,7 @@ class BrokerNode:
         else:
             self.broker.offsets.resets.clear()
             self.broker.pop_waits.end_all()
+        self._drain.role_changed(ready)
         self.broker.forwarder.leadership_changed()
         self.registration.wake()
 

@@ -92,6 +92,7 @@ class Router:
         self._native: dict[int, NativeSends] = {}
         self._choose_sends()
         broker.quotas.on_changed.append(self._choose_sends)
+        self.open_connections = 0
         self._forwarder = broker.forwarder
         self._forwarder.register(self.execute, SERIALIZE_JSON, SERIALIZE_ROCKETMQ)
 
@@ -135,10 +136,12 @@ class Router:
 
         The server buffers only a limited amount of request data for unauthenticated connections.
         """
+        self.open_connections += 1
         cast("Connection", conn).is_authenticated = not self._broker.authorizer.is_enforcing
 
     def on_close(self, conn: Client) -> None:
         """Unregister the producers and consumers that used a closed connection, and drop its queued requests."""
+        self.open_connections -= 1
         self._broker.clients.disconnected(conn)
         self._forwarder.forget(conn)
         self._broker.state.flush_responses()

@@ -15,9 +15,10 @@ VERBS = {
     "down": ("quorate.cli.processes:down", "Stop the cluster that `up` started."),
     "ps": ("quorate.cli.processes:ps", "List the processes of a cluster."),
     "status": ("quorate.cli.status:status", "Show role, term and log positions of each node."),
+    "health": ("quorate.cli.health:health", "Check that nodes are ready or safe to stop, or wait for it."),
     "doctor": ("quorate.cli.doctor:doctor", "Check the machine, configuration and cluster for problems."),
     "kill": ("quorate.cli.processes:kill", "Kill a node with SIGKILL: n1, leader, broker-b/leader."),
-    "restart": ("quorate.cli.processes:restart", "Restart a node gracefully."),
+    "restart": ("quorate.cli.processes:restart", "Restart a node gracefully, or all nodes in turn."),
     "serve": ("quorate.cli.serve:serve", "Run one node in the foreground."),
     "produce": ("quorate.cli.produce:produce", "Send messages to a topic."),
     "consume": ("quorate.cli.consume:consume", "Receive messages from a topic."),
@@ -38,7 +39,7 @@ VERBS = {
 }
 
 SECTIONS = (
-    ("A cluster on this machine", ("up", "down", "ps", "status", "doctor", "kill", "restart")),
+    ("A cluster on this machine", ("up", "down", "ps", "status", "health", "doctor", "kill", "restart")),
     ("Messages", ("produce", "consume", "bench", "topic", "group", "dlq")),
     ("Raft groups", ("raft", "backup", "restore")),
     ("Security", ("user", "acl", "cert")),

@@ -194,18 +194,47 @@ async def _kill(name: str, data_path: str | None, config_path: str | None, as_js
 Examples:
   quorate restart n1
   quorate restart leader
+  quorate restart --rolling
 """
 )
-@click.argument("node")
+@click.argument("node", required=False)
+@click.option("--rolling", is_flag=True, help="Restart all nodes, one at a time, without failing a send.")
+@click.option("--dry-run", is_flag=True, help="With --rolling: only show the order of the nodes.")
+@click.option(
+    "--timeout",
+    type=click.IntRange(1, 86_400),
+    metavar="SECONDS",
+    help=f"With --rolling: how long a node may take to be safe to stop, or ready [default: {RESTART_WITHIN_S:g}]",
+)
 @local_options
 @json_option
-def restart(node: str, data_path: str | None, config_path: str | None, as_json: bool) -> None:
+def restart(
+    node: str | None,
+    rolling: bool,
+    dry_run: bool,
+    timeout: int | None,
+    data_path: str | None,
+    config_path: str | None,
+    as_json: bool,
+) -> None:
     """Restart a node gracefully, or start it if it is down, and wait until it is ready.
 
     The node keeps the configuration that `up` was started with. To apply changes to cluster.toml, run `quorate down`
     and `quorate up`.
+
+    --rolling restarts the name servers, and then each Raft group with its leader last. It stops a node only if the
+    quorum holds without it, and ends at the first node that does not come back.
     """
-    run(_restart, node, data_path, config_path, as_json)
+    if rolling == (node is not None):
+        raise click.UsageError("give either a NODE or --rolling")
+    if rolling:
+        from quorate.cli.rolling import restart_all
+
+        run(restart_all, timeout or RESTART_WITHIN_S, dry_run, data_path, config_path, as_json)
+    elif dry_run or timeout is not None:
+        raise click.UsageError("--dry-run and --timeout need --rolling")
+    else:
+        run(_restart, node, data_path, config_path, as_json)
 
 
 async def _restart(name: str, data_path: str | None, config_path: str | None, as_json: bool) -> None:

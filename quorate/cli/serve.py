@@ -26,6 +26,7 @@ from quorate.cluster.security import access_config, node_tls, read_secrets, secu
 from quorate.runtime.clock import PlainTime
 from quorate.runtime.cluster_secrets import ClusterSecrets
 from quorate.runtime.env import Env
+from quorate.runtime.health import STOP_WAIT_S
 from quorate.runtime.limits import (
     can_lock_memory,
     freeze_gc,
@@ -48,8 +49,20 @@ if TYPE_CHECKING:
 
 ORPHAN_LOOK_S = 1.0
 FILLED_LOOK_S = 0.25
+DRAIN_S = 5.0
 MANAGED_DRAIN_S = 2.0
+MANAGED_STOP_WAIT_S = 15.0
+"""Replaces STOP_WAIT_S under `quorate up`, where `quorate restart NODE` must finish within 30 s."""
 RETURN_MEMORY_EVERY_S = 60.0
+
+
+@frozen
+class StopPlan:
+    """How long a broker keeps running after a signal. The fields are the arguments of `BrokerNode.stop`."""
+
+    drain_s: float
+    wait_s: float = 0.0
+    awaits_routes: bool = False
 
 
 class Service(Protocol):
@@ -57,12 +70,8 @@ class Service(Protocol):
 
     async def run(self, *, task_status: trio.TaskStatus[object] = trio.TASK_STATUS_IGNORED) -> None: ...
 
-    async def stop(self, drain_s: float) -> None:
-        """Stop the node gracefully, which makes `run` return.
-
-        A broker first steps down if it is the leader. It then forwards client requests to the current leader for
-        `drain_s` seconds.
-        """
+    async def stop(self, plan: StopPlan) -> None:
+        """Stop the node gracefully, which makes `run` return."""
 
     def is_caught_up(self) -> bool:
         """Return whether the node's data is up to date. A node that starts empty must first copy its peers' data."""
@@ -141,9 +150,9 @@ def serve(
 ) -> None:
     """Run one node of the cluster in the foreground.
 
-    On SIGTERM the node transfers leadership, forwards requests for the drain period, and exits. A second SIGTERM makes
-    it exit immediately. Ctrl-C shuts it down gracefully without draining. Each node uses its own subdirectory of the
-    data directory.
+    On SIGTERM a broker transfers leadership, and forwards requests for the drain period. It stays for up to 60 s if
+    clients or the quorum still need it. A second SIGTERM makes it exit immediately. Ctrl-C shuts it down gracefully
+    without draining. Each node uses its own subdirectory of the data directory.
     """
     if is_format_allowed and is_join_allowed:
         raise click.UsageError(
@@ -310,9 +319,11 @@ async def _handle_signals(
 ) -> None:
     """Stop the node gracefully on SIGTERM or SIGINT, and exit immediately on a second signal.
 
-    After SIGTERM, the node first drains: it keeps forwarding requests to the leader for a while.
+    After SIGTERM, the node first drains: it keeps forwarding requests to the leader for a while. SIGUSR1 is the
+    supervisor's request for the full drain of a rolling restart.
     """
-    with trio.open_signal_receiver(signal.SIGINT, signal.SIGTERM) as signals:
+    numbers = [signal.SIGINT, signal.SIGTERM, *([] if assignment.supervisor_pid is None else [signal.SIGUSR1])]
+    with trio.open_signal_receiver(*numbers) as signals:
         task_status.started()
         async with trio.open_nursery() as nursery:
             is_first = True
@@ -320,15 +331,21 @@ async def _handle_signals(
                 if not is_first:
                     exit_now(CLUSTER_ANSWERED_ERROR)
                 is_first = False
-                nursery.start_soon(service.stop, _drain_s(assignment) if number == signal.SIGTERM else 0.0)
+                nursery.start_soon(service.stop, stop_plan(assignment, number))
 
 
-def _drain_s(assignment: Assignment) -> float:
-    if assignment.drain_s is not None:
-        return assignment.drain_s
-    if assignment.supervisor_pid is not None or assignment.node.group is None:
-        return MANAGED_DRAIN_S
-    return assignment.config.group(assignment.node.group).drain_s
+def stop_plan(assignment: Assignment, number: int) -> StopPlan:
+    """Return how the node stops after the signal `number`. A configured drain period is never extended for clients."""
+    if number == signal.SIGINT or assignment.node.group is None:
+        return StopPlan(0.0)
+    drain_s = assignment.drain_s
+    if drain_s is None and assignment.supervisor_pid is None:
+        drain_s = assignment.config.group(assignment.node.group).drain_s
+    elif drain_s is None and number == signal.SIGTERM:
+        return StopPlan(MANAGED_DRAIN_S, MANAGED_STOP_WAIT_S)
+    if drain_s is None:
+        return StopPlan(DRAIN_S, STOP_WAIT_S, awaits_routes=True)
+    return StopPlan(drain_s, STOP_WAIT_S if drain_s else 0.0)
 
 
 def _report_role(assignment: Assignment, role: str, term: int, leader: str | None, is_ready: bool) -> None:
@@ -377,7 +394,7 @@ class _NamesrvService:
             except ValueError as error:  # invalid stored settings or configuration
                 raise ConfigError(str(error)) from None
 
-    async def stop(self, drain_s: float) -> None:
+    async def stop(self, plan: StopPlan) -> None:
         """Stop immediately. No routes need to be saved, because brokers register with every name server
         periodically."""
         self._stopped.cancel()
@@ -405,8 +422,8 @@ class _BrokerService:
     async def run(self, *, task_status: trio.TaskStatus[object] = trio.TASK_STATUS_IGNORED) -> None:
         await self._node.run(task_status=task_status)
 
-    async def stop(self, drain_s: float) -> None:
-        await self._node.stop(drain_s)
+    async def stop(self, plan: StopPlan) -> None:
+        await self._node.stop(plan.drain_s, wait_s=plan.wait_s, awaits_routes=plan.awaits_routes)
 
     def is_caught_up(self) -> bool:
         """Return whether a leader has brought this node's log up to date, so that no acknowledged entry is missing."""
@@ -513,7 +530,7 @@ def broker_config(assignment: Assignment) -> BrokerConfig:
             max_popped=group.max_popped,
             max_popped_per_group=group.max_popped_per_group,
             delay_levels=group.delay_levels,
-            drain_s=_drain_s(assignment),
+            drain_s=stop_plan(assignment, signal.SIGTERM).drain_s,
             access=access_config(config, node.name),
             tls=node_tls(config, node.name),
             secrets=assignment.secrets,

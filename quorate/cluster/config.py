@@ -99,6 +99,9 @@ def to_plain(config: ClusterConfig) -> dict[str, Any]:
         for key, value in document["cluster"].items()
         if value != defaults[key] or key in ("name", "data", "secret")
     }
+    for group in document["groups"]:
+        if group["drain_s"] is None:
+            del group["drain_s"]
     if config.tls is not None and not config.tls.plaintext_health:
         del document["tls"]["plaintext_health"]
     for group in document["groups"]:

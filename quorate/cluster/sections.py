@@ -246,7 +246,11 @@ class GroupSection:
         "messageDelayLevel",
     )
     trace_topic: bool = _setting(True, "provide the topic in which clients store message traces", "traceTopicEnable")
-    drain_s: float = _setting(5.0, "how long to keep forwarding requests to the new leader after SIGTERM")
+    drain_s: float | None = _setting(
+        None,
+        "how long to keep forwarding requests to the new leader after SIGTERM; if unset, 5 s, and longer while clients "
+        "may still send to a former leader",
+    )
     retention_hours: float = _setting(72.0, "age after which a log segment expires", "fileReservedTime")
     delete_hour: int = _setting(4, "local hour at which expired segments are deleted; -1: any time", "deleteWhen")
     retention_bytes: int | None = _setting(

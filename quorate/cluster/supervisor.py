@@ -604,22 +604,40 @@ class Supervisor:
     # --- control socket ---
 
     async def _handle_request(self, request: dict[str, Any]) -> dict[str, Any]:
-        """Handle a `quorate restart NODE` request, and respond once the node is ready again."""
-        if request.get("do") != "restart":
-            return {"error": f"unknown request {request.get('do')!r}"}
+        """Handle a request about one node.
+
+        `restart` responds once the node is ready again. `drain` begins the slower restart of `quorate restart
+        --rolling`, and responds at once, like `describe`, with which the command follows that restart.
+        """
+        action = request.get("do")
+        if action not in ("restart", "drain", "describe"):
+            return {"error": f"unknown request {action!r}"}
         slot = self._slots.get(str(request.get("node")))
         if slot is None:
             return {"error": f"no node {request.get('node')!r}"}
+        if action == "restart":
+            return await self._restart(slot)
+        if action == "drain" and not slot.is_restart_requested:  # a second signal would cut the drain short
+            self._begin_restart(slot, signal.SIGUSR1)
+        failure = slot.start_blocker or slot.spawn_error
+        if failure is None and slot.failed_starts:
+            failure = f"it exited before it was ready\n{self._log_tail(slot.node.name)}"
+        return {"pid": None if slot.child is None else slot.child.pid, "state": slot.state, "failure": failure}
+
+    def _begin_restart(self, slot: _Slot, number: int) -> None:
+        """Stop the node with the signal `number` if it is running, and have it started again without a delay."""
+        slot.is_restart_requested = slot.child is not None
+        slot.failed_starts = 0
+        self._signal([slot], number)
+        slot.wake.set()
+
+    async def _restart(self, slot: _Slot) -> dict[str, Any]:
         reason = self._start_blocker(slot.node) if slot.child is None else None
         if reason is not None:
             return {"error": reason}
         before = slot.child.pid if slot.child is not None else None
-        slot.is_restart_requested = slot.child is not None
-        slot.failed_starts = 0
         ended_ready = slot.ready
-        if slot.child is not None:
-            slot.child.send_signal(signal.SIGTERM)
-        slot.wake.set()
+        self._begin_restart(slot, signal.SIGTERM)
         with self._env.clock.move_on_after(READY_WITHIN_S):
             while slot.ready is ended_ready:
                 await self._env.clock.sleep(0.01)

@@ -162,7 +162,7 @@ def _group_problems(group: GroupSection) -> Iterator[str]:
     ):
         if getattr(group, name) < 0:
             yield f"{where}: {name} {getattr(group, name)} is below 0"
-    if not 0 <= group.drain_s <= 3600:
+    if group.drain_s is not None and not 0 <= group.drain_s <= 3600:
         yield f"{where}: drain_s {group.drain_s:g} is not between 0 and 3600"
     try:
         parse_levels(group.delay_levels)

@@ -16,6 +16,8 @@ CHECKS: Final = (ALIVE, READY, LEADER, SAFE_TO_STOP)
 
 REDUNDANT_VOTERS: Final = 3
 """The size of the smallest group that keeps its quorum while one voter is down."""
+STOP_WAIT_S: Final = 60.0
+"""How long after SIGTERM a broker stops waiting for its clients and for the quorum."""
 
 
 @frozen

@@ -33,7 +33,7 @@ class HoldingService:
                 time.sleep(0.35)  # noqa: ASYNC251
                 await trio.sleep(0.1)
 
-    async def stop(self, drain_s: float) -> None:
+    async def stop(self, plan: serve.StopPlan) -> None:
         await trio.lowlevel.checkpoint()
 
 

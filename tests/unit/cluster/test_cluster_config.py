@@ -9,6 +9,7 @@ import tomllib
 import pytest
 from attrs import evolve
 
+from quorate.cli.serve import DRAIN_S
 from quorate.cluster.config import (
     Address,
     ClusterConfig,
@@ -215,7 +216,9 @@ def test_a_folder_in_memory_is_not_filled_before_messages_come(config: ClusterCo
 
 
 def test_an_orderly_stop_fits_before_a_container_is_killed(config: ClusterConfig) -> None:
-    assert config.groups[0].drain_s + 4 < 10
+    """Only a node that clients or the quorum still need stays longer."""
+    assert config.groups[0].drain_s is None
+    assert DRAIN_S + 4 < 10
 
 
 def test_further_groups_are_named_and_found(config: ClusterConfig) -> None:

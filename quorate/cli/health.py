@@ -1,0 +1,103 @@
+"""`quorate health`: run the health checks of the nodes, or wait until they pass."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import click
+
+from quorate.cli.exits import CHECK_FAILED, GAVE_UP_WAITING, NOBODY_REACHED, USAGE, Failure, print_json
+from quorate.cli.output import table
+from quorate.cli.run import run
+from quorate.cli.target import (
+    config_of,
+    credential_options,
+    credentials_for,
+    json_option,
+    local_options,
+    running_cluster,
+)
+from quorate.cluster.config import ConfigError
+from quorate.cluster.health import HealthReader, NodeHealth
+from quorate.runtime.health import ALIVE, CHECKS, LEADER, READY
+from quorate.runtime.real import real_env
+
+WAIT_S = 60.0
+_WORDS = {True: "yes", False: "no", None: "unknown"}
+
+
+@click.command(
+    epilog="""\b
+Examples:
+  quorate health
+  quorate health --wait --timeout 120
+  quorate health n1 --check safe-to-stop --wait --config cluster.toml
+"""
+)
+@click.argument("names", metavar="[NODE]...", nargs=-1)
+@click.option("--check", type=click.Choice(CHECKS), default=READY, show_default=True, help="The check to pass.")
+@click.option("--wait", "waits", is_flag=True, help="Repeat the check until every node passes it.")
+@click.option(
+    "--timeout", type=click.IntRange(0, 86_400), metavar="SECONDS", help=f"Limit of --wait [default: {WAIT_S:g}]"
+)
+@local_options
+@credential_options
+@json_option
+def health(
+    names: tuple[str, ...],
+    check: str,
+    waits: bool,
+    timeout: int | None,
+    data_path: str | None,
+    config_path: str | None,
+    as_json: bool,
+) -> None:
+    """Show whether each node is alive, ready, the leader and safe to stop.
+
+    Queries the named nodes, or else all nodes that `quorate up` runs here or that cluster.toml lists. The exit code is
+    0 if all of them pass --check, 5 if one does not, 3 if none responds, and 4 if --wait times out.
+    """
+    if timeout is not None and not waits:
+        raise click.UsageError("--timeout limits --wait: add --wait, or leave out --timeout")
+    if check == LEADER and not names:
+        raise click.UsageError("only one node of a group can pass --check leader: name that node")
+    wait_s = None if not waits else WAIT_S if timeout is None else timeout
+    run(_health, names, check, wait_s, data_path, config_path, as_json)
+
+
+async def _health(
+    names: tuple[str, ...],
+    check: str,
+    wait_s: float | None,
+    data_path: str | None,
+    config_path: str | None,
+    as_json: bool,
+) -> None:
+    env = real_env()
+    # A data directory alone must not select the nodes of an unrelated ./cluster.toml.
+    config = None if data_path and not config_path else config_of(env.files, None, data_path, config_path)
+    config = config or running_cluster(env.files, data_path, config_path).config
+    try:
+        nodes = [config.find(name) for name in dict.fromkeys(names)] or config.nodes()
+    except ConfigError as error:
+        raise Failure(str(error), USAGE) from None
+    found = await HealthReader(env, config, credentials_for(env.files, config)).wait(nodes, check, wait_s or 0)
+    if as_json:
+        print_json([_row(each) for each in found])
+    else:
+        rows = [(each.node.name, *(_WORDS[each.result(name)] for name in CHECKS)) for each in found]
+        click.echo(table(("node", *CHECKS), rows))
+    failed = [each for each in found if not each.result(check)]
+    if not failed:
+        return
+    details = "".join(f"\n  {each.node.name}: {each.reason(check)}" for each in failed)
+    text = f"the check `{check}` fails on {', '.join(each.node.name for each in failed)}"
+    if wait_s is not None:
+        raise Failure(f"{text} after {wait_s:g} s{details}", GAVE_UP_WAITING)
+    raise Failure(text + details, CHECK_FAILED if any(each.result(ALIVE) for each in found) else NOBODY_REACHED)
+
+
+def _row(found: NodeHealth) -> dict[str, Any]:
+    node = found.node
+    checks = {name.replace("-", "_"): {"ok": found.result(name), "reason": found.reason(name)} for name in CHECKS}
+    return {"name": node.name, "group": node.group, "kind": node.kind, **checks}
