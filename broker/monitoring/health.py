@@ -116,6 +116,8 @@ class BrokerHealth:
             return f"the node is {now.state} its log"
         if now.node_id not in now.members:
             return "the node is not a voter of its Raft group"
+        if self._group.waits_for_log:
+            return "the node has no log yet; `quorate doctor` and the node's output say what it is waiting for"
         if now.recovering:
             return "the node may have lost entries, and does not vote until it has caught up"
         if not now.disk_ok:

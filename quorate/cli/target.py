@@ -111,8 +111,9 @@ def load_config(files: Files, path: str | None) -> ClusterConfig:
         if path is None and files.exists(CONFIG_NAME):
             path = CONFIG_NAME
         if path is None:
-            return parse(default_text(), "built-in default")
-        return with_absolute_paths(parse(decode_text(files.read_bytes(path)), path), absolute_path("..", path))
+            return parse(default_text(), "built-in default", os.environ)
+        config = parse(decode_text(files.read_bytes(path)), path, os.environ)
+        return with_absolute_paths(config, absolute_path("..", path))
     except ConfigError as error:
         raise Failure(str(error), USAGE) from None
     except ValueError as error:

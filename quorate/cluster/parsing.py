@@ -10,6 +10,7 @@ from typing import Any, Literal, get_args, get_origin
 
 import attrs
 
+from quorate.cluster.environment import apply_variables, overriding_variables
 from quorate.cluster.sections import (
     AccessSection,
     Address,
@@ -33,14 +34,25 @@ def default_text() -> str:
     return resources.files("quorate").joinpath("../cluster.toml").read_text(encoding="utf-8")
 
 
-def parse(text: str, source: str) -> ClusterConfig:
-    """Parse and validate the text of a cluster.toml. `source` names the file in errors. Raises ConfigError."""
+def parse(text: str, source: str, environment: Mapping[str, str] | None = None) -> ClusterConfig:
+    """Parse and validate the text of a cluster.toml. `source` names the file in errors. Raises ConfigError.
+
+    The `QUORATE__TABLE__KEY` variables of `environment` override the text's settings.
+    """
     try:
         document = tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
         raise ConfigError(f"{source}: not valid TOML: {_lower_first(str(error))}") from None
-    config = _structure(document, source)
-    check(config)
+    variables = overriding_variables(environment or {})
+    if variables:
+        apply_variables(document, variables)
+    try:
+        config = _structure(document, source)
+        check(config)
+    except ConfigError as error:
+        if not variables:
+            raise
+        raise ConfigError(f"{error} (the environment sets {', '.join(variables)})") from None
     return config
 
 
