@@ -37,7 +37,6 @@ def apply_variables(document: dict[str, Any], variables: Mapping[str, str]) -> N
         f"{PREFIX}{table}__{field.name}".upper(): (table, field)
         for table, section in _TABLES.items()
         for field in attrs.fields(attrs.resolve_types(section))
-        if table != "group" or field.name not in _OF_ONE_GROUP
     }
     for name, text in variables.items():
         if name not in settings:
@@ -47,6 +46,11 @@ def apply_variables(document: dict[str, Any], variables: Mapping[str, str]) -> N
         if not text.strip():
             raise ConfigError(f"the environment variable {name} is empty; give it a value, or unset it")
         table, field = settings[name]
+        if table == "group" and field.name in _OF_ONE_GROUP:
+            raise ConfigError(
+                f"the environment variable {name} would apply to every Raft group; unset it, and put the setting "
+                "into cluster.toml"
+            )
         found = document.get(table, []) if table == "group" else [document.setdefault(table, {})]
         for section in found if isinstance(found, list) else ():
             if isinstance(section, dict):  # validation reports any other form
