@@ -47,10 +47,10 @@ class Target:
         """Connect Quorate's own client, as the administrator if the cluster is secured."""
         return quorate.blocking.connect(self.namesrv, credentials=self.credentials)
 
-    def quorate(self, *words: str) -> Any:
+    def quorate(self, *words: str, timeout_s: float = 60) -> Any:
         """Run a `quorate` command against this cluster and return its JSON output."""
         command = [sys.executable, "-m", "quorate", *words, "--json", "--data", str(self.data)]
-        done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False, timeout=60)
+        done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False, timeout=timeout_s)
         assert done.returncode == 0, done.stderr
         return json.loads(done.stdout)
 

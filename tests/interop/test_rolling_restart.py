@@ -1,0 +1,44 @@
+"""`quorate restart --rolling` under the load of stock Java producers with their default settings."""
+
+from __future__ import annotations
+
+import json
+from contextlib import ExitStack, contextmanager
+
+import pytest
+
+from tests.support.interop.kills import delivered
+from tests.support.interop.target import our_cluster, outside_namesrv
+
+pytestmark = [pytest.mark.interop, pytest.mark.timeout(600)]
+
+VERSIONS = ("4.9.8", "5.5.0")
+
+
+def test_a_rolling_restart_fails_no_send(tmp_path, start_java, new_topics):
+    if outside_namesrv():
+        pytest.skip("an outside cluster's processes are not ours to restart")
+    topics = {version: f"Rolling_{version.replace('.', '')}" for version in VERSIONS}
+    end = tmp_path / "end"
+    with contextmanager(our_cluster)(tmp_path / "data", 1) as target, ExitStack() as stack:
+        new_topics(target, list(topics.values()))
+        producers = {
+            version: stack.enter_context(start_java("Busy", target.namesrv, topic, str(end), version=version))
+            for version, topic in topics.items()
+        }
+        for producer in producers.values():
+            assert any(line.startswith("ready") for line in producer.stdout), "no first acknowledgement"
+        before = {node["name"]: node["pid"] for node in target.quorate("ps")}
+        restarted = target.quorate("restart", "--rolling", timeout_s=300)
+        print(restarted)
+        end.touch()
+        assert {node["restarted"] for node in restarted["nodes"]} == set(before)
+        assert not {node["pid"] for node in target.quorate("ps")} & set(before.values())
+        outcomes = {
+            version: json.loads(next(line for line in producer.stdout if line.startswith('{"scenario"')))
+            for version, producer in producers.items()
+        }
+        print(outcomes)
+        for version, outcome in outcomes.items():
+            assert outcome["ok"], outcomes
+            assert len(delivered(target, topics[version])) == 1 + int(outcome["detail"].split()[1])
