@@ -10,7 +10,7 @@ import click
 
 from quorate.cli.exits import CHECK_FAILED, DONE, USAGE, Failure
 from quorate.cli.lazy import LazyGroup
-from quorate.cli.output import ago, table
+from quorate.cli.output import ago, printable, table
 from quorate.cli.target import given, json_option, layout_of, remote_options
 from quorate.cli.user import administer, name_argument, report, rule_document, source_option, target_of, write_private
 from quorate.cluster.hints import command
@@ -167,25 +167,20 @@ def _audit_text(reports: Mapping[str, Mapping[str, Any]], limit: int) -> str:
     parts = [table(("node", "mode", "version", "rejected", "would reject", "changes"), rows)]
     for address, each in reports.items():
         if problem := each.get("error") or each.get("table_problem"):
-            parts[0] += f"\n{address}: {_printable(problem)}"
+            parts[0] += f"\n{address}: {printable(problem)}"
     clients: Counter[tuple[str, str]] = Counter()
     for client in (client for each in known.values() for client in each["clients"]):
-        clients[_printable(client["user"]) or "(no valid key)", _printable(client["host"])] += client["count"]
+        clients[printable(client["user"]) or "(no valid key)", printable(client["host"])] += client["count"]
     if clients and limit:
         parts.append(table(("user", "from", "requests"), [(*who, count) for who, count in clients.most_common(limit)]))
     now_ms = real_env().clock.wall_ms()
     events = sorted((event for each in known.values() for event in each["recent"]), key=lambda event: event["time_ms"])
     lines = [
         f"{ago(max(0, now_ms - event['time_ms'])):>7} ago  {event['outcome']}  "
-        + _printable(f"{event['user'] or '-'} from {event['host']}: {event['detail']}")
+        + printable(f"{event['user'] or '-'} from {event['host']}: {event['detail']}")
         for event in events[max(0, len(events) - limit) :]
     ]
     return "\n\n".join([*parts, "\n".join(lines)]).rstrip()
-
-
-def _printable(text: str) -> str:
-    """Escape control characters, so that text from an untrusted client is safe to print."""
-    return "".join(character if character.isprintable() else ascii(character)[1:-1] for character in text)
 
 
 @acl.command(
@@ -301,6 +296,6 @@ def _white_list_text(entry: WhiteList) -> str:
     owner = "the global white list" if entry.user is None else f"the white list of {entry.user}"
     limit = command("acl", "grant", entry.user or "USER", "RESOURCE", "ACTION", "--source", entry.source or "CIDR")
     return (
-        f"not imported: {_printable(entry.addresses)} in {owner}. Those clients now need a key. To allow a key only "
+        f"not imported: {printable(entry.addresses)} in {owner}. Those clients now need a key. To allow a key only "
         f"from there: `{limit}`"
     )

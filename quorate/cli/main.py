@@ -31,6 +31,7 @@ VERBS = {
     "raft": ("quorate.cli.raft:raft", "Manage Raft groups: membership, leadership, recovery."),
     "backup": ("quorate.cli.backup:backup", "Back up a running Raft group to a directory."),
     "restore": ("quorate.cli.backup:restore", "Create a new Raft group from a backup."),
+    "import": ("quorate.cli.importing:import_group", "Import an Apache RocketMQ broker's configuration or store."),
     "cert": ("quorate.cli.cert:cert", "Create, renew and inspect TLS certificates."),
     "log": ("quorate.cli.log:log", "Inspect a stopped node's log: dump, verify, stats."),
     "chaos": ("chaos.commands:chaos_group", "Inject faults into a real or simulated cluster and check it."),
@@ -41,7 +42,7 @@ VERBS = {
 SECTIONS = (
     ("A cluster on this machine", ("up", "down", "ps", "status", "health", "doctor", "kill", "restart")),
     ("Messages", ("produce", "consume", "bench", "topic", "group", "dlq")),
-    ("Raft groups", ("raft", "backup", "restore")),
+    ("Raft groups", ("raft", "backup", "restore", "import")),
     ("Security", ("user", "acl", "cert")),
     ("A node in production", ("serve", "log")),
     ("Fault injection", ("chaos",)),

@@ -65,3 +65,8 @@ def ago(elapsed_ms: int) -> str:
     if seconds < 7200:
         return f"{seconds // 60} min"
     return f"{seconds // 3600} h"
+
+
+def printable(text: str) -> str:
+    """Escape control characters, so that text from a client or a file is safe to print."""
+    return "".join(character if character.isprintable() else ascii(character)[1:-1] for character in text)

@@ -1,0 +1,167 @@
+"""A Raft group that is restored from an imported Apache store serves what the Apache broker held."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import pytest
+import trio
+from attrs import evolve
+
+from broker.importing.convert import Destination, import_store
+from broker.state.machine import BrokerState
+from broker.state.topics import HALF_TOPIC
+from broker.storage.records import UNIT, Record, decode_record, find_property
+from dledger.store.format import Format
+from dledger.tools.backup import restore_folder
+from quorate.remoting.codes import RequestCode
+from quorate.remoting.message import host_to_bytes
+from quorate.remoting.message_codec import decode_stored_many
+from quorate.remoting.pool import Client
+from tests.support import virtual
+from tests.support.apache_stores import RECORDED_MS, sample_store
+from tests.support.broker.memory import node_config
+from tests.support.broker.node_rig import Cluster, cluster_of, send_ext
+from tests.support.broker.pop_client import pop_ext
+from tests.support.env import test_env, wait_until
+
+SEGMENT_BYTES = 65_536
+GROUP = {"segment_bytes": SEGMENT_BYTES, "cluster_uuid": "0" * 32}
+HOUR_MS = 3_600_000
+
+
+@pytest.fixture(autouse=True)
+def _soon_after_the_recording(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(virtual, "EPOCH_MS", RECORDED_MS)
+
+
+@asynccontextmanager
+async def imported(store: Path, count: int = 1) -> AsyncIterator[tuple[Cluster, Client]]:
+    env, folder = test_env(store), store.parent
+    destination = Destination(
+        folder=f"{folder}/backup",
+        cluster="DefaultCluster",
+        group="broker-a",
+        segment_bytes=SEGMENT_BYTES,
+        retention_hours=72,
+        store_host=host_to_bytes("127.0.0.1", 10911),
+    )
+    import_store(env, str(store), destination)
+    group = node_config(str(folder), ("127.0.0.1", 1), {"n0": ("127.0.0.1", 2)}, **GROUP).group
+    for number in range(count):
+        identity = Format(
+            cluster=group.cluster,
+            cluster_uuid=group.effective_cluster_uuid,
+            group=group.group,
+            group_uuid=group.group_uuid,
+            node_id=f"n{number}",
+            segment_bytes=SEGMENT_BYTES,
+        )
+        restore_folder(env, destination.folder, f"{folder}/n{number}/raft", identity)
+    async with cluster_of(count, folder, group=GROUP) as (cluster, client):
+        await cluster.leader()
+        yield cluster, client
+
+
+def records_in(state: BrokerState, topic: str, queue_id: int = 0) -> list[Record]:
+    units = state.queues.units(topic, queue_id, state.queues.min_offset(topic, queue_id), 1_000)
+    return [decode_record(state.reader.read_message(position) or b"") for position, _, _ in UNIT.iter_unpack(units)]
+
+
+def keys_in(state: BrokerState, topic: str, queue_id: int = 0) -> list[str]:
+    records = records_in(state, topic, queue_id)
+    return [(find_property(record.properties, b"KEYS\x01") or b"").decode() for record in records]
+
+
+@pytest.mark.parametrize("kind", ["plain", "dledger"])
+async def test_the_group_holds_what_the_broker_held(tmp_path: Path, kind: str) -> None:
+    async with imported(sample_store(kind, tmp_path)) as (cluster, client):
+        state, address = cluster.nodes["n0"].state, cluster.address("n0")
+        sent_back = ["retry-delivered", "retry-pending", "dead"]
+        assert keys_in(state, "orders") == [*(f"order-{n}" for n in range(0, 60, 2)), "compressed", *sent_back]
+        assert keys_in(state, "orders", 1) == [*(f"order-{n}" for n in range(1, 60, 2)), "batch-0", "batch-1"]
+        assert keys_in(state, "%RETRY%billing") == ["retry-delivered"]
+        assert keys_in(state, "%DLQ%billing") == ["dead"]
+        assert sorted(keys_in(state, "later")) == ["level-delivered", "timer-delivered"]
+        assert keys_in(state, "payments") == ["committed"]
+        assert state.topics.get("gone") is None
+        assert state.topics.get("ApacheCluster") is None
+        assert state.topics.committed["orders"].read_queue_nums == 2
+        assert state.groups.committed["billing"].retry_max_times == 5
+        assert state.offsets.of_topic("billing", "orders") == {0: 25, 1: 3}
+        assert state.tables.request_modes.get("jobs", "workers") is not None
+
+        for record in records_in(state, "orders"):
+            key = (find_property(record.properties, b"KEYS\x01") or b"").decode()
+            stored_ms = record.store_timestamp
+            assert state.index.lookup("orders", key, 8, stored_ms, stored_ms) == [record.physical_offset]
+
+        answer = await client.call(address, RequestCode.POP_MESSAGE, pop_ext(consumerGroup="workers", topic="jobs"))
+        bodies = sorted(message.body for message in decode_stored_many(answer.body))
+        assert bodies == [b"extended", b"in-flight", b"revived", b"unread"]
+
+        assert keys_in(state, HALF_TOPIC) == ["open"]
+        commit = {
+            "producerGroup": "shop",
+            "tranStateTableOffset": 0,
+            "commitLogOffset": records_in(state, HALF_TOPIC)[0].physical_offset,
+            "commitOrRollback": 8,
+        }
+        await client.call(address, RequestCode.END_TRANSACTION, commit)
+        assert keys_in(state, "payments") == ["committed", "open"]
+
+
+@pytest.mark.parametrize(
+    ("hours", "delivered"), [(1, []), (3, ["level-pending"]), (61, ["level-pending", "timer-pending"])]
+)
+async def test_delayed_messages_keep_their_due_times(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, hours: int, delivered: list[str]
+) -> None:
+    monkeypatch.setattr(virtual, "EPOCH_MS", RECORDED_MS + hours * HOUR_MS)
+    async with imported(sample_store("plain", tmp_path)) as (cluster, _):
+        await trio.sleep(1)
+        state = cluster.nodes["n0"].state
+        assert keys_in(state, "later")[2:] == delivered
+        assert keys_in(state, "%RETRY%billing")[1:] == (["retry-pending"] if delivered else [])
+
+
+async def test_queues_that_start_above_zero_survive_a_restart_and_a_replaced_disk(tmp_path: Path) -> None:
+    store = sample_store("plain", tmp_path)
+    (store / "commitlog" / f"{0:020d}").unlink()
+    async with imported(store, 3) as (cluster, client):
+        leader = await cluster.leader()
+        state = cluster.nodes[leader].state
+        first = state.queues.min_offset("orders", 0)
+        assert first > 0
+        assert keys_in(state, "orders")[0] == f"order-{2 * first}"
+        assert state.queues.offsets_of("first", 0) == (1, 1)
+
+        restarted, replaced = (name for name in cluster.nodes if name != leader)
+        await cluster.nodes[restarted].state.checkpoint()
+        assert cluster.nodes[restarted].state.checkpoints.saved_index
+        await cluster.kill(restarted)
+        await cluster.start(restarted)
+        await cluster.kill(replaced)
+        shutil.rmtree(tmp_path / replaced)
+        config = cluster.configs[replaced]
+        cluster.configs[replaced] = evolve(config, group=evolve(config.group, format_if_empty=False, join=True))
+        await cluster.start(replaced)
+        answer = await client.call(cluster.address(leader), RequestCode.SEND_MESSAGE_V2, send_ext(topic="orders"), b"x")
+        assert answer.ext["queueOffset"] == "34"
+        for node in cluster.nodes.values():
+            await wait_until(lambda node=node: node.state.queues.offsets_of("orders", 0) == (first, 35))  # type: ignore[misc]
+            assert node.state.offsets.of_topic("billing", "orders") == {0: 25, 1: 3}
+
+
+async def test_a_store_whose_messages_have_all_expired_keeps_its_offsets(tmp_path: Path) -> None:
+    store = sample_store("plain", tmp_path)
+    shutil.rmtree(store / "commitlog")
+    (store / "commitlog").mkdir()
+    (store / "commitlog" / f"{1 << 20:020d}").write_bytes(bytes(8_192))
+    async with imported(store) as (cluster, client):
+        answer = await client.call(cluster.address("n0"), RequestCode.SEND_MESSAGE_V2, send_ext(topic="orders"), b"x")
+        assert answer.ext["queueOffset"] == "34"
+        assert [record.body for record in records_in(cluster.nodes["n0"].state, "orders")] == [b"x"]
