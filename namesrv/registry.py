@@ -218,8 +218,11 @@ class Registry(Protocol):
     def is_leader(self) -> bool:
         """Whether this name server orders the changes of the `ControlState`."""
 
-    def connected_peers(self) -> list[str]:
-        """Return the names of the other name servers to which this one has a connection."""
+    def connected_peers(self) -> dict[str, bool]:
+        """Return whether each connected name server is stopping, by name."""
+
+    def announce_stop(self) -> None:
+        """Tell the other name servers that this one is stopping."""
 
     def older_peers(self) -> list[str]:
         """Return the names of the other name servers that may run a release too old to store users."""
@@ -256,8 +259,11 @@ class LocalRegistry:
     def is_leader(self) -> bool:
         return True
 
-    def connected_peers(self) -> list[str]:
-        return []
+    def connected_peers(self) -> dict[str, bool]:
+        return {}
+
+    def announce_stop(self) -> None:
+        """Do nothing, because there are no other name servers."""
 
     def older_peers(self) -> list[str]:
         return []

@@ -129,6 +129,8 @@ pysyncobj.serializer.open = partial(open, opener=partial(os.open, mode=FILE_MODE
 
 _STORES_ACCESS_TABLE = {"type": "stores_access_table"}
 """The first message on each connection between name servers. Releases before 0.3.0 neither send nor read it."""
+_STOPPING = {"type": "stopping"}
+"""Sent once on each connection by a name server that has been asked to stop. Releases before 0.3.0 ignore it."""
 
 _NEVER_LOGGED = frozenset({FAIL_REASON.QUEUE_FULL, FAIL_REASON.MISSING_LEADER, FAIL_REASON.NOT_LEADER})
 
@@ -176,11 +178,25 @@ class _Transport(TCPTransport):  # type: ignore[misc]  # the library has no type
     Log entries, term and vote must be durable before a peer learns of them (Raft 5.2, 5.3).
     """
 
+    def __init__(self, state: _ReplicatedState, own: Any, others: Any) -> None:
+        self._unaware: set[Any] = set()
+        """The peers that have not been sent `_STOPPING` on their current connection."""
+        super().__init__(state, own, others)
+
+    def _onTick(self) -> None:
+        super()._onTick()
+        if self._syncObj.is_stopping:
+            for node in list(self._unaware):
+                if self.send(node, _STOPPING):
+                    self._unaware.discard(node)
+
     def send(self, node: Any, message: Any) -> bool:
         return bool(self._syncObj.journal.sync() and super().send(node, message))
 
     def _onNodeConnected(self, node: Any) -> None:
         self._syncObj.stores_access_table[node.id] = False
+        self._syncObj.stopping_peers.discard(node.id)
+        self._unaware.add(node)
         # `send` would drop the message, because a dialled connection is not yet marked as connected.
         self._connections[node].send(_STORES_ACCESS_TABLE)
         self._connections[node].send(report_of(self._syncObj.journal))
@@ -189,6 +205,9 @@ class _Transport(TCPTransport):  # type: ignore[misc]  # the library has no type
     def _onMessageReceived(self, node: Any, message: Any) -> None:
         if message == _STORES_ACCESS_TABLE:
             self._syncObj.stores_access_table[node.id] = True
+            return
+        if message == _STOPPING:
+            self._syncObj.stopping_peers.add(node.id)
             return
         guard = self._syncObj.guard
         if (guard is None or guard.admits(node.id, message)) and message["type"] != REPORT:
@@ -246,6 +265,8 @@ class _ReplicatedState(SyncObj):  # type: ignore[misc]  # the library has no typ
         self.journal: ControlJournal = conf.journalFile
         self.stores_access_table: dict[str, bool] = {}
         """What each peer, by address, said about itself on its most recent connection."""
+        self.is_stopping = False
+        self.stopping_peers: set[str] = set()
         super().__init__(address, others, conf, transportClass=_Transport)
 
     @property
@@ -369,10 +390,17 @@ class ReplicatedRegistry:
     def is_leader(self) -> bool:
         return self._library is not None and bool(self._library._isLeader())
 
-    def connected_peers(self) -> list[str]:
+    def connected_peers(self) -> dict[str, bool]:
         library = self._library
-        connected = [] if library is None else [node.id for node in library.otherNodes if library.isNodeConnected(node)]
-        return [name for name, (host, port) in self._config.peers.items() if f"{host}:{port}" in connected]
+        if library is None:
+            return {}
+        connected = [node.id for node in library.otherNodes if library.isNodeConnected(node)]
+        addresses = {name: f"{host}:{port}" for name, (host, port) in self._config.peers.items()}
+        return {name: address in library.stopping_peers for name, address in addresses.items() if address in connected}
+
+    def announce_stop(self) -> None:
+        if self._library is not None:
+            self._library.is_stopping = True
 
     def older_peers(self) -> list[str]:
         """Return the names of the peers that may run a version too old to store users and access rules.

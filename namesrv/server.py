@@ -50,6 +50,7 @@ class NameServer:
         self.routes = RouteManager()
         self.access = NamesrvAccess(env, config, self._log, self.tls)
         self.registry: Registry | None = None
+        self.health: NamesrvHealth | None = None
         self.address: tuple[str, int] | None = None
         """The listening address, set once `run` has started."""
         self.metrics_address: tuple[str, int] | None = None
@@ -68,7 +69,7 @@ class NameServer:
             listener = await self._env.net.listen(*self._config.listen)
             try:
                 registry = self.registry = self._make_registry()
-                health = NamesrvHealth(self._env.clock, self._config, registry, self.routes)
+                health = self.health = NamesrvHealth(self._env.clock, self._config, registry, self.routes)
                 processors = Processors(
                     self.routes,
                     registry,

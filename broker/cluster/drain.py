@@ -13,7 +13,7 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING, Final
 
-from quorate.runtime.health import REDUNDANT_VOTERS, majority_of, safe_to_stop
+from quorate.runtime.health import is_waiting_futile, safe_to_stop
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -42,7 +42,8 @@ class Drain:
         """The time until which clients may have routes that name this node's own address as the master."""
 
     def role_changed(self, is_ready_leader: bool) -> None:
-        if is_ready_leader:
+        """Track whether routes name this node as the master. They name the group address instead, if there is one."""
+        if is_ready_leader and self._broker.config.group_address is None:
             self._routed_until = math.inf
         else:
             self._routed_until = min(self._routed_until, self._clock.monotonic() + ROUTE_LIFETIME_S)
@@ -90,10 +91,8 @@ class Drain:
     def _reason_to_stay(self, survey: Survey, is_routed: bool) -> str | None:
         """Return why the node should not exit yet, or None if it may, or if staying would not help."""
         node, voters = self._group.node_id, self._group.members.voters
-        peers = survey.reports.values()
-        if len(voters) < REDUNDANT_VOTERS or len(peers) + 1 < majority_of(voters):
-            return None
-        if all(peer.is_stopping for peer in peers):  # the whole group is being stopped
+        stopping = [peer for peer, report in survey.reports.items() if report.is_stopping]
+        if is_waiting_futile(voters, survey.reports, stopping):
             return None
         if is_routed:
             return "clients may still have this node in their routes as the master"

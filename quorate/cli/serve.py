@@ -58,7 +58,7 @@ RETURN_MEMORY_EVERY_S = 60.0
 
 @frozen
 class StopPlan:
-    """How long a broker keeps running after a signal. The fields are the arguments of `BrokerNode.stop`."""
+    """How long a node keeps running after a signal. The fields are the arguments of `BrokerNode.stop`."""
 
     drain_s: float
     wait_s: float = 0.0
@@ -150,8 +150,8 @@ def serve(
 ) -> None:
     """Run one node of the cluster in the foreground.
 
-    On SIGTERM a broker transfers leadership, and forwards requests for the drain period. It stays for up to 60 s if
-    clients or the quorum still need it. A second SIGTERM makes it exit immediately. Ctrl-C shuts it down gracefully
+    On SIGTERM a broker transfers leadership, and forwards requests for the drain period. A node stays for up to 60 s if
+    clients or the quorum need it. A second SIGTERM makes it exit immediately. Ctrl-C shuts it down gracefully
     without draining. Each node uses its own subdirectory of the data directory.
     """
     if is_format_allowed and is_join_allowed:
@@ -336,11 +336,11 @@ async def _handle_signals(
 
 def stop_plan(assignment: Assignment, number: int) -> StopPlan:
     """Return how the node stops after the signal `number`. A configured drain period is never extended for clients."""
-    if number == signal.SIGINT or assignment.node.group is None:
+    if number == signal.SIGINT:
         return StopPlan(0.0)
     drain_s = assignment.drain_s
     if drain_s is None and assignment.supervisor_pid is None:
-        drain_s = assignment.config.group(assignment.node.group).drain_s
+        drain_s = None if assignment.node.group is None else assignment.config.group(assignment.node.group).drain_s
     elif drain_s is None and number == signal.SIGTERM:
         return StopPlan(MANAGED_DRAIN_S, MANAGED_STOP_WAIT_S)
     if drain_s is None:
@@ -395,8 +395,10 @@ class _NamesrvService:
                 raise ConfigError(str(error)) from None
 
     async def stop(self, plan: StopPlan) -> None:
-        """Stop immediately. No routes need to be saved, because brokers register with every name server
-        periodically."""
+        """Stop once the other name servers can do without this one. No routes need to be saved, because brokers
+        register with every name server periodically."""
+        if plan.wait_s > 0 and self._server.health is not None:
+            await self._server.health.wait_until_safe(plan.wait_s)
         self._stopped.cancel()
         await trio.lowlevel.checkpoint()
 

@@ -17,7 +17,7 @@ CHECKS: Final = (ALIVE, READY, LEADER, SAFE_TO_STOP)
 REDUNDANT_VOTERS: Final = 3
 """The size of the smallest group that keeps its quorum while one voter is down."""
 STOP_WAIT_S: Final = 60.0
-"""How long after SIGTERM a broker stops waiting for its clients and for the quorum."""
+"""How long after SIGTERM a node stops waiting for its clients and for the quorum."""
 
 
 @frozen
@@ -45,6 +45,15 @@ def verdicts_body(verdicts: Mapping[str, Verdict]) -> bytes:
 
 def majority_of(voters: Collection[str]) -> int:
     return len(voters) // 2 + 1
+
+
+def is_waiting_futile(voters: Collection[str], connected: Collection[str], stopping: Collection[str]) -> bool:
+    """Return whether a stopping node gains nothing by staying, given its `connected` and `stopping` peers.
+
+    That is so if the group is too small to spare a node, has no quorum anyway, or is being stopped as a whole.
+    """
+    has_quorum = len(connected) + 1 >= majority_of(voters)
+    return len(voters) < REDUNDANT_VOTERS or not has_quorum or all(peer in stopping for peer in connected)
 
 
 def safe_to_stop(node: str, voters: Collection[str], ready: Collection[str]) -> Verdict:

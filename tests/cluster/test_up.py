@@ -61,6 +61,7 @@ def test_documents_are_those_of_the_page(tmp_path: Path) -> None:
         assert shape(running.verb("topic", "status", "orders")) == shape(sample("topic status"))
         assert running.verb("topic", "delete", "audit", "--yes") == sample("topic delete")
         assert shape(running.verb("bench", "--duration", "0.5")) == shape(sample("bench"))
+        assert shape(running.verb("health", "--wait")) == shape(sample("health"))
         assert shape(running.verb("kill", "n1")) == shape(sample("kill"))
         assert shape(running.verb("restart", "n1")) == shape(sample("restart"))
         assert shape(running.verb("down")) == shape(sample("down"))

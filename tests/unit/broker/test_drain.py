@@ -37,6 +37,7 @@ async def roles(cluster: Cluster) -> list[str]:
     return [leader, *(name for name in cluster.nodes if name != leader)]
 
 
+@pytest.mark.slow
 async def test_a_preferred_leader_forwards_until_routes_are_refreshed_and_does_not_lead_again(tmp_path: Path) -> None:
     async with cluster_of(3, tmp_path, group={**SLOW, "priorities": {"n0": 1}}) as (cluster, client):
         if (leader := (await roles(cluster))[0]) != "n0":
@@ -54,6 +55,7 @@ async def test_a_preferred_leader_forwards_until_routes_are_refreshed_and_does_n
         assert cluster.nodes["n1"].group.term == term + 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("count", "place", "has_client", "awaits_routes"),
     [(3, 1, True, True), (3, 0, False, True), (3, 0, True, False), (2, 0, True, True), (1, 0, True, True)],
@@ -69,7 +71,14 @@ async def test_a_node_that_nobody_needs_leaves_after_the_drain_period(
         assert await stop(cluster, name, awaits_routes=awaits_routes) < (DRAIN_S + 1 if count > 1 else 0.5)
 
 
-@pytest.mark.parametrize("places", [(0, 1), (1, 2)])
+async def test_a_leader_behind_a_group_address_does_not_wait_for_routes(tmp_path: Path) -> None:
+    async with cluster_of(3, tmp_path, group=SLOW, group_address="127.0.0.1:1") as (cluster, client):
+        leader = (await roles(cluster))[0]
+        await client.connect(cluster.address(leader))
+        assert await stop(cluster, leader) < DRAIN_S + 1
+
+
+@pytest.mark.parametrize("places", [(0, 1), pytest.param((1, 2), marks=pytest.mark.slow)])
 async def test_of_two_nodes_that_stop_together_one_waits_for_the_other_to_return(
     tmp_path: Path, places: tuple[int, int]
 ) -> None:
