@@ -13,7 +13,6 @@ from contextlib import contextmanager
 from typing import Any, Final, NamedTuple, TypeVar
 
 from broker.storage.records import MAGIC_V1, MAGIC_V2, UNIT, UNIT_BYTES, Record, RecordError, decode_record
-from dledger.core.types import BODY_BYTES_MAX
 from quorate.remoting.bodies import from_plain
 from quorate.remoting.errors import BodyError
 from quorate.remoting.fastjson import loads
@@ -23,6 +22,8 @@ from quorate.runtime.system.read_only import ReadOnlyFile, open_read_only
 
 T = TypeVar("T")
 
+MESSAGE_BYTES_MAX: Final = (4 << 20) + (64 << 10)
+"""The size of the largest stored message that a Quorate broker accepts, which is also Apache's default."""
 _READ_BYTES: Final = 1 << 20
 _TWO_INTS: Final = struct.Struct(">II")
 _END_OF_FILE: Final = 0xCBD43194
@@ -109,10 +110,10 @@ class CommitLog:
             position = self.end_position + header
             record = None
             if magic in (MAGIC_V1, MAGIC_V2) and position + size <= part.end:
-                if size > BODY_BYTES_MAX:
+                if size > MESSAGE_BYTES_MAX:
                     raise ImportRefused(
                         f"{part.path} has a message of {size:,} bytes at position {position}, and the limit is "
-                        f"{BODY_BYTES_MAX:,}; import the store after Apache's retention has deleted that file"
+                        f"{MESSAGE_BYTES_MAX:,}; import the store after Apache's retention has deleted that file"
                     )
                 if at + header + size > len(data):
                     data, at = file.pread(_READ_BYTES + size, self.end_position - part.base), 0
@@ -138,7 +139,7 @@ class CommitLog:
     def record_at(self, position: int) -> Record | None:
         """Return the message at `position`, or None if there is no intact one."""
         size = int.from_bytes(_read_at(self._parts, position, 4))
-        return _intact(_read_at(self._parts, position, size), 0) if 0 < size <= BODY_BYTES_MAX else None
+        return _intact(_read_at(self._parts, position, size), 0) if 0 < size <= MESSAGE_BYTES_MAX else None
 
 
 def _intact(data: bytes, start: int) -> Record | None:
@@ -235,6 +236,10 @@ def open_store(files: Files, folder: str, log_folders: Sequence[str] = ()) -> It
 
     `log_folders` are the directories of the commit log, if it is not in its default place.
     """
+    if files.exists(f"{folder}/config/topics") or files.exists(f"{folder}/config/rdb"):
+        raise ImportRefused(
+            f"{folder} keeps its topics in RocksDB, which cannot be imported; run both clusters in parallel instead"
+        )
     if not any(files.exists(f"{folder}/config/topics.json{suffix}") for suffix in ("", ".bak")):
         files.listdir(folder)  # reports a directory that this user may not read
         hint = f"use {folder}/store" if files.exists(f"{folder}/store/config") else "give its storePathRootDir"

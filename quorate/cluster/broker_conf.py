@@ -8,7 +8,6 @@ import re
 from collections.abc import Callable, Mapping
 from typing import Any, Final, Literal
 
-import attrs
 from attrs import frozen
 
 from quorate.cluster.config import (
@@ -66,7 +65,7 @@ def _choice(values: Mapping[str, Any]) -> Callable[[str], Any]:
 
 def _watermarks(text: str) -> list[float]:
     share = min(max(_number(text), 10), 95) / 100  # Apache clamps the percentage in the same way
-    return [share, *(max(share, default) for default in attrs.fields(GroupSection).disk_watermarks.default[1:])]
+    return [share, *(max(share, default) for default in GroupSection().disk_watermarks[1:])]
 
 
 _boolean: Final = _choice({"true": True, "false": False})

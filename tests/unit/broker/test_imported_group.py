@@ -6,6 +6,7 @@ import shutil
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
+from typing import Any
 
 import pytest
 import trio
@@ -29,7 +30,7 @@ from tests.support.broker.pop_client import pop_ext
 from tests.support.env import test_env, wait_until
 
 SEGMENT_BYTES = 65_536
-GROUP = {"segment_bytes": SEGMENT_BYTES, "cluster_uuid": "0" * 32}
+GROUP: dict[str, Any] = {"segment_bytes": SEGMENT_BYTES, "cluster_uuid": "0" * 32}
 HOUR_MS = 3_600_000
 
 

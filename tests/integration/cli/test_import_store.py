@@ -16,6 +16,8 @@ from broker.importing import convert
 from broker.importing.log_writer import LogWriter
 from broker.storage.records import UNIT, decode_record, find_property
 from quorate.cli.exits import CHECK_FAILED, CLUSTER_ANSWERED_ERROR, USAGE
+from quorate.cluster.config import default_text
+from quorate.remoting.message_codec import encode_record
 from tests.support.apache_stores import sample_store
 from tests.support.cli import invoke
 
@@ -105,12 +107,31 @@ def test_a_copy_that_lacks_a_message_fails_verification(store: Path, monkeypatch
     assert "messages are missing" in refusal(store, CHECK_FAILED)
 
 
-def test_a_torn_tail_is_reported_and_skipped(store: Path) -> None:
+def end_of_log(store: Path) -> tuple[Path, int]:
     last = max((store / "commitlog").iterdir())
     data, end = last.read_bytes(), 0
     while size := int.from_bytes(data[end : end + 4]):
         end += size
-    overwrite(last, end, data[:100])
+    return last, end
+
+
+def test_the_largest_messages_fill_several_segments_and_a_larger_one_is_refused(store: Path) -> None:
+    def message(offset: int, nbytes: int) -> bytes:
+        return encode_record(0, 0, offset, 0, 0, 0, bytes(20), 0, bytes(8), 0, 0, bytes(nbytes), b"payments", b"")
+
+    (store / "abort").touch()
+    last, end = end_of_log(store)
+    overwrite(last, end, message(1, 4 << 20) + message(2, 4 << 20))
+    Path("cluster.toml").write_text(default_text().replace('flush = "async"', f"segment_bytes = {5 << 20}"))
+    assert imported(store)["messages"] == 81
+    assert len(list(Path("imported/log").iterdir())) == 2
+    overwrite(last, end, message(1, 5 << 20))
+    assert "and the limit is 4,259,840" in refusal(store, USAGE, "--to", "other")
+
+
+def test_a_torn_tail_is_reported_and_skipped(store: Path) -> None:
+    last, end = end_of_log(store)
+    overwrite(last, end, last.read_bytes()[:100])
     report = imported(store)
     assert (report["messages"], report["lost_messages"]) == (79, 0)
     assert any("the incomplete message at the end" in warning for warning in report["warnings"])
@@ -166,6 +187,8 @@ def test_an_incomplete_copy_of_the_store_is_explained(store: Path) -> None:
     assert "consumequeue is missing" in refusal(store, USAGE, "--commitlog", "elsewhere")
     (store / "config" / "consumerOffset.json").write_text('{"offsetTable":{"a@b":{0:')
     assert "consumerOffset.json cannot be parsed" in refusal(store, CHECK_FAILED, "--commitlog", "elsewhere")
+    (store / "config" / "topics").mkdir()
+    assert "keeps its topics in RocksDB" in refusal(store, USAGE)
 
 
 def test_unsupported_state_is_reported(store: Path) -> None:
