@@ -1,0 +1,25 @@
+# Build from the root of the repository:
+#   docker build --file deploy/docker/Dockerfile --tag quorate:0.3.0 .
+
+# The full image has the C compiler that Quorate's extension needs.
+FROM python:3.13-bookworm AS build
+WORKDIR /src
+COPY . .
+RUN python -m venv /opt/uv && /opt/uv/bin/pip install --no-cache-dir uv==0.13.15
+RUN UV_PROJECT_ENVIRONMENT=/opt/quorate /opt/uv/bin/uv sync --frozen --no-dev --no-editable --no-cache \
+    --extra compression --compile-bytecode --python python --no-python-downloads
+# The installation succeeds without the extension too, but such an image would be slow.
+RUN /opt/quorate/bin/python -I -c "import quorate._native as native; assert native.hot is not None"
+
+FROM python:3.13-slim-bookworm
+RUN useradd --uid 10001 --user-group --no-create-home --home-dir /var/lib/quorate quorate \
+    && install -d -o quorate -g quorate -m 0750 /var/lib/quorate
+COPY --from=build /opt/quorate /opt/quorate
+ENV PATH=/opt/quorate/bin:$PATH \
+    QUORATE_CONFIG=/etc/quorate/cluster.toml
+# Kubernetes can verify only a numeric user as non-root.
+USER 10001:10001
+WORKDIR /var/lib/quorate
+VOLUME /var/lib/quorate
+ENTRYPOINT ["quorate"]
+CMD ["--help"]

@@ -1,0 +1,73 @@
+# docs/guides/containers.md explains these values, and values.schema.json validates them.
+
+image:
+  # Build this image from deploy/docker/Dockerfile, and push it to your registry.
+  repository: quorate
+  # The default is the chart's appVersion.
+  tag: ""
+  pullPolicy: IfNotPresent
+imagePullSecrets: []
+
+# These two are part of each Raft group's identity, and cannot change after the installation.
+clusterName: DefaultCluster
+clusterDomain: cluster.local
+
+# Each Raft group is a StatefulSet. `replicas` is 1, 3 or 5, and cannot change after the group has been created.
+# `settings` override `brokers.settings`.
+groups:
+  - name: broker-a
+    replicas: 3
+    settings: {}
+
+brokers:
+  # Keys of a [[group]] table in cluster.toml, such as `flush: sync`.
+  settings: {}
+  storage:
+    size: 20Gi
+    # The default is the cluster's default storage class.
+    className: ""
+  resources:
+    requests: {cpu: "1", memory: 1Gi}
+  # A stopping broker waits for its clients and for the quorum. This must be longer than that wait.
+  terminationGracePeriodSeconds: 90
+
+nameServers:
+  replicas: 3
+  storage:
+    size: 1Gi
+    className: ""
+  resources:
+    requests: {cpu: 100m, memory: 128Mi}
+
+groupAddress:
+  # haproxy: each group's Service leads to HAProxy pods, which prefer the leader and fall back to any member.
+  # service: each group's Service leads to any ready member.
+  # none: routes name the leader's own address.
+  mode: haproxy
+  haproxy:
+    image: haproxy:2.8-alpine
+    replicas: 2
+    resources:
+      requests: {cpu: 100m, memory: 128Mi}
+
+access:
+  mode: enforce
+  # A Secret with the keys cluster.secret and admin.toml. Without it, the chart generates one and keeps it.
+  existingSecret: ""
+
+tls:
+  # Clients may use plaintext, because the Go and Node remoting clients have no TLS.
+  mode: permissive
+  betweenNodes: enforcing
+  # A Secret with the keys ca.crt, tls.crt and tls.key. Without it, the chart generates an authority and keeps it.
+  existingSecret: ""
+  # The validity of the generated node certificate. Every `helm upgrade` renews it.
+  days: 825
+
+# required: no two members of a group share a machine. preferred: they may, as in a test cluster with one machine.
+antiAffinity: required
+nodeSelector: {}
+tolerations: []
+podAnnotations: {}
+# Further environment variables of brokers and name servers, in the form of a container's `env`.
+env: []

@@ -1,0 +1,168 @@
+"""Runs container commands without a container engine, each in its own network and mount namespace.
+
+As in Kubernetes, every start gets a new IP address, a container finds its own name in /etc/hosts, and other names come
+from a DNS server that learns them late. The machine's own network and mounts are not changed. Requires root.
+"""
+
+from __future__ import annotations
+
+import os
+import shlex
+import shutil
+import socket
+import struct
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from itertools import count
+from pathlib import Path
+
+import pytest
+from attrs import define
+
+from quorate.runtime.system import namespaces
+from tests.support.env import HANG_S
+
+GATEWAY = "10.88.0.1"
+DNS_DELAY_S = 3.0
+"""How long a name keeps its previous address, or none, after its container has started."""
+_RECORD_A = b"\0\1"
+_NO_SUCH_NAME = 3
+
+
+def needs(*programs: str) -> pytest.MarkDecorator:
+    """Skip a test unless this machine has network namespaces and these programs."""
+    missing = [program for program in programs if shutil.which(program) is None]
+    reason = f"install {', '.join(missing)}" if missing else namespaces.unavailable_reason()
+    return pytest.mark.skipif(reason is not None, reason=f"{reason}")
+
+
+@contextmanager
+def private_network(address: str) -> Iterator[None]:
+    """Run the block, and every thread and process that it starts, in a network namespace that has only `address`."""
+    namespace = namespaces.Namespace(address, "255.255.255.255")
+    try:
+        with namespace.entered():
+            yield
+    finally:
+        namespace.close()
+
+
+@define
+class Container:
+    address: str
+    process: subprocess.Popen[bytes]
+    prefix: list[str]
+    """The command that runs a program as the container's user, with its environment."""
+
+    def run(self, *command: str) -> subprocess.CompletedProcess[str]:
+        """Run a command in the container, as `kubectl exec` does."""
+        entering = ["nsenter", f"--target={self.process.pid}", "--net", "--mount", "--uts"]
+        whole = [*entering, *self.prefix, *command]
+        return subprocess.run(whole, capture_output=True, text=True, timeout=HANG_S, check=False)
+
+    def output(self, *command: str) -> str:
+        ran = self.run(*command)
+        assert ran.returncode == 0, ran.stdout + ran.stderr
+        return ran.stdout
+
+
+class Containers:
+    """The running containers by host name, on one bridge, and their DNS server."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        self.running: dict[str, Container] = {}
+        self._records: dict[str, list[tuple[float, str]]] = {}
+        self._numbers = count(2)
+
+    def start(
+        self, host: str, command: Sequence[str], environment: Mapping[str, str], mounts: Mapping[str, Path], user: int
+    ) -> None:
+        """Start a container. `mounts` maps paths below /etc and /var/lib to directories or files of this machine."""
+        number = next(self._numbers)
+        address, etc = f"10.88.0.{number}", self.folder / f"etc-{number}"
+        etc.mkdir()
+        (etc / "hosts").write_text(f"127.0.0.1 localhost\n{address} {host}\n")
+        (etc / "resolv.conf").write_text(f"nameserver {GATEWAY}\n")
+        (etc / "nsswitch.conf").write_text("hosts: files dns\n")
+        steps = [
+            ["hostname", host.partition(".")[0]],
+            ["ip", "address", "add", f"{address}/24", "dev", "eth0"],
+            *(["ip", "link", "set", device, "up"] for device in ("lo", "eth0")),
+            ["mount", "-n", "--bind", str(etc), "/etc"],
+            *(["mount", "-n", "-t", "tmpfs", "tmpfs", path] for path in ("/var/lib", "/dev/shm")),
+        ]
+        for target, source in mounts.items():
+            create = ["mkdir", "-p", target] if source.is_dir() else ["install", "-D", "/dev/null", target]
+            steps += [create, ["mount", "-n", "--bind", str(source), target]]
+        variables = {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}", **environment}
+        # The user may read all files, because this Python may be installed in root's home directory.
+        reading = ["--inh-caps=+dac_read_search", "--ambient-caps=+dac_read_search"]
+        prefix = ["setpriv", f"--reuid={user}", f"--regid={user}", "--clear-groups", *reading, "env", "-i", "-C", "/"]
+        prefix += [f"{name}={value}" for name, value in variables.items()]
+        script = " && ".join(["echo", "read -r _", *map(shlex.join, steps), f"exec {shlex.join([*prefix, *command])}"])
+        with (self.folder / f"{host}.log").open("ab") as log:
+            unsharing = ["unshare", "--net", "--uts", "--mount", "--propagation=private", "sh", "-c", f"{script} >&2"]
+            process = subprocess.Popen(unsharing, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=log)
+        self.running[host] = Container(address, process, prefix)
+        assert process.stdin is not None and process.stdout is not None
+        with process.stdin, process.stdout:
+            process.stdout.readline()  # the namespaces exist
+            _ip(f"link add v{number} up master pods type veth peer name eth0 netns {process.pid}")
+            process.stdin.write(b"\n")
+        self.publish(host, address)
+
+    def publish(self, name: str, address: str) -> None:
+        """Make `name` resolve to `address`, after `DNS_DELAY_S`."""
+        self._records.setdefault(name, []).append((time.monotonic() + DNS_DELAY_S, address))
+
+    def kill(self, host: str) -> None:
+        process = self.running.pop(host).process
+        children = Path(f"/proc/{process.pid}/task/{process.pid}/children")
+        with suppress(OSError):  # the container has ended by itself
+            for child in children.read_text().split():
+                os.kill(int(child), 9)
+        process.kill()
+        process.wait()
+
+    def serve_dns(self, server: socket.socket) -> None:
+        """Respond to queries for IPv4 addresses, until an empty datagram arrives."""
+        while (received := server.recvfrom(512))[0]:
+            query, client = received
+            labels, at = [], 12
+            while query[at]:
+                labels.append(query[at + 1 : at + 1 + query[at]].decode())
+                at += 1 + query[at]
+            known = [found for since, found in self._records.get(".".join(labels), ()) if since <= time.monotonic()]
+            record = b""
+            if known and query[at + 1 : at + 3] == _RECORD_A:
+                record = struct.pack(">HHHIH4s", 0xC00C, 1, 1, 1, 4, socket.inet_aton(known[-1]))
+            header = struct.pack(">2sHHHHH", query[:2], 0x8580 | (0 if known else _NO_SUCH_NAME), 1, bool(record), 0, 0)
+            server.sendto(header + query[12 : at + 5] + record, client)
+
+
+def _ip(arguments: str) -> None:
+    subprocess.run(["ip", *arguments.split()], check=True)
+
+
+@contextmanager
+def containers(folder: Path) -> Iterator[Containers]:
+    """Yield an empty set of containers, which the calling thread can reach by IP address. Kills them at the end."""
+    with private_network("10.89.0.1"), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as server:
+        _ip("link add pods up address 02:00:00:00:00:01 type bridge")
+        _ip(f"address add {GATEWAY}/24 dev pods")
+        server.bind((GATEWAY, 53))
+        started = Containers(folder)
+        dns = threading.Thread(target=started.serve_dns, args=(server,))
+        dns.start()
+        try:
+            yield started
+        finally:
+            for host in list(started.running):
+                started.kill(host)
+            server.sendto(b"", (GATEWAY, 53))
+            dns.join()
