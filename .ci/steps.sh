@@ -57,6 +57,19 @@ need_client_toolchains() {
     need_programs javac:default-jdk-headless mvn:maven go:golang-go node:nodejs npm:npm
 }
 
+# Helm and a Kubernetes API server, which Debian lacks. Without them, the tests of the Helm chart are skipped.
+need_kubernetes_programs() {
+    local prefix="$PWD/.cache/kubernetes"
+    export PATH="$PATH:$prefix/bin"
+    command -v helm >/dev/null && command -v kube-apiserver >/dev/null && return 0
+    if ! command -v micromamba >/dev/null; then
+        echo "Install micromamba, or helm, kubectl, kube-apiserver and etcd, to test the Helm chart." >&2
+        return 0
+    fi
+    micromamba create --quiet --yes --prefix "$prefix" --channel conda-forge \
+        kubernetes-helm kubernetes-client kubernetes-server etcd
+}
+
 # Print the path of a step's files, without the extension.
 files_of() {
     echo "$logs/${1//[^A-Za-z0-9]/-}"

@@ -75,7 +75,8 @@ class FirstStart:
         return False, (
             f"a leader that has the log, because {self._node} has run on another volume before; start the other "
             "members and check that their volumes are mounted. If all copies are lost, restore a backup, or begin an "
-            "empty log by running `quorate raft recover NODE --accept-loss` for a majority of the nodes"
+            "empty log by running `quorate raft recover NODE --accept-loss` for a majority of the nodes; then restart "
+            "the name servers"
         )
 
     @property

@@ -153,7 +153,10 @@ def test_the_pods_of_the_chart_survive_new_addresses_and_new_volumes(tmp_path: P
         )
         for node in ("n0", "n1"):
             release["namesrv-0"].output("quorate", "raft", "recover", node, "--accept-loss")
+        release.recreate(*NAMESRVS)
         release.wait_ready()
+        release["namesrv-0"].output("quorate", "produce", "orders", "third")
+        assert bodies(release["namesrv-1"], "billing", 1) == ["third"]
 
 
 def test_the_services_of_the_compose_file_form_a_cluster(tmp_path: Path) -> None:
