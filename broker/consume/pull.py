@@ -196,7 +196,7 @@ class PullService:
 
     # --------------------------------------------------------------------------------------------------- validation
 
-    def _validate(self, pull: _Pull) -> Failure | None:
+    def _validate(self, pull: _Pull, *, is_resumed: bool = False) -> Failure | None:
         """Validate the pull, with the same order of checks as RocketMQ, and determine its filter.
 
         An SQL92 filter is stored in `pull.sql92`, and a tag filter in `pull.request.expression`.
@@ -209,7 +209,8 @@ class PullService:
             return _forbidden(Scope.BROKER, f"the broker[{self._host}] pulling message is forbidden")
         if request.is_lite and not settings.lite_pull_enable:
             return Failure(ErrorCode.FORBIDDEN, f"the broker[{self._host}] for lite pull consumer is forbidden")
-        group = self._groups.find_or_create(request.group)
+        # A waiting pull can outlive its consumer, and must not recreate a group that was deleted meanwhile.
+        group = self._state.groups.find(request.group) if is_resumed else self._groups.find_or_create(request.group)
         if group is None:
             message = f"subscription group [{request.group}] does not exist, create it first"
             return Failure(ErrorCode.GROUP_NOT_FOUND, message)
@@ -329,7 +330,7 @@ class PullService:
             failure = None
             if pull.principal is not None:
                 failure = self._access.recheck_consume(pull.principal, pull.request.group, [pull.request.topic])
-            failure = failure or self._validate(pull)
+            failure = failure or self._validate(pull, is_resumed=True)
             if failure is None:
                 self._attempt(pull)
             else:
