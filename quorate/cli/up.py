@@ -14,7 +14,8 @@ from quorate.cli.exits import CLUSTER_ANSWERED_ERROR, USAGE, Failure, print_json
 from quorate.cli.run import run
 from quorate.cli.target import config_option, data_option, json_option, load_config
 from quorate.cluster.config import ClusterConfig, ConfigError, with_groups, with_port_base, with_small_segments
-from quorate.cluster.layout import ClusterError, Layout, read_identity
+from quorate.cluster.layout import ClusterError, Layout, UpRefused, lock_data, read_identity
+from quorate.cluster.overrides import with_namesrvs
 from quorate.cluster.secure_up import check_not_weakened, generate_files, is_secured, with_generated_security
 from quorate.cluster.security import access_config, read_secrets, security_warnings
 from quorate.cluster.supervisor import Event, Supervisor
@@ -43,6 +44,7 @@ class View(Protocol):
 Examples:
   quorate up                              one name server, three brokers; Ctrl-C stops all
   quorate up --ephemeral --groups 2       two Raft groups, data removed on exit
+  quorate up --namesrvs 3                 three name servers
   quorate up --secure                     with TLS, access control and an administrator
   quorate up --detach --json              returns when ready; `quorate down` stops it
   quorate up --data /tmp/b --port-base 20000      a second cluster on this machine
@@ -52,6 +54,7 @@ Examples:
 @data_option
 @click.option("--port-base", type=int, metavar="N", help="Put every port of the cluster between N and N+99.")
 @click.option("--groups", type=int, metavar="N", help="Number of Raft groups, each a copy of the first.")
+@click.option("--namesrvs", type=int, metavar="N", help="Number of name servers. Three survive the loss of one.")
 @click.option("--ephemeral", is_flag=True, help="Use a temporary data directory, removed on exit.")
 @click.option("--detach", "is_detached", is_flag=True, help="Return when ready and leave the cluster running.")
 @click.option("--no-restart", is_flag=True, help="Do not restart nodes that die.")
@@ -71,6 +74,7 @@ def up(
     no_restart: bool,
     as_json: bool,
     secure: bool = False,
+    namesrvs: int | None = None,
 ) -> None:
     """Start a cluster on this machine and monitor it. Ctrl-C stops all nodes."""
     if sys.platform == "win32":
@@ -85,6 +89,8 @@ def up(
             check_not_weakened(config)
         if groups is not None:
             config = with_groups(config, groups)
+        if namesrvs is not None:
+            config = with_namesrvs(config, namesrvs)
         if port_base is not None:
             config = with_port_base(config, port_base)
         data = temporary_directory("quorate-up-") if ephemeral else absolute_path(data_path or config.cluster.data)
@@ -98,6 +104,7 @@ def up(
             config = with_generated_security(config, layout)
             generate_files(env, config, layout)
         warnings = _warnings(env, config)
+        _carry_over_control_plane(env, layout, config)
     except ConfigError as error:
         raise Failure(str(error), USAGE) from None
     except ClusterError as error:
@@ -115,6 +122,28 @@ def up(
         finally:
             if ephemeral:
                 env.files.remove_tree(data)
+
+
+def _carry_over_control_plane(env: Env, layout: Layout, config: ClusterConfig) -> None:
+    """Pass the users and settings on if the data directory was last used with other name servers. Raises UpRefused.
+
+    Name servers cannot change their membership, so the new set starts a new Raft log from the newest old state.
+    """
+    known = read_identity(env.files, layout)
+    before = set() if known is None else {layout.node(each.name) for each in known.config.namesrvs}
+    after = [layout.node(each.name) for each in config.namesrvs]
+    if not before or before == set(after):
+        return
+    from namesrv.mirror import MirrorDamaged
+    from namesrv.seed import newest_state, seed
+
+    with lock_data(env, layout):
+        try:
+            state = newest_state(env.files, before)
+            # The old set stays consistent too, in case this start is refused and that set runs again.
+            seed(env.files, sorted(before | set(after)), state, is_replicated=len(before) > 1 or len(after) > 1)
+        except (MirrorDamaged, ValueError, OSError) as error:
+            raise UpRefused(f"cannot pass the users and settings on to the new name servers: {error}") from None
 
 
 def _warnings(env: Env, config: ClusterConfig) -> tuple[str, ...]:

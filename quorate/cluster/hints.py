@@ -10,7 +10,7 @@ import click
 from click.core import ParameterSource
 
 _TARGET_OPTIONS: Final = {"namesrv": "--namesrv", "data_path": "--data", "config_path": "--config"}
-_START_OPTIONS: Final = {"port_base": "--port-base", "groups": "--groups"}
+_START_OPTIONS: Final = {"port_base": "--port-base", "groups": "--groups", "namesrvs": "--namesrvs"}
 """Options that `up` and `serve` need in order to start the same cluster again."""
 FOR_THIS_MACHINE: Final = frozenset({"up", "down", "ps", "status", "kill", "restart", "serve", "restore"})
 """Subcommands that have no --namesrv option."""
@@ -21,7 +21,7 @@ def command(*words: str, data: str | None = None) -> str:
     """Return a `quorate` command line to suggest to the user. It targets the same cluster as the running command.
 
     `words` are the subcommand and its arguments, and are shell-quoted as needed. The user's --data, --config and
-    --namesrv options are appended. For `up` and `serve`, --port-base and --groups are appended too.
+    --namesrv options are appended. For `up` and `serve`, so are the options that shape the cluster.
 
     Options that the user set through environment variables are spelled out, because another terminal may not have those
     variables. `data` is the value for --data if the user gave none.

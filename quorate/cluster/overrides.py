@@ -13,6 +13,7 @@ from quorate.cluster.sections import (
     Address,
     ClusterConfig,
     ConfigError,
+    NamesrvSection,
 )
 from quorate.cluster.validation import check
 from quorate.runtime.system.processes import absolute_path
@@ -66,6 +67,29 @@ def with_groups(config: ClusterConfig, count: int) -> ClusterConfig:
         address = None if first.address is None else _moved(first.address, number * PORTS_PER_CLUSTER)
         groups.append(attrs.evolve(first, name=f"{stem}-{chr(ord('a') + number)}", address=address, nodes=nodes))
     config = attrs.evolve(config, groups=tuple(groups))
+    check(config)
+    return config
+
+
+def with_namesrvs(config: ClusterConfig, count: int) -> ClusterConfig:
+    """Return `config` with exactly `count` name servers, for `--namesrvs`. Raises ConfigError.
+
+    Extra name servers are named ns1, ns2, ... Name server `i` listens `i` ports above the first one, and a missing
+    `peer` port is 5 above the `listen` port.
+    """
+    most = _NAMESRV_PORTS // 2
+    if not 1 <= count <= most:
+        raise ConfigError(f"--namesrvs {count}: must be between 1 and {most}")
+    first, namesrvs = config.namesrvs[0], list(config.namesrvs[:count])
+    ports = [first.listen.port, *(each.port for each in (first.advertise, first.peer) if each is not None)]
+    if count > len(namesrvs) and max(ports) + _NAMESRV_PORTS > 65535:
+        raise ConfigError(f"--namesrvs: the ports of name server {first.name} leave no room below 65535; lower them")
+    for number in range(len(namesrvs), count):
+        advertise = None if first.advertise is None else _moved(first.advertise, number)
+        namesrvs.append(NamesrvSection(name=f"ns{number}", listen=_moved(first.listen, number), advertise=advertise))
+    if count > 1:
+        namesrvs = [attrs.evolve(each, peer=each.peer or _moved(each.listen, most)) for each in namesrvs]
+    config = attrs.evolve(config, namesrvs=tuple(namesrvs))
     check(config)
     return config
 
