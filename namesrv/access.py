@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from copy import copy
 from enum import Enum, auto
 from functools import partial
 from typing import TYPE_CHECKING, Final
@@ -127,6 +128,23 @@ class NamesrvAccess:
     def describe(self, request: Command, connection: Connection) -> bytes:
         """Handle ACCESS_DESCRIBE: return this name server's access control status and recent audit events."""
         return encode_response(request, ResponseCode.SUCCESS, body=describe_access(self.control, self._tls))
+
+    def backup(self, request: Command, connection: Connection) -> bytes:
+        """Handle CONTROL_BACKUP: return the control plane's state.
+
+        Secret keys never go to a client, so the state includes the users only if the request is encrypted with the
+        session of a node proof.
+        """
+        assert self._registry is not None
+        state, session = self._registry.state, session_of(connection)
+        if session is not None and request.body:
+            session.open(request)
+            return session.respond(request, state.snapshot())
+        without_users = copy(state)
+        without_users.access = b""
+        ext = {"version": state.version, "isStale": self._registry.stale, "hasUsers": bool(state.access)}
+        texts = {name: str(value).lower() for name, value in ext.items()}
+        return encode_response(request, ResponseCode.SUCCESS, texts, body=without_users.snapshot())
 
     # ------------------------------------------------------------------------------------------------------- the table
 

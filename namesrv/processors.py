@@ -109,6 +109,7 @@ class Processors:
             RequestCode.NODE_PROOF: (access.proofs.verify, Permission.ANYONE),
             RequestCode.ACCESS_FETCH_TABLE: (access.fetch_table, Permission.NODE),
             RequestCode.ACCESS_CHANGE_TABLE: (access.change_table, Permission.NODE),
+            RequestCode.CONTROL_BACKUP: (access.backup, Permission.NODE_OR_SUPER),
             RequestCode.ACCESS_DESCRIBE: (access.describe, Permission.SUPER),
             RequestCode.NODE_HEALTH: (self._node_health, Permission.GET_CLUSTER),
         }

@@ -8,13 +8,14 @@ backup as complete. A restore verifies the checkpoint and the checksums of all l
 from __future__ import annotations
 
 import json
-from typing import Any
+from collections.abc import Iterator
+from typing import Any, cast
 from zlib import crc32
 
 from attrs import asdict, evolve, frozen
 
 from dledger.core.membership import Members, decode_members
-from dledger.core.types import EntryType
+from dledger.core.types import Entry, EntryType
 from dledger.errors import FormatError, LedgerError, LogDamaged
 from dledger.store.checkpoint import unpack_checkpoint
 from dledger.store.format import CHECKPOINT_FILE, LOG_FOLDER, Format
@@ -22,7 +23,8 @@ from dledger.store.incoming import IncomingLog, complete_install, decode_manifes
 from dledger.store.log_store import format_folder
 from dledger.store.manifest import Manifest, SegmentInfo
 from dledger.store.segments import Segment, segment_name
-from quorate.runtime.env import Env, Files
+from quorate.runtime.env import Env, File, Files
+from quorate.runtime.system.read_only import open_read_only
 
 BACKUP_FILE = "backup.json"
 BACKUP_FORMAT = 1
@@ -95,6 +97,58 @@ def read_backup(files: Files, folder: str) -> tuple[Backup, Manifest]:
         raise BackupUnusable(f"{path} is damaged: {error}") from error
 
 
+def verify_backup(files: Files, folder: str) -> Backup:
+    """Check the description, the checkpoint, and the checksum chain of all entries, and return the description.
+
+    Blocks while it reads the whole log. Raises BackupUnusable or OSError.
+    """
+    backup, manifest = read_backup(files, folder)
+    last = manifest.segments[-1] if manifest.segments else None
+    if last is None or (backup.last_index, backup.end_position) != (last.last_index, last.end_position):
+        raise BackupUnusable(f"{folder}/{BACKUP_FILE} and its manifest disagree about the last entry")
+    checkpoint = _checkpoint_of(files, folder)
+    if checkpoint is None and backup.checkpoint_index is not None:
+        raise BackupUnusable(f"{folder}/{CHECKPOINT_FILE} is missing")
+    if checkpoint is not None:
+        unpacked = unpack_checkpoint(checkpoint)
+        if unpacked is None or unpacked.index != backup.checkpoint_index:
+            raise BackupUnusable(f"{folder}/{CHECKPOINT_FILE} is damaged")
+    index, crc = manifest.base.index, manifest.base.head_crc
+    for info in manifest.segments:
+        for entry in _entries(files, folder, info):
+            if (entry.index, entry.prev_crc) != (index + 1, crc):
+                raise BackupUnusable(
+                    f"{_segment_path(folder, info)}: entry {entry.index} does not follow entry {index}"
+                )
+            index, crc = entry.index, entry.head_crc
+        if (index, crc) != (info.last_index, info.last_crc):
+            raise BackupUnusable(f"{_segment_path(folder, info)} does not end with the entry that the manifest names")
+    return backup
+
+
+def _segment_path(folder: str, info: SegmentInfo) -> str:
+    return f"{folder}/{LOG_FOLDER}/{segment_name(info.base)}"
+
+
+def _entries(files: Files, folder: str, info: SegmentInfo) -> Iterator[Entry]:
+    """Yield the entries of one segment of a backup, after verifying their checksums. Raises BackupUnusable."""
+    path = _segment_path(folder, info)
+    if not files.exists(path):
+        raise BackupUnusable(f"{path} is missing")
+    with open_read_only(path) as opened:  # a backup may be on a read-only medium
+        if opened.size() < info.used_bytes:
+            raise BackupUnusable(f"{path} has {opened.size():,} bytes instead of {info.used_bytes:,}")
+        file = cast("File", opened)  # `read_frames` only reads
+        segment, position = Segment(info.base, info.used_bytes, file, file), info.base
+        try:
+            while position < info.end_position:
+                for entry in segment.read_frames(position, info.end_position, _READ_BYTES):
+                    position = entry.end
+                    yield entry
+        except LogDamaged as error:
+            raise BackupUnusable(str(error)) from error
+
+
 def members_in(files: Files, folder: str, manifest: Manifest) -> Members | None:
     """Return the latest group membership recorded in a backup, or None if the membership never changed. Blocks while it
     reads the whole log. Raises BackupUnusable."""
@@ -106,20 +160,13 @@ def members_in(files: Files, folder: str, manifest: Manifest) -> Members | None:
             raise BackupUnusable(f"{folder}/{CHECKPOINT_FILE} is damaged")
         if unpacked.config:
             found = decode_members(unpacked.config)
-    for info in manifest.segments:
-        file = files.open(f"{folder}/{LOG_FOLDER}/{segment_name(info.base)}")
-        try:
-            segment = Segment(info.base, info.used_bytes, file, file)
-            position = info.base
-            while position < info.end_position:
-                for entry in segment.read_frames(position, info.end_position, _READ_BYTES):
-                    position = entry.end
-                    if entry.type == EntryType.CONFIG:
-                        found = decode_members(entry.body)
-        except (LogDamaged, ValueError) as error:
-            raise BackupUnusable(f"{folder}: {error}") from error
-        finally:
-            file.close()
+    try:
+        for info in manifest.segments:
+            for entry in _entries(files, folder, info):
+                if entry.type == EntryType.CONFIG:
+                    found = decode_members(entry.body)
+    except ValueError as error:
+        raise BackupUnusable(f"{folder}: {error}") from error
     return found
 
 
@@ -141,11 +188,8 @@ def restore_folder(env: Env, source: str, folder: str, identity: Format) -> None
     incoming = IncomingLog.open(files, folder, manifest)
     try:
         for base, offset, nbytes in incoming.missing():
-            file = files.open(f"{source}/{LOG_FOLDER}/{segment_name(base)}")
-            try:
+            with open_read_only(f"{source}/{LOG_FOLDER}/{segment_name(base)}") as file:
                 data = file.pread(nbytes, offset)
-            finally:
-                file.close()
             if len(data) != nbytes:
                 raise BackupUnusable(f"{source}/{LOG_FOLDER}/{segment_name(base)} ends early at {offset + len(data)}")
             incoming.put(base, offset, data, crc32(data))

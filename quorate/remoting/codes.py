@@ -220,6 +220,7 @@ class RequestCode(IntEnum):
     ACCESS_DESCRIBE = 90020
     NODE_HEALTH = 90040
     GRPC_CALL = 90030
+    CONTROL_BACKUP = 90060
 
 
 class ResponseCode(IntEnum):

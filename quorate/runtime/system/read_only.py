@@ -1,4 +1,4 @@
-"""Reads files that belong to another program. `Files.open` cannot, because it needs the permission to write."""
+"""Reads backups and other programs' files. `Files.open` cannot, because it needs the permission to write."""
 
 from __future__ import annotations
 
@@ -12,7 +12,8 @@ from contextlib import contextmanager
 class ReadOnlyFile:
     """A file that is open for reading only. Create it with `open_read_only`."""
 
-    def __init__(self, descriptor: int) -> None:
+    def __init__(self, path: str, descriptor: int) -> None:
+        self.path = path
         self._descriptor = descriptor
 
     def pread(self, nbytes: int, offset: int) -> bytes:
@@ -40,7 +41,7 @@ def open_read_only(path: str) -> Iterator[ReadOnlyFile]:
     """Open a file for reading, and close it when the context ends. Raises OSError."""
     descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
-        yield ReadOnlyFile(descriptor)
+        yield ReadOnlyFile(path, descriptor)
     finally:
         os.close(descriptor)
 

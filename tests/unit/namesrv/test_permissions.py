@@ -72,6 +72,7 @@ REQUESTS: dict[Code, tuple[set[str], bool, dict[str, object], bytes]] = {
         {},
         Proposal(PutUser("new", True, secret_of("new"), True, None), "admin", "", "", 0).encode(),
     ),
+    Code.CONTROL_BACKUP: (NODES, False, {}, b""),
     Code.ACCESS_DESCRIBE: ({"admin"}, False, {}, b""),
 }
 SEALED = (Code.ACCESS_FETCH_TABLE, Code.ACCESS_CHANGE_TABLE)

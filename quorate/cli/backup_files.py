@@ -1,0 +1,140 @@
+"""The directory that `quorate backup` writes, and its verification.
+
+DIR/backup.json      the list of parts, with the size and SHA-256 of every file; written last
+DIR/groups/NAME/     one Raft group (see `dledger.tools.backup`)
+DIR/control-plane    the name servers' state, including the users' secret keys
+
+A backup of release 0.2.0 or earlier has format 1: DIR is itself the directory of one Raft group.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+import msgspec
+from attrs import frozen
+
+from dledger.store.format import LOG_FOLDER
+from dledger.tools.backup import BACKUP_FILE, BACKUP_FORMAT, Backup, BackupUnusable, verify_backup
+from namesrv.registry import ControlState
+from quorate.runtime.env import Files
+from quorate.runtime.system.read_only import open_read_only
+
+FORMAT: Final = 2
+CONTROL_FILE: Final = "control-plane"
+_READ_BYTES: Final = 1 << 20
+
+
+class _Index(msgspec.Struct, kw_only=True):
+    """The content of DIR/backup.json."""
+
+    format: int = FORMAT
+    groups: list[str]
+    files: dict[str, tuple[int, str]]
+    """The size and SHA-256 of each file, by its path within DIR."""
+    warnings: list[str]
+    """Describes what the backup lacks."""
+    sha256: str = ""
+    """The checksum of the other fields."""
+
+    def checksum(self) -> str:
+        return hashlib.sha256(msgspec.json.encode(msgspec.structs.replace(self, sha256=""), order="sorted")).hexdigest()
+
+
+@frozen
+class Contents:
+    """The parts of a backup that has passed verification."""
+
+    format: int
+    groups: dict[str, tuple[str, Backup]]
+    """The directory and the description of each Raft group, by name."""
+    control: ControlState | None
+    warnings: Sequence[str]
+
+
+def group_folder(folder: str, name: str) -> str:
+    return f"{folder}/groups/{name}"
+
+
+def finish(files: Files, folder: str, groups: Sequence[str], control: bytes | None, warnings: Sequence[str]) -> None:
+    """Complete a backup whose Raft groups have been copied. `control` is the control plane's state. Raises OSError."""
+    if control is not None:
+        files.write_atomic(f"{folder}/{CONTROL_FILE}", control)
+    for name in groups:
+        files.sync_dir(f"{group_folder(folder, name)}/{LOG_FOLDER}")
+    files.sync_dir(f"{folder}/groups")
+    digests = {path: _digest(f"{folder}/{path}") for path in _paths(files, folder, groups)}
+    index = _Index(groups=list(groups), files=digests, warnings=list(warnings))
+    index.sha256 = index.checksum()
+    files.write_atomic(f"{folder}/{BACKUP_FILE}", msgspec.json.format(msgspec.json.encode(index)) + b"\n")
+
+
+def verify(files: Files, folder: str) -> Contents:
+    """Read a whole backup of any format, and return its parts. Raises BackupUnusable or OSError."""
+    index = _read_index(files, folder)
+    if index is None:
+        only = verify_backup(files, folder)
+        return Contents(BACKUP_FORMAT, {only.group: (folder, only)}, None, ())
+    present = set(_paths(files, folder, index.groups))
+    missing = [path for path in index.files if path not in present]
+    if missing:
+        more = f", and so are {len(missing) - 1} more files" if len(missing) > 1 else ""
+        raise BackupUnusable(f"{folder}/{missing[0]} is missing{more}")
+    for path, (size, sha256) in index.files.items():
+        found_size, found_sha256 = _digest(f"{folder}/{path}")
+        if found_size != size:
+            raise BackupUnusable(f"{folder}/{path} has {found_size:,} bytes instead of {size:,}")
+        if found_sha256 != sha256:
+            raise BackupUnusable(f"{folder}/{path} was altered: its SHA-256 differs from the one in {BACKUP_FILE}")
+    folders = {name: group_folder(folder, name) for name in index.groups}
+    groups = {name: (path, verify_backup(files, path)) for name, path in folders.items()}
+    control = None
+    if CONTROL_FILE in index.files:
+        try:
+            control = ControlState.restore(files.read_bytes(f"{folder}/{CONTROL_FILE}"))
+            control.access_table()
+        except ValueError as error:
+            raise BackupUnusable(f"{folder}/{CONTROL_FILE} is damaged: {error}") from error
+    return Contents(index.format, groups, control, index.warnings)
+
+
+def _read_index(files: Files, folder: str) -> _Index | None:
+    """Read DIR/backup.json, or return None if it describes a backup of format 1. Raises BackupUnusable or OSError."""
+    path = f"{folder}/{BACKUP_FILE}"
+    files.listdir(folder)  # raises an accurate error if the directory is not readable
+    if not files.exists(path):
+        raise BackupUnusable(f"{folder} is not a backup, or an unfinished one: there is no {BACKUP_FILE}")
+    try:
+        document = json.loads(files.read_bytes(path))
+        if document["format"] == BACKUP_FORMAT:
+            return None
+        if document["format"] > FORMAT:
+            raise BackupUnusable(f"{path} has format {document['format']}; this program knows {FORMAT}")
+        index = msgspec.convert(document, _Index)
+    except (ValueError, KeyError, TypeError, RecursionError) as error:
+        raise BackupUnusable(f"{path} is damaged: {error}") from error
+    if index.sha256 != index.checksum():
+        raise BackupUnusable(f"{path} was altered: it does not match its own checksum")
+    return index
+
+
+def _paths(files: Files, folder: str, groups: Sequence[str]) -> Iterator[str]:
+    """Yield the relative paths of the files that a backup's directory holds for the control plane and `groups`."""
+    if files.exists(f"{folder}/{CONTROL_FILE}"):
+        yield CONTROL_FILE
+    for group in groups:
+        for inner in (group_folder(folder, group), f"{group_folder(folder, group)}/{LOG_FOLDER}"):
+            relative = inner.removeprefix(f"{folder}/")
+            yield from (f"{relative}/{name}" for name in files.listdir(inner) if name != LOG_FOLDER)
+
+
+def _digest(path: str) -> tuple[int, str]:
+    """Return a file's size and SHA-256."""
+    digest = hashlib.sha256()
+    with open_read_only(path) as file:
+        for offset in range(0, file.size(), _READ_BYTES):
+            digest.update(file.pread(_READ_BYTES, offset))
+        return file.size(), digest.hexdigest()

@@ -1,0 +1,64 @@
+"""`quorate backup verify` detects every missing, truncated or altered file."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+
+from namesrv.registry import ControlState
+from namesrv.seed import newest_state
+from quorate.cli.backup_files import finish
+from quorate.cli.exits import CHECK_FAILED, USAGE
+from quorate.runtime.real import real_env
+from tests.support.cli import invoke
+from tests.support.formats import unpack
+from tests.support.trees import TESTS
+
+RELEASED = TESTS / "formats" / "backup-0.2.0.tar.xz"
+
+
+def current(folder: Path) -> None:
+    """Write a backup of the current format, with one setting in its control plane."""
+    unpack(RELEASED, folder / "groups" / "broker-a")
+    state = ControlState()
+    state.apply(b"id", ("kv_put", "shop", "region", "north"))
+    finish(real_env().files, str(folder), ["broker-a"], state.snapshot(), [])
+
+
+@pytest.mark.parametrize("version", [1, 2])
+def test_damage_to_any_file_is_detected(tmp_path: Path, version: int) -> None:
+    folder = tmp_path / "saved"
+    if version == 1:
+        unpack(RELEASED, folder)
+    else:
+        current(folder)
+    assert json.loads(invoke("backup", "verify", str(folder), "--json").stdout)["format"] == version
+    for path in [path for path in folder.rglob("*") if path.is_file()]:
+        intact = path.read_bytes()
+        flipped = bytearray(intact)
+        flipped[len(intact) // 2] ^= 0x01
+        # Format 1 has no checksum of its description.
+        altered = [] if (version, path.name) == (1, "backup.json") else [bytes(flipped)]
+        for damaged in (None, b"", intact[:-2], *altered):
+            path.unlink(missing_ok=True)
+            if damaged is not None:
+                path.write_bytes(damaged)
+            result = invoke("backup", "verify", str(folder))
+            assert result.exit_code == CHECK_FAILED, (path, damaged)
+        path.write_bytes(intact)
+    assert "is intact" in invoke("backup", "verify", str(folder)).stdout
+
+
+def test_a_name_server_is_restored_only_into_an_empty_directory(tmp_path: Path) -> None:
+    current(tmp_path / "saved")
+    restore = ("restore", str(tmp_path / "saved"), "--node", "ns0", "--data", str(tmp_path / "data"))
+    assert invoke(*restore).stdout == "control plane: 0 users, 1 setting on ns0\n"
+    assert newest_state(real_env().files, [f"{tmp_path}/data/ns0"]).kv == {"shop": {"region": "north"}}
+    assert invoke(*restore).exit_code == USAGE
+
+
+def test_verify_is_never_taken_for_a_directory() -> None:
+    result = invoke("backup", "verify", "--json")
+    assert (result.exit_code, "Missing argument 'DIR'" in result.stderr) == (USAGE, True)
