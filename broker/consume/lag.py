@@ -10,6 +10,7 @@ from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, NamedTuple
 
 from broker.pop.retry_topics import retry_topics_of
+from broker.pop.table import bit_of
 from broker.state.topics import retry_topic
 
 if TYPE_CHECKING:
@@ -64,6 +65,21 @@ def queue_lags(broker: BrokerContext, group: str, topic: str) -> Iterator[QueueL
             lag -= sum(message.is_acknowledged and resume <= message.offset < high for message in window.messages)
         if queue_id < config.read_queue_nums or lag:
             yield QueueLag(queue_id, resume, None if is_broadcast else lag)
+
+
+def message_state(state: BrokerState, group: str, topic: str, queue_id: int, offset: int) -> str:
+    """Return "waiting", "in_flight" or "consumed" for the message at a queue offset, as far as the group is concerned.
+
+    Only popped messages are in flight. A pull consumer's message is waiting until the group's offset has passed it.
+    """
+    window = state.tables.pop_order.get((group, topic, queue_id))
+    delivery = None if window is None else window.find(offset)
+    if delivery is not None:
+        return "consumed" if delivery.is_acknowledged else "in_flight"
+    batches = state.tables.pop.of_topic(group, topic)
+    if any(key.queue_id == queue_id and batch.bits & bit_of(key, offset) for key, batch in batches):
+        return "in_flight"
+    return "consumed" if offset < (state.offsets.query(group, topic, queue_id) or 0) else "waiting"
 
 
 def _bounds(state: BrokerState, group: str, topic: str, queue_id: int) -> tuple[int, int, int]:

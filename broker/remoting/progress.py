@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
-from broker.consume.lag import consumed_topics, queue_lags
+from broker.consume.lag import consumed_topics, message_state, queue_lags
 from broker.consume.offsets import Reset, ResetRequest
 from broker.monitoring.stats import GROUP_GET_NUMS
 from broker.remoting.client_calls import push
@@ -50,7 +50,8 @@ class ProgressProcessor:
     def consume_stats(self, request: Command, conn: Client) -> bytes | None:
         """Handle GET_CONSUME_STATS: return a group's offsets in each queue.
 
-        If the request sets `withLag`, a Quorate extension, the response also includes the lag.
+        If the request sets `withLag`, a Quorate extension, the response also includes the lag. With `queueId` and
+        `messageOffset` as well, it includes the group's state of that message.
         """
         ext = request.ext
         group = require(ext, "consumerGroup", str)
@@ -58,7 +59,8 @@ class ProgressProcessor:
         body = ConsumeStats()
         if optional(ext, "withLag", bool, False):
             topics = topics or consumed_topics(self._broker, group, self._state.offsets.topics_of(group))
-            return respond_in_steps(self._broker, request, conn, body, self._add_lags(body, group, topics))
+            message = optional(ext, "queueId", int, -1), optional(ext, "messageOffset", int, -1)
+            return respond_in_steps(self._broker, request, conn, body, self._add_lags(body, group, topics, message))
         steps = (
             step
             for topic in topics or self._state.offsets.topics_of(group)
@@ -66,8 +68,11 @@ class ProgressProcessor:
         )
         return respond_in_steps(self._broker, request, conn, body, steps)
 
-    def _add_lags(self, body: ConsumeStats, group: str, topics: list[str]) -> Iterator[None]:
-        """Add a group's offsets and lag to `body`. This generator pauses after each queue, so other tasks can run."""
+    def _add_lags(self, body: ConsumeStats, group: str, topics: list[str], message: tuple[int, int]) -> Iterator[None]:
+        """Add a group's offsets and lag to `body`. This generator pauses after each queue, so other tasks can run.
+
+        `message` is the queue id and offset of a message whose state is added too.
+        """
         for topic in topics:
             first_in_flight = self._state.tables.pop.first_in_flight(group, topic)
             for queue_id, resume_offset, lag in queue_lags(self._broker, group, topic):
@@ -76,6 +81,9 @@ class ProgressProcessor:
                     consumer_offset=self._consumed(group, topic, queue_id, first_in_flight),
                     resume_offset=resume_offset,
                     lag=lag,
+                    message_state=message_state(self._state, group, topic, *message)
+                    if queue_id == message[0]
+                    else None,
                 )
                 yield
 

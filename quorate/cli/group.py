@@ -1,4 +1,4 @@
-"""`quorate group`: create, list and describe consumer groups, and reset their offsets."""
+"""`quorate group`: create, list, describe and delete consumer groups, and reset their offsets."""
 
 from __future__ import annotations
 
@@ -9,13 +9,14 @@ import attrs
 import click
 
 from quorate.cli.connect import Target, check_reachable, connected
-from quorate.cli.exits import USAGE, Failure, confirm, print_json
+from quorate.cli.exits import NOBODY_REACHED, USAGE, Failure, confirm, print_json
 from quorate.cli.lazy import LazyGroup
 from quorate.cli.output import number, table
 from quorate.cli.run import run
 from quorate.cli.target import given, json_option, remote_options
 from quorate.cli.times import TIME
 from quorate.cli.unavailable import fail_if_incomplete, unregistered_groups
+from quorate.cluster.hints import command
 
 if TYPE_CHECKING:
     import quorate
@@ -26,7 +27,7 @@ RESET_FIELDS = ("topic", "broker_name", "queue_id", "from_offset", "to_offset", 
 
 @click.group(
     cls=LazyGroup,
-    aliases={"ls": "list", "info": "describe"},
+    aliases={"ls": "list", "info": "describe", "rm": "delete"},
     epilog="""\b
 Examples:
   quorate group list
@@ -35,10 +36,11 @@ Examples:
   quorate group reset billing orders --to 2h --preview
   quorate group reset billing orders --to earliest --yes
   quorate group reset billing orders --to 0=1200 --to 1=1150
+  quorate group delete billing --preview
 """,
 )
 def group() -> None:
-    """Create and list consumer groups, show their lag, and reset their offsets."""
+    """Create, list and delete consumer groups, show their lag, and reset their offsets."""
 
 
 group_argument = click.argument("name", metavar="GROUP", callback=given)
@@ -185,6 +187,95 @@ def _print_description(found: quorate.GroupDescription, unavailable: Mapping[str
 
 @group.command()
 @group_argument
+@click.option("--preview", is_flag=True, help="Only show what would be lost.")
+@click.option("--force", is_flag=True, help="Delete the group even if members are connected.")
+@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+@remote_options
+@json_option
+def delete(
+    name: str,
+    preview: bool,
+    force: bool,
+    yes: bool,
+    namesrv: str | None,
+    data_path: str | None,
+    config_path: str | None,
+    as_json: bool,
+) -> None:
+    """Delete consumer group GROUP with its offsets and retries, after showing what is lost.
+
+    The messages in its topics and its dead letters are kept. Stop its consumers first, or they create it again.
+    """
+    target = (namesrv, data_path, config_path)
+    loss = run(_loss, name, target)
+    if not as_json:
+        _print_loss(loss)
+    if not preview:
+        if loss["members"] and not force:
+            raise Failure(
+                f"group {name} has connected members, which would create it again; stop them, or pass --force"
+            )
+        unconfirmed = (
+            f"this deletes group {name} with its offsets and retries; pass --yes, or --preview to see the loss"
+        )
+        confirm(f"Delete group {name}?", unconfirmed, yes, as_json)
+        run(_delete, name, target)
+    if as_json:
+        print_json({**loss, "deleted": not preview})
+    elif not preview:
+        click.echo(f"deleted group {name}")
+
+
+async def _loss(name: str, target: Target) -> dict[str, Any]:
+    """Return what deleting a consumer group would lose, as JSON fields. Raises Failure if a Raft group is down."""
+    import quorate
+    from quorate._admin.groups import is_rocketmq_group
+    from quorate.remoting.codes import DLQ_TOPIC_PREFIX
+
+    if is_rocketmq_group(name):
+        raise Failure(f"{name} is a system group, which brokers and tools need", USAGE)
+    async with connected(target) as mq:
+        unavailable = await unregistered_groups(mq, target)
+        found = await mq.admin.describe_group(name, unavailable=unavailable)
+        if unavailable:
+            text = f"Raft group {', '.join(sorted(unavailable))} is down, and would keep group {name}; start it first"
+            raise Failure(text, NOBODY_REACHED, unavailable=sorted(unavailable))
+        try:
+            dead = (await mq.admin.topic_stats(DLQ_TOPIC_PREFIX + name)).offset_table
+        except quorate.NoTopic:
+            dead = {}
+    topics: dict[str, dict[str, Any]] = {}
+    for queue in (queue for queue in found.queues if not queue.is_retry):
+        row = topics.setdefault(queue.topic, {"topic": queue.topic, "offsets": 0, "lag": 0})
+        row["offsets"] += queue.offset is not None
+        row["lag"] = None if queue.lag is None or row["lag"] is None else row["lag"] + queue.lag
+    return {
+        "group": name,
+        "members": len(found.members),
+        "topics": list(topics.values()),
+        "retries": found.retries,
+        "dead_letters": sum(each.max_offset - each.min_offset for each in dead.values()),
+    }
+
+
+def _print_loss(loss: Mapping[str, Any]) -> None:
+    rows = [(row["topic"], number(row["offsets"]), number(row["lag"])) for row in loss["topics"]]
+    click.echo(table(("topic", "offsets lost", "unconsumed messages"), rows) if rows else "the group has no offsets")
+    click.echo(f"retries lost: {number(loss['retries'])} that are due, and any that are not due yet")
+    if loss["dead_letters"]:
+        remove = command("topic", "delete", f"%DLQ%{loss['group']}")
+        click.echo(f"dead letters kept: {number(loss['dead_letters'])}; to delete them: {remove}")
+    if loss["members"]:
+        click.echo(f"connected members: {number(loss['members'])}")
+
+
+async def _delete(name: str, target: Target) -> None:
+    async with connected(target) as mq:
+        await mq.admin.delete_group(name)
+
+
+@group.command()
+@group_argument
 @click.argument("topic", callback=given)
 @click.option(
     "--to",
@@ -237,7 +328,7 @@ async def _reset(name: str, topic: str, to: Any, preview: bool, target: Target) 
     async with connected(target) as mq:
         if isinstance(to, Mapping):
             queues = (await mq.admin.route(topic)).readable
-            to = {_queue_of(text, queues): offset for text, offset in to.items()}
+            to = {queue_of(text, queues): offset for text, offset in to.items()}
         return await mq.admin.reset_offsets(name, topic, to, preview=preview)
 
 
@@ -259,7 +350,7 @@ def _place_of(places: Sequence[str]) -> str | int | dict[str, int]:
     return offsets
 
 
-def _queue_of(text: str, queues: Sequence[quorate.MessageQueue]) -> quorate.MessageQueue:
+def queue_of(text: str, queues: Sequence[quorate.MessageQueue]) -> quorate.MessageQueue:
     """Resolve a queue name such as "0" or "broker-a/0". Raises Failure if it is unknown or ambiguous."""
     matching = [queue for queue in queues if text in (str(queue.queue_id), f"{queue.broker_name}/{queue.queue_id}")]
     if len(matching) != 1:

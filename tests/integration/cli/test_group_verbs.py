@@ -149,3 +149,27 @@ async def test_a_topic_gets_a_type_and_keeps_it(tmp_path: Path) -> None:
             rejected = await command("topic", "create", "orders", "--type", name)
             assert rejected.exit_code != 0 and reason in rejected.output
         assert await described() == {"topic": "orders", "queues": 3, "type": "fifo"}
+
+
+async def test_a_group_is_deleted_after_a_preview(tmp_path: Path) -> None:
+    async with commands(tmp_path) as (mq, command):
+        await give_up(mq, 4)
+        assert json.loads((await command("group", "delete", "billing", "--preview", "--json")).stdout) == {
+            "group": "billing",
+            "members": 0,
+            "topics": [{"topic": "orders", "offsets": 2, "lag": 2}],
+            "retries": 0,
+            "dead_letters": 4,
+            "deleted": False,
+        }
+        unconfirmed = await command("group", "delete", "billing")
+        assert (unconfirmed.exit_code, "dead letters kept: 4" in unconfirmed.stdout) == (2, True)
+        assert (await command("group", "delete", "TOOLS_CONSUMER", "--yes")).exit_code == 2
+        async with mq.subscribe("orders", group="billing") as inbox:
+            assert await inbox.receive() is not None
+            assert "has connected members" in (await command("group", "delete", "billing", "--yes")).stderr
+        assert [each.group for each in await mq.admin.groups()] == ["billing"]
+        assert "deleted group billing" in (await command("group", "delete", "billing", "--yes", "--force")).stdout
+        assert await mq.admin.groups() == [] and await mq.admin.groups_of_topic("orders") == []
+        assert "no consumer group" in (await command("group", "delete", "billing", "--yes")).stderr
+        assert len((await command("consume", "%DLQ%billing")).stdout.splitlines()) == 4

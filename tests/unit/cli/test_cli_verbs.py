@@ -72,7 +72,7 @@ def test_clients_say_where_nothing_runs(verb: list[str], tmp_path: Path) -> None
         (["produce", "t"], "nothing to send"),
         (["produce", "t", "x", "--size", "3"], "not both"),
         (["produce", "t", "x", "--count", "0"], "0 is not in the range"),
-        (["consume", "t"], "--group"),
+        (["consume", "t", "--pop"], "--group"),
         (["topic", "delete", "t"], "--yes"),
         (["up", "--ephemeral", "--data", "/tmp/x"], "--ephemeral"),
         (["up", "--config", "/nowhere/cluster.toml"], "cannot read /nowhere/cluster.toml: No such file"),

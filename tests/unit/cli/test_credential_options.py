@@ -11,7 +11,7 @@ import quorate
 from quorate.access.bodies import decode_export
 from quorate.access.model import User
 from quorate.access.table import COPY_FILE, AccessTable, write_copy
-from quorate.cli.acl import _printable
+from quorate.cli.output import printable
 from quorate.cluster.config import default_text
 from quorate.runtime.files import RealFiles
 from quorate.runtime.tls_config import ClientTls
@@ -88,4 +88,4 @@ def test_secrets_are_exported_from_the_newest_local_copy(used: list[quorate.Cred
 
 
 def test_audit_events_cannot_control_the_terminal() -> None:
-    assert _printable("订单\x1b[2J\n") == "订单\\x1b[2J\\n"
+    assert printable("订单\x1b[2J\n") == "订单\\x1b[2J\\n"

@@ -1,0 +1,141 @@
+"""`quorate message`: find stored messages, and show which consumer groups have consumed them."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Any, Final
+
+import attrs
+import click
+
+from quorate.cli.connect import Target, check_reachable, connected
+from quorate.cli.consume import message_document
+from quorate.cli.exits import Failure, print_json
+from quorate.cli.lazy import LazyGroup
+from quorate.cli.output import number, printable, table
+from quorate.cli.run import run
+from quorate.cli.target import given, json_option, remote_options
+from quorate.cli.times import TIME, local_time
+from quorate.cli.topic import is_system
+from quorate.cli.unavailable import fail_if_incomplete, unregistered_groups
+
+if TYPE_CHECKING:
+    from quorate._admin.search import FoundMessage
+
+KEY_LENGTH_MAX: Final = 32_767
+"""No key is longer than the properties of a message can be."""
+BODY_SHOWN: Final = 200
+_HELD: Final = {
+    "delayed": "not delivered: the message is not due yet, or was recalled",
+    "transaction": "not delivered: its transaction is open, or was rolled back",
+}
+
+
+@click.group(
+    cls=LazyGroup,
+    epilog="""\b
+Examples:
+  quorate message find order-42
+  quorate message find order-42 --topic orders --since 2h --json
+  quorate message find 7F00000168F26CEBD046696C7D1C0000
+""",
+)
+def message() -> None:
+    """Find messages by key or id, and see which consumer groups have consumed them."""
+
+
+@message.command()
+@click.argument("text", metavar="KEY_OR_ID", callback=given)
+@click.option("--topic", callback=given, help="Search only this topic [default: all but the system topics].")
+@click.option("--since", type=TIME, help="Only messages stored since this time: 2026-03-01T14:30, or 2h (ago).")
+@click.option("--until", type=TIME, help="Only messages stored up to this time.")
+@click.option(
+    "--limit", type=click.IntRange(1, 1000), default=20, show_default=True, metavar="N", help="Show the newest N."
+)
+@remote_options
+@json_option
+def find(
+    text: str,
+    topic: str | None,
+    since: int | None,
+    until: int | None,
+    limit: int,
+    namesrv: str | None,
+    data_path: str | None,
+    config_path: str | None,
+    as_json: bool,
+) -> None:
+    """Find the messages with a key, a producer's message id or an offset id, in all Raft groups.
+
+    For each consumer group of the topic, a message is waiting, in flight, consumed, in retry, a dead letter, or
+    filtered out. "Consumed" means that the group has moved past it, which a reset or a start at the end also does.
+    The exit code is 1 if no message is found.
+    """
+    if len(text) > KEY_LENGTH_MAX or text.split() != [text] or not text.isprintable():
+        raise click.UsageError(f"give one key or id: at most {KEY_LENGTH_MAX} printable characters, without spaces")
+    if since is not None and until is not None and since > until:
+        raise click.UsageError("--since is later than --until")
+    run(_find, text, topic, (since, until), limit, (namesrv, data_path, config_path), as_json)
+
+
+async def _find(
+    text: str, topic: str | None, times: tuple[int | None, int | None], limit: int, target: Target, as_json: bool
+) -> None:
+    from quorate._admin.lookup import FOREVER_MS
+    from quorate._admin.search import MessageSearch
+
+    since, until = times
+    async with connected(target) as mq:
+        await check_reachable(mq, target)
+        unavailable = await unregistered_groups(mq, target)
+        if topic is not None:
+            await mq.admin.route(topic)  # report a mistyped name instead of finding nothing
+        topics = [topic] if topic is not None else [name for name in await mq.admin.topics() if not is_system(name)]
+        search = MessageSearch(mq.admin, unavailable)
+        end_ms = FOREVER_MS if until is None else until
+        found = await search.find(text, topics, begin_ms=since or 0, end_ms=end_ms, limit=limit)
+    if as_json:
+        print_json([_document(each) for each in found])
+    elif found:
+        click.echo("\n\n".join(map(_text, found)))
+    if search.has_more:
+        click.echo("quorate: older messages may match too; raise --limit, or search with --until", err=True)
+    fail_if_incomplete(unavailable)
+    if not found:
+        where = "" if topic is None else f" in topic {topic}"
+        when = "" if times == (None, None) else " in that period"
+        raise Failure(f'no message{where} has the key or id "{text}"{when}; retention may have deleted it')
+
+
+def _document(found: FoundMessage) -> dict[str, Any]:
+    raw = found.message
+    # The place of a held message is in a system topic, and says nothing about its own topic.
+    place = {} if found.held is None else {"topic": found.topic, "queue_id": None, "queue_offset": None}
+    return {
+        **message_document(raw),
+        **place,
+        "offset_message_id": raw.offset_message_id,
+        "held": found.held,
+        "groups": [attrs.asdict(each) for each in found.groups],
+    }
+
+
+def _text(found: FoundMessage) -> str:
+    raw, document = found.message, _document(found)
+    body = document["body" if "body" in document else "body_hex"]
+    place = "" if found.held else f" queue {raw.queue_id} offset {raw.queue_offset}"
+    fields = {
+        "message id": raw.message_id,
+        "offset id": raw.offset_message_id,
+        "topic": f"{found.topic}, {raw.broker_name}{place}",
+        "stored": local_time(datetime.fromtimestamp(raw.store_timestamp / 1000, UTC)),
+        "tag": raw.tags,
+        "keys": raw.keys,
+        "body": body if len(body) <= BODY_SHOWN else f"{body[:BODY_SHOWN]}... ({number(len(raw.body))} bytes)",
+    }
+    lines = [f"{name:12}{printable(value)}" for name, value in fields.items() if value]
+    if found.held is not None:
+        return "\n".join([*lines, _HELD[found.held]])
+    rows = [(printable(each.group), each.state.replace("_", " "), each.reconsume_times) for each in found.groups]
+    states = table(("group", "state", "failures"), rows) if rows else "no consumer group reads this topic"
+    return "\n".join([*lines, "", states])
