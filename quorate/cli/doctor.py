@@ -162,7 +162,9 @@ def _sections(files: Files, started_with: ClusterConfig, config_path: str | None
     Which groups and nodes exist is taken from `started_with`, the configuration that `quorate up` saved at startup. The
     file may list different ones, because command-line options override it.
     """
-    sections = {group.name: group for group in started_with.groups}
+    from quorate.cluster.leader_spread import with_spread_leaders
+
+    sections = {group.name: group for group in with_spread_leaders(started_with).groups}
     if config_path is not None or (started_with.source == CONFIG_NAME and files.exists(CONFIG_NAME)):
         for group in load_config(files, config_path).groups:
             if group.name in sections:

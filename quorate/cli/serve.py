@@ -22,6 +22,7 @@ from quorate.cluster.layout import (
     refuse_opening,
     refuse_opening_node,
 )
+from quorate.cluster.leader_spread import with_spread_leaders
 from quorate.cluster.security import access_config, node_tls, read_secrets, security_warnings
 from quorate.runtime.clock import PlainTime
 from quorate.runtime.cluster_secrets import ClusterSecrets
@@ -470,7 +471,7 @@ def broker_config(assignment: Assignment) -> BrokerConfig:
 
     config, node, layout = assignment.config, assignment.node, assignment.layout
     assert node.group is not None
-    group = config.group(node.group)
+    group = with_spread_leaders(config).group(node.group)
     member = next(member for member in group.nodes if member.name == node.id)
     folder = layout.node(node.name)
     try:
