@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 from broker.access.mirror import AccessMirror
 from broker.access.service import AccessService
 from broker.cluster.forwarding import Forwarder
+from broker.cluster.group_drain import GroupDrain
 from broker.cluster.topics import ClusterTopics
 from broker.consume.groups import GroupService
 from broker.consume.long_poll import LongPollTable
@@ -112,6 +113,7 @@ class BrokerContext:
         self.on_evict: list[Callable[[], None]] = []
         """Callbacks that run every 10 s to drop the state of clients that have gone."""
         self.cluster_topics = ClusterTopics(state)
+        self.group_drain = GroupDrain(self)
         self.requesters = Requesters(self.clients, env.clock, self.authorizer)
         self.on_evict.append(self.requesters.forget_closed)
         self.sends = SendService(state, self.requesters.note)

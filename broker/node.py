@@ -449,6 +449,7 @@ class BrokerNode:
             await clock.sleep(SWEEP_INTERVAL_S)
             now = clock.monotonic()
             broker.stats.sample(now, clock.wall_ms())
+            broker.group_drain.sample()
             broker.long_poll.sweep(now)
             if now >= next_scan:
                 next_scan = now + SCAN_INTERVAL_S

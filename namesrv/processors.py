@@ -35,6 +35,7 @@ from quorate.remoting.bodies import (
 )
 from quorate.remoting.codes import (
     MASTER_ID,
+    ORDER_NAMESPACE,
     SYSTEM_TOPIC_TEMPLATE,
     VERSION_REGISTER_BODY,
     VERSION_STANDARD_JSON_ROUTE,
@@ -50,7 +51,6 @@ from quorate.remoting.topic_versions import TOPICS_GONE, TOPICS_SINCE, TOPICS_VE
 from quorate.runtime.health import CHECKS, verdicts_body
 from quorate.runtime.logs import Logger
 
-ORDER_NAMESPACE = "ORDER_TOPIC_CONFIG"
 _VOLUME_CODES = (RequestCode.GET_KV_CONFIG, RequestCode.PUT_KV_CONFIG)
 """The requests that brokers send for `VOLUMES_NAMESPACE`."""
 

@@ -396,6 +396,7 @@ class Registration:
         else:
             configs = {name: topics.committed[name] for name in sorted(changed) if name in topics.committed}
             gone = sorted(changed - configs.keys())
+        configs = topics.as_routed(configs)
         wrapper = TopicConfigSerializeWrapper(topic_config_table=configs, data_version=self._data_version())
         body = encode_register_broker(RegisterBrokerBody(topic_config_serialize_wrapper=wrapper))
         peer_host, peer_port = config.group.peers[config.node_id]

@@ -16,7 +16,7 @@ from broker.grpc.transactions import transaction_id
 from broker.service import NOT_LEADER, ErrorCode, Failure
 from quorate.grpc import messages as pb
 from quorate.grpc.status import OK_RESPONSE
-from quorate.remoting.codes import PERM_WRITE, SYSTEM_TOPIC_TEMPLATE
+from quorate.remoting.codes import SYSTEM_TOPIC_TEMPLATE
 from quorate.remoting.message import java_hash
 from quorate.remoting.message_types import TRANSACTION
 
@@ -83,7 +83,7 @@ class SendHandler:
     def _store_anywhere(self, rpc: Rpc, request: SendRequest, ids: list[str]) -> bool:
         """Store unordered messages in any queue of this Raft group. Return False if it has no writable queue."""
         config = self._topics.get(request.topic)
-        if config is None or not config.perm & PERM_WRITE or config.write_queue_nums <= 0:
+        if config is None or not config.has_writable_queue:
             return False
         self._store(rpc, request, ids, crc32(ids[0].encode()))
         return True

@@ -50,7 +50,7 @@ from quorate.remoting.bodies import (
     encode_body,
     encode_properties_text,
 )
-from quorate.remoting.codes import PERM_INHERIT, SYSTEM_TOPIC_TEMPLATE, ResponseCode
+from quorate.remoting.codes import DRAINING_REMARK, PERM_INHERIT, SYSTEM_TOPIC_TEMPLATE, ResponseCode
 from quorate.remoting.command import Command, encode_response
 from quorate.remoting.headers import optional, require
 from quorate.remoting.message import MessageQueue, java_hash
@@ -194,6 +194,12 @@ class AdminProcessor:
                 remark = f"perm is a sum of 4 (read), 2 (write), 1 (inherit), not {config.perm}"
                 return self._reject(request, ResponseCode.INVALID_PARAMETER, remark)
             old = self._state.topics.get_pending(config.topic_name)
+            if old is None and self._state.topics.is_draining:
+                remark = (
+                    f"{DRAINING_REMARK}Raft group {self._broker.config.broker_name} is draining and takes no new "
+                    f"topic; create {config.topic_name} on another one"
+                )
+                return self._reject(request, ResponseCode.NO_PERMISSION, remark)
             problem = validate_attributes(old, config)
             if problem is not None:
                 return self._reject(request, ResponseCode.INVALID_PARAMETER, problem)

@@ -8,6 +8,8 @@
 | RAFT_CHANGE_MEMBERS | `action` (add_learner, promote, remove), `node`, `address` (host:port) | `voters`, `learners` |
 | RAFT_ACCEPT_LOSS | - | `recovering`, `damaged`, `first_index`, `last_index`, `durable_index`, `commit_index` |
 | RAFT_DELETE_EXPIRED | `position` (null to apply the retention rules) | `first_position`, `trim_position` |
+| RAFT_DRAIN | `draining` | - |
+| RAFT_DRAIN_STATUS | - | `DrainStatus` |
 | RAFT_BACKUP_MANIFEST | - | the log's range, its closed segments, and the checkpoint |
 | RAFT_BACKUP_CHUNK | `position`, or `checkpoint_index` and `offset`; `nbytes` | the bytes; header field `crc32` |
 
@@ -22,10 +24,13 @@ from zlib import crc32
 import attrs
 import msgspec
 
-from broker.remoting.responses import Client, start_job
+from broker.remoting.incremental import respond_in_steps
+from broker.remoting.responses import Client, respond_when_logged, start_job
+from broker.service import Failure
 from dledger.core.membership import AddLearner, Change, Promote, Remove
 from dledger.errors import LedgerError, NotLeader
 from dledger.store.checkpoint import pack_checkpoint, read_checkpoint
+from quorate.remoting.bodies import DrainStatus
 from quorate.remoting.codes import ResponseCode
 from quorate.remoting.command import Command, encode_response
 from quorate.remoting.errors import BodyError
@@ -65,6 +70,10 @@ class ChangeMembersBody(msgspec.Struct):
     action: str
     node: str
     address: str = ""
+
+
+class DrainBody(msgspec.Struct):
+    draining: bool
 
 
 class DeleteExpiredBody(msgspec.Struct):
@@ -185,6 +194,25 @@ class RaftProcessor:
         self._group.delete_expired()
         return encode_response(request, ResponseCode.SUCCESS)
 
+    def drain(self, request: Command, conn: Client) -> None:
+        """Handle RAFT_DRAIN. Responds once the change is committed and the name servers have the new routes."""
+        broker, is_draining = self._broker, _body(request, DrainBody).draining
+        respond = respond_when_logged(broker.state, request, conn)
+
+        def done(failure: Failure | None) -> None:
+            if failure is None:
+                broker.log.info("drain started" if is_draining else "drain ended", by=conn.peer_text)
+                broker.when_registered(lambda: respond(None))
+            else:
+                respond(failure)
+
+        broker.group_drain.change(is_draining, done)
+
+    def drain_status(self, request: Command, conn: Client) -> bytes | None:
+        """Handle RAFT_DRAIN_STATUS: count the unfinished messages of the Raft group."""
+        status = DrainStatus()
+        return respond_in_steps(self._broker, request, conn, status, self._broker.group_drain.count(status))
+
     # ---------------------------------------------------------------------------------------------------------- backup
 
     def backup_manifest(self, request: Command, conn: Client) -> bytes | None:
@@ -274,6 +302,7 @@ def description(broker: BrokerContext) -> dict[str, Any]:
         "open_files_max": open_files_max(),
         "leader_address": broker.address if statistics.leader_id == statistics.node_id else broker.master_address,
         **attrs.asdict(statistics, value_serializer=_plain),
+        "draining": broker.state.topics.is_draining,
         "tables": broker.state.statistics(),
         "settings": _settings(broker),
     }

@@ -380,6 +380,8 @@ def _raft(raft: RaftProcessor) -> Routes:
         RequestCode.RAFT_CHANGE_MEMBERS: Route(raft.change_members, LEADER, ASSUMED, LOG, CHANGES, needs.SUPER_CHANGE),
         RequestCode.RAFT_ACCEPT_LOSS: Route(raft.accept_loss, ANY, ASSUMED, NO_LOG, CHANGES, needs.SUPER_CHANGE),
         RequestCode.RAFT_DELETE_EXPIRED: Route(raft.delete_expired, LEADER, ASSUMED, LOG, CHANGES, needs.SUPER_CHANGE),
+        RequestCode.RAFT_DRAIN: Route(raft.drain, LEADER, ASSUMED, LOG, CHANGES, needs.SUPER_CHANGE),
+        RequestCode.RAFT_DRAIN_STATUS: Route(raft.drain_status, LEADER, WITH_OFFSETS, LOG, READS, needs.GET_CLUSTER),
         RequestCode.RAFT_BACKUP_MANIFEST: Route(raft.backup_manifest, ANY, ASSUMED, NO_LOG, READS, needs.SUPER),
         RequestCode.RAFT_BACKUP_CHUNK: Route(raft.backup_chunk, ANY, ASSUMED, NO_LOG, READS, needs.SUPER),
     }

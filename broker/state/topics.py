@@ -5,8 +5,11 @@ from __future__ import annotations
 from collections import deque
 from typing import TYPE_CHECKING, Any, Final
 
+import msgspec
+
 from broker.state.table import ConfigTable, Operation
 from quorate.remoting.bodies import TopicConfig
+from quorate.remoting.codes import CHECK_MAX_TIME_TOPIC as CHECK_MAX_TIME_TOPIC
 from quorate.remoting.codes import (
     DLQ_TOPIC_PREFIX,
     PERM_INHERIT,
@@ -28,7 +31,6 @@ if TYPE_CHECKING:
 
 HALF_TOPIC: Final = "RMQ_SYS_TRANS_HALF_TOPIC"
 OP_HALF_TOPIC: Final = "RMQ_SYS_TRANS_OP_HALF_TOPIC"
-CHECK_MAX_TIME_TOPIC: Final = "TRANS_CHECK_MAX_TIME_TOPIC"
 TIMER_TOPIC: Final = "rmq_sys_wheel_timer"
 
 _SYSTEM_TOPICS: Final = frozenset(
@@ -157,20 +159,25 @@ class FirstSendConfig(TopicConfig):
 class TopicTable(ConfigTable[TopicConfig]):
     """Replicated table of topic configurations, by topic name."""
 
-    __slots__ = ("first_sends",)
+    __slots__ = ("first_sends", "is_draining")
 
     def __init__(self, config: BrokerConfig) -> None:
         super().__init__(TopicConfig, "topic_name", default_topics(config))
         self.first_sends: dict[str, int] = {}
         """Maps each topic that a send auto-created in the last hour to its creation time (Unix ms), oldest first."""
+        self.is_draining = False
+        """Whether the Raft group is being drained (`broker.cluster.group_drain`)."""
 
     def operations(self) -> dict[str, Operation]:
         """Return the handlers of the log operations that change topics.
 
         - ["topic_put", configuration, wall time in ms] creates or updates a topic.
         - ["topic_del", name, wall time in ms] deletes a topic.
+        - ["drain", whether the Raft group is draining, wall time in ms] changes how all topics appear in routes. It
+          notifies the `on_changed` listeners with an empty list.
         """
         return {
+            "drain": Operation(apply=self._apply_drain, applied=self._drain_applied, has_timestamp=True),
             "topic_put": self.put_operation(),
             "topic_del": Operation(
                 stage=lambda name, _wall_ms: self.stage_change(name, None),
@@ -179,6 +186,28 @@ class TopicTable(ConfigTable[TopicConfig]):
                 applied=lambda name, _wall_ms: self.notify_changed(name),
                 has_timestamp=True,
             ),
+        }
+
+    def _apply_drain(self, term: int, is_draining: bool, wall_ms: int) -> None:
+        self.is_draining = is_draining
+        self.data_version = self.data_version.next(wall_ms, term)
+
+    def _drain_applied(self, _is_draining: bool, _wall_ms: int) -> None:
+        for listener in self.on_changed:
+            listener([])
+
+    def as_routed(self, configs: dict[str, TopicConfig]) -> dict[str, TopicConfig]:
+        """Return the topics as name servers must list them: read-only while the Raft group is draining.
+
+        Retry and dead-letter topics stay writable, because they receive messages that the group already holds.
+        """
+        if not self.is_draining:
+            return configs
+        return {
+            name: config
+            if name.startswith((RETRY_TOPIC_PREFIX, DLQ_TOPIC_PREFIX))
+            else msgspec.structs.replace(config, perm=config.perm & ~(PERM_WRITE | PERM_INHERIT))
+            for name, config in configs.items()
         }
 
     def _apply_put(self, term: int, plain: dict[str, Any], wall_ms: int) -> None:
@@ -197,12 +226,13 @@ class TopicTable(ConfigTable[TopicConfig]):
             self.first_sends.pop(name, None)
 
     def snapshot(self) -> dict[str, Any]:
-        further = {"first_sends": dict(self.first_sends)} if self.first_sends else {}
-        return {**super().snapshot(), **further}
+        further = {"first_sends": dict(self.first_sends), "draining": self.is_draining}
+        return {**super().snapshot(), **{key: value for key, value in further.items() if value}}
 
     def restore(self, snapshot: dict[str, Any] | None) -> None:
         super().restore(snapshot)
         self.first_sends = dict((snapshot or {}).get("first_sends", {}))
+        self.is_draining = (snapshot or {}).get("draining", False)
 
     def queue_to_write(self, name: str, requested: int) -> int | None:
         """Return the id of the queue in which to store a message meant for queue `requested` of topic `name`.
@@ -256,7 +286,8 @@ class TopicChanges:
 
     def _changed(self, names: list[str]) -> None:
         version = self._topics.data_version
-        if version.counter != self._last.counter + 1:  # the table was loaded from a checkpoint
+        # A drain changes the routes of all topics. A gap in the versions means that a checkpoint was loaded.
+        if not names or version.counter != self._last.counter + 1:
             self._changes.clear()
         else:
             self._changes += [(version_text(self._last), name) for name in names]

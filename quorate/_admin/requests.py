@@ -93,20 +93,25 @@ class AdminRequests:
         `code` is the request code, and `ext` holds the header fields. The first error is raised only after all requests
         have finished, so that a leaderless group does not block the others.
         """
-        errors: list[QuorateError] = []
+        for error in (await self._try_each_group(await self._leaders(cluster), code, ext, body)).values():
+            raise error
+
+    async def _try_each_group(
+        self, names: Iterable[str], code: int, ext: Mapping[str, object] | None, body: bytes = b""
+    ) -> dict[str, QuorateError]:
+        """Send a request to the named Raft groups concurrently. Return the errors by name, the earliest first."""
+        errors: dict[str, QuorateError] = {}
 
         async def change(name: str) -> None:
             try:
                 await self._call_group(name, code, ext, body)
             except QuorateError as error:
-                errors.append(error)
+                errors[name] = error
 
-        names = list(await self._leaders(cluster))
         async with trio.open_nursery() as nursery:
             for name in names:
                 nursery.start_soon(change, name)
-        if errors:
-            raise errors[0]
+        return errors
 
     async def _ask_each_group(
         self,

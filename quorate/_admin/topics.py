@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection, Sequence
+
 from quorate._admin.requests import AdminRequests
-from quorate.errors import InvalidArgument, NoRoute
+from quorate.errors import InvalidArgument, NoRoute, RequestRefused
 from quorate.remoting.bodies import TopicConfig, TopicList, TopicStatsTable, decode_body, decode_topic_stats
-from quorate.remoting.codes import PERM_READ, PERM_READ_WRITE, SYSTEM_TOPIC_TEMPLATE, RequestCode
+from quorate.remoting.codes import DRAINING_REMARK, PERM_READ, PERM_READ_WRITE, SYSTEM_TOPIC_TEMPLATE, RequestCode
 from quorate.remoting.command import Command
 from quorate.remoting.message_types import LITE, LITE_UNSUPPORTED, TOPIC_TYPES, TYPE_ATTRIBUTE
 
@@ -32,8 +34,12 @@ class TopicAdmin(AdminRequests):
         order: bool = False,
         message_type: str | None = None,
         cluster: str | None = None,
+        raft_groups: Sequence[str] | None = None,
     ) -> None:
-        """Create or update a topic on every Raft group, or on those of `cluster`.
+        """Create or update a topic on every Raft group, on those of `cluster`, or on those named in `raft_groups`.
+
+        The topic is never removed from a Raft group. A draining Raft group takes no new topic: it is skipped, or raises
+        RequestRefused if `raft_groups` names it.
 
         `message_type` is "mixed" (the default for a new topic), "normal", "fifo", "delay", "transaction" or "priority".
         gRPC producers may send only messages of that type. In a "priority" topic, each queue is one priority level. An
@@ -53,8 +59,14 @@ class TopicAdmin(AdminRequests):
         }
         if message_type is not None:
             fields["attributes"] = f"+{TYPE_ATTRIBUTE}={_type_of(message_type)}"
-        await self._on_each_group(RequestCode.UPDATE_AND_CREATE_TOPIC, fields, cluster=cluster)
-        names = list(await self._leaders(cluster))
+        registered = await self._leaders(cluster)
+        names = list(registered) if raft_groups is None else _chosen(raft_groups, registered)
+        errors = await self._try_each_group(names, RequestCode.UPDATE_AND_CREATE_TOPIC, fields)
+        names = [name for name in names if name not in errors]
+        for error in errors.values():
+            is_draining = isinstance(error, RequestRefused) and error.remark.startswith(DRAINING_REMARK)
+            if not (is_draining and names and raft_groups is None):
+                raise error
         clock = self._client.clock
         deadline = clock.monotonic() + REGISTERED_WITHIN_S
         while clock.monotonic() < deadline:
@@ -95,6 +107,16 @@ class TopicAdmin(AdminRequests):
         for response in (await self._ask_each_group(ask, unavailable, route.members)).values():
             merged.offset_table |= decode_topic_stats(response.body).offset_table
         return merged
+
+
+def _chosen(raft_groups: Sequence[str], registered: Collection[str]) -> list[str]:
+    """Return the names in `raft_groups` without duplicates. Raises InvalidArgument unless all are `registered`."""
+    if isinstance(raft_groups, str) or not raft_groups:
+        raise InvalidArgument(f"raft_groups must be a list of one or more names, not {raft_groups!r}")
+    for name in raft_groups:
+        if name not in registered:
+            raise InvalidArgument(f'no Raft group "{name}" is registered; there are {", ".join(registered)}')
+    return list(dict.fromkeys(raft_groups))
 
 
 def _type_of(message_type: str) -> str:

@@ -1,4 +1,4 @@
-"""`quorate raft`: inspect Raft groups, transfer leadership, change membership and recover nodes."""
+"""`quorate raft`: inspect Raft groups, transfer leadership, change membership, drain groups and recover nodes."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ import click
 from attrs import frozen
 
 from quorate.cli.connect import Target, open_client
+from quorate.cli.drain import drain
 from quorate.cli.exits import (
     CHECK_FAILED,
     CLUSTER_ANSWERED_ERROR,
@@ -48,18 +49,20 @@ Examples:
   quorate raft transfer-leadership --to n2
   quorate raft add-node n3 --peer 10.0.0.4:10915     then, on its host: quorate serve n3 --join
   quorate raft remove-node n1 --yes
+  quorate raft drain broker-b
   quorate raft recover n0 --accept-loss
   quorate raft skip-entry data/n0 1234
 """,
 )
 def raft() -> None:
-    """Manage Raft groups: membership, leadership and recovery.
+    """Manage Raft groups: membership, leadership, draining and recovery.
 
     Each Raft group is one broker name, and its nodes are called n0, n1, ... Name a node as broker-a/n1, or just as n1
     if the cluster has only one group.
     """
 
 
+raft.add_command(drain)
 raft.add_command(skip_entry)
 
 
@@ -193,6 +196,8 @@ async def _list(target: Target, as_json: bool) -> None:
                 ],
             )
         )
+        for name in (row["group"] for row in rows if row["draining"]):
+            click.echo(f"{name} is draining")
     leaderless = [row["group"] for row in rows if row["leader"] is None]
     if leaderless:
         raise Failure(f"without leader: {', '.join(leaderless)}", CHECK_FAILED)
@@ -210,6 +215,7 @@ def _group_row(group: GroupView) -> dict[str, Any]:
         "commit_index": report.get("commit_index"),
         "lag_bytes_max": max(report.get("lag_bytes", {}).values(), default=None),
         "not_answering": [node.address for node in group.nodes if node.report is None],
+        "draining": report.get("draining", False) if report else None,
     }
 
 

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import TYPE_CHECKING, Any
 
 import click
 
 from quorate.cli.connect import Target, check_reachable, connected
-from quorate.cli.exits import NOBODY_REACHED, Failure, confirm, print_json
+from quorate.cli.exits import NOBODY_REACHED, USAGE, Failure, confirm, print_json
 from quorate.cli.lazy import LazyGroup
 from quorate.cli.output import table
 from quorate.cli.run import run
@@ -32,6 +32,7 @@ Examples:
   quorate topic list
   quorate topic create orders --queues 8
   quorate topic create jobs --type priority --queues 3
+  quorate topic create audit --group broker-b
   quorate topic route orders --json
   quorate topic delete orders --yes
 """,
@@ -94,51 +95,93 @@ def is_system(name: str) -> bool:
     metavar="TYPE",
     help="mixed, normal, fifo, delay, transaction or priority [default: mixed, or the topic's current type].",
 )
+@click.option(
+    "--group",
+    "groups",
+    metavar="GROUP",
+    multiple=True,
+    help="Create or change the topic only in this Raft group; may be repeated [default: all Raft groups].",
+)
 @remote_options
 @json_option
 def create(
     name: str,
     queues: int | None,
     message_type: str | None,
+    groups: tuple[str, ...],
     namesrv: str | None,
     data_path: str | None,
     config_path: str | None,
     as_json: bool,
 ) -> None:
-    """Create topic NAME in all Raft groups, or change its number of queues or its type.
+    """Create topic NAME in all or some Raft groups, or change its number of queues or its type.
 
     gRPC producers may send only messages of the topic's type; a mixed topic accepts every type except priority. In a
     priority topic, each queue is one priority level.
     """
-    run(_create, name, queues, message_type, (namesrv, data_path, config_path), as_json)
+    run(_create, name, queues, message_type, sorted(set(groups)), (namesrv, data_path, config_path), as_json)
 
 
-async def _create(name: str, queues: int | None, message_type: str | None, target: Target, as_json: bool) -> None:
-    is_change = queues is not None or message_type is not None
+async def _create(
+    name: str, queues: int | None, message_type: str | None, groups: list[str], target: Target, as_json: bool
+) -> None:
+    from quorate._admin.drain import takes_sends
+
     async with connected(target) as mq:
         known = await _queues_of(mq, name)
-        lacking = sorted(set((await mq.admin.cluster()).broker_addr_table) - set(known)) if known else []
-        settings: dict[str, Any] = {} if message_type is None else {"message_type": message_type}
-        if known and queues is None and message_type is not None:
-            old = await mq.admin.topic_config(name)
-            settings |= {"perm": old.perm, "order": old.order}
-        elif lacking and queues is not None and message_type is None:
-            # The Raft groups that are new to the topic need the type that it has in the others.
-            kind = topic_type((await mq.admin.topic_config(name)).attributes)
-            settings = {} if kind == MIXED else {"message_type": kind}
-        queues = queues or max(known.values(), default=QUEUES)
-        is_untouched = bool(known) and not is_change
-        if not is_untouched:
-            await mq.admin.create_topic(name, queues=queues, **settings)
+        wanted = groups or (await mq.admin.cluster()).broker_addr_table
+        lacking = sorted(set(wanted) - set(known)) if known else []
+        is_untouched = bool(known) and queues is None and message_type is None and not (groups and lacking)
+        count = queues or max([known[group] for group in groups if group in known] or known.values(), default=QUEUES)
+        if is_untouched:
+            lacking = [group for group in lacking if await takes_sends(mq.admin, group)]
+        else:
+            settings = await _settings(mq, name, queues, message_type, groups, known, lacking)
+            await mq.admin.create_topic(name, queues=count, **settings)
     typed = {} if message_type is None else {"type": message_type.lower()}
     if as_json:
-        print_json({"topic": name, "queues": queues, **typed})
+        print_json({"topic": name, "queues": count, **typed, **({"groups": groups} if groups else {})})
     else:
-        details = f"{queues} queues per Raft group" + (f", type {typed['type']}" if typed else "")
+        details = f"{count} queues per Raft group" + (f", type {typed['type']}" if typed else "")
+        details += f", in {', '.join(groups)}" if groups else ""
         click.echo(f"topic {name}{' already exists' if is_untouched else ''}, {details}")
         if lacking and is_untouched:
-            again = command("topic", "create", name, "--queues", str(queues))
+            again = command("topic", "create", name, "--queues", str(count))
             click.echo(f"not in {', '.join(lacking)} yet; `{again}` creates it there too")
+
+
+async def _settings(
+    mq: quorate.Client,
+    name: str,
+    queues: int | None,
+    message_type: str | None,
+    groups: list[str],
+    known: Collection[str],
+    lacking: list[str],
+) -> dict[str, Any]:
+    """Return the arguments of `Admin.create_topic` that keep whatever the user did not ask to change.
+
+    `groups` are the Raft groups that the user chose, `known` those that have the topic, and `lacking` those that would
+    be new to it. Raises Failure if the topic's type would differ between Raft groups.
+    """
+    settings: dict[str, Any] = {} if message_type is None else {"message_type": message_type}
+    settings |= {"raft_groups": groups} if groups else {}
+    if not known or not (groups or lacking or queues is None):
+        return settings
+    old = await mq.admin.topic_config(name)
+    kind = topic_type(old.attributes)
+    others = sorted(set(known) - set(groups)) if groups else []
+    if others and message_type is not None and message_type.upper() != kind:
+        raise Failure(
+            f"topic {name} has the type {kind.lower()} in {', '.join(others)}; change its type without --group", USAGE
+        )
+    if message_type is None and kind != MIXED:
+        settings["message_type"] = kind
+    if groups or queues is None:
+        settings |= {"perm": old.perm, "order": old.order}
+    if queues is None:
+        settings["raft_groups"] = lacking if message_type is None else groups or sorted(known)
+    return settings
 
 
 async def _queues_of(mq: quorate.Client, name: str) -> Mapping[str, int]:
@@ -149,7 +192,11 @@ async def _queues_of(mq: quorate.Client, name: str) -> Mapping[str, int]:
         found = await mq.admin.route(name)
     except quorate.NoTopic:
         return {}
-    return {} if found.provisional else Counter(queue.broker_name for queue in found.writable)
+    if found.provisional:
+        return {}
+    # A draining Raft group has no writable queues.
+    readable, writable = (Counter(queue.broker_name for queue in each) for each in (found.readable, found.writable))
+    return {**readable, **writable}
 
 
 @topic.command()

@@ -12,7 +12,7 @@ from typing import Annotated, Any, TypeVar
 
 import msgspec
 
-from quorate.remoting.codes import LANGUAGE_CODES, VERSION, VERSION_STATIC_TOPIC_TAIL
+from quorate.remoting.codes import LANGUAGE_CODES, PERM_WRITE, VERSION, VERSION_STATIC_TOPIC_TAIL
 from quorate.remoting.errors import BodyError
 from quorate.remoting.fastjson import dumps, loads, queue_object, queue_of_key
 from quorate.remoting.lenient import JAVA_INT, names_of, reader_of
@@ -273,6 +273,10 @@ class TopicConfig(Body):
     topic_sys_flag: Int = 0
     order: bool = False
     attributes: dict[str, str] = {}
+
+    @property
+    def has_writable_queue(self) -> bool:
+        return bool(self.perm & PERM_WRITE) and self.write_queue_nums > 0
 
     def to_text(self) -> str:
         """Return the text form that a broker uses for this topic in a compressed REGISTER_BROKER request.
@@ -673,6 +677,37 @@ class ConsumerOffsetTable(Body):
 
     offset_table: dict[str, dict[int, int]] = {}
     data_version: DataVersion | None = None
+
+
+class DrainTopic(msgspec.Struct, kw_only=True):
+    """The messages that one topic has in one Raft group, as part of a `DrainStatus`."""
+
+    name: str
+    internal: bool = False
+    """Whether this is a system, retry or dead-letter topic, which every Raft group creates for itself."""
+    writable: bool = False
+    """Whether the topic's own settings let producers send to it."""
+    ordered: bool = False
+    """Whether the topic's settings, or those of one of its consumer groups, show that message order matters."""
+    messages: int = 0
+    """The number of retained messages, including those that have been consumed."""
+    lag: dict[str, int] = {}
+    """The number of unfinished messages of each consumer group that has offsets or a subscription here."""
+    broadcast_groups: list[str] = []
+
+
+class DrainStatus(msgspec.Struct, kw_only=True):
+    """Body of RAFT_DRAIN_STATUS, a Quorate extension: everything that a Raft group has yet to deliver."""
+
+    draining: bool = False
+    quiet_ms: int = 0
+    """The time since the Raft group last stored a message, or since its drain began or ended if that is shorter."""
+    topics: list[DrainTopic] = []
+    scheduled: int = 0
+    """The number of delayed messages and retries that are not delivered to their topics yet."""
+    last_due_ms: int | None = None
+    transactions: int = 0
+    """The number of open transactions."""
 
 
 # ----------------------------------------------------------------------------------------------------- small responses

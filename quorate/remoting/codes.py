@@ -218,6 +218,8 @@ class RequestCode(IntEnum):
     ACCESS_EXPORT = 90013
     ACCESS_IMPORT = 90014
     ACCESS_DESCRIBE = 90020
+    RAFT_DRAIN = 90021
+    RAFT_DRAIN_STATUS = 90022
     NODE_HEALTH = 90040
     GRPC_CALL = 90030
     CONTROL_BACKUP = 90060
@@ -348,4 +350,9 @@ SYSTEM_TOPIC_TEMPLATE: Final = "TBW102"
 RETRY_TOPIC_PREFIX: Final = "%RETRY%"
 DLQ_TOPIC_PREFIX: Final = "%DLQ%"
 SCHEDULE_TOPIC: Final = "SCHEDULE_TOPIC_XXXX"
+CHECK_MAX_TIME_TOPIC: Final = "TRANS_CHECK_MAX_TIME_TOPIC"
+ORDER_NAMESPACE: Final = "ORDER_TOPIC_CONFIG"
+"""The namespace of the name servers' KV configuration that holds each topic's order configuration."""
+DRAINING_REMARK: Final = "[DRAINING]"
+"""The start of the remark with which a draining Raft group rejects a new topic."""
 DEFAULT_REGION: Final = "DefaultRegion"

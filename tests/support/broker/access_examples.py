@@ -289,6 +289,8 @@ CLUSTER = {
         "", fresh(lambda n: Request(0, body={"action": "promote", "node": f"n{n}0"})), response=FAILS
     ),
     Code.RAFT_ACCEPT_LOSS: Example("", fixed(), response=FAILS),
+    Code.RAFT_DRAIN: Example("", fixed(body={"draining": False})),
+    Code.RAFT_DRAIN_STATUS: Example("viewer", fixed()),
     Code.RAFT_DELETE_EXPIRED: Example("", fixed()),
     Code.RAFT_BACKUP_MANIFEST: Example("", fixed()),
     Code.RAFT_BACKUP_CHUNK: Example("", fixed(body={"position": 0, "nbytes": 64})),

@@ -34,6 +34,7 @@ READS: dict[RequestCode, dict[str, Any]] = {
     RequestCode.GET_ALL_SUBSCRIPTIONGROUP_CONFIG: {},
     RequestCode.GET_SUBSCRIPTIONGROUP_CONFIG: {"group": "CG"},
     RequestCode.QUERY_TOPICS_BY_CONSUMER: {"group": "CG"},
+    RequestCode.RAFT_DRAIN_STATUS: {},
 }
 LEADER_READS = (
     RequestCode.GET_MAX_OFFSET,

@@ -25,10 +25,10 @@ class Admin:
         return SimpleNamespace(broker_addr_table=dict.fromkeys(self.groups))
 
     async def route(self, name: str) -> Any:
-        if name != "orders":
+        if name not in ("orders", *self.groups):
             raise quorate.NoTopic(name)
         queues = [quorate.MessageQueue(name, broker, number) for broker in ("a", "b") for number in range(8)]
-        return SimpleNamespace(writable=queues, provisional=False)
+        return SimpleNamespace(writable=queues, readable=queues, provisional=False)
 
     async def create_topic(self, name: str, *, queues: int) -> None:
         self.created[name] = queues

@@ -1,0 +1,169 @@
+"""Decides whether a Raft group may be drained, and whether a draining group can be removed without losing messages.
+
+The group's leader counts what it still holds. Only the other Raft groups know whether they can take its topics over,
+and which consumer groups read those topics, so this module asks them too.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator, Mapping
+from typing import Final
+
+import msgspec
+from attrs import frozen
+
+from quorate._admin.requests import AdminRequests
+from quorate.errors import NoTopic, QuorateError
+from quorate.remoting.bodies import (
+    ConsumerOffsetTable,
+    DrainStatus,
+    DrainTopic,
+    KVTable,
+    TopicConfigSerializeWrapper,
+    decode_body,
+)
+from quorate.remoting.codes import (
+    CHECK_MAX_TIME_TOPIC,
+    DLQ_TOPIC_PREFIX,
+    ORDER_NAMESPACE,
+    RETRY_TOPIC_PREFIX,
+    RequestCode,
+    ResponseCode,
+)
+
+QUIET_MS: Final = 35_000
+"""How long a draining group must store no message before it can go. Clients refresh their routes every 30 s."""
+
+LAG: Final = "lag"
+RETRIES: Final = "retries"
+SCHEDULED: Final = "scheduled"
+TRANSACTIONS: Final = "transactions"
+DEAD_LETTERS: Final = "dead-letters"
+UNREAD: Final = "unread"
+ABANDONABLE: Final = (DEAD_LETTERS, UNREAD)
+"""The kinds of remaining messages that no amount of waiting removes, so the operator has to decide about them."""
+
+
+@frozen
+class Remaining:
+    """Messages of one kind that would be lost if the Raft group were removed now."""
+
+    kind: str
+    topic: str | None
+    consumer_group: str | None
+    messages: int | None
+    """None for a broadcasting consumer group, whose progress the brokers do not know."""
+
+
+@frozen
+class DrainReport:
+    """The state of a Raft group's drain, and the obstacles to it."""
+
+    status: DrainStatus
+    remaining: tuple[Remaining, ...]
+    successors: tuple[str, ...]
+    """The other Raft groups that take sends."""
+    only_here: tuple[str, ...]
+    """The topics that none of the `successors` can take over."""
+    pinned: tuple[str, ...]
+    """The topics whose order configuration (`mqadmin updateOrderConf`) names the Raft group."""
+
+    @property
+    def ordered(self) -> list[str]:
+        """The topics whose message order is at risk when the Raft group stops or resumes taking sends."""
+        return [topic.name for topic in self.status.topics if topic.ordered and topic.writable and not topic.internal]
+
+    @property
+    def is_finished(self) -> bool:
+        """Whether producers have moved away, and nothing is left that consumers, timers or producers will finish."""
+        is_quiet = self.status.draining and self.status.quiet_ms >= QUIET_MS
+        return is_quiet and all(each.kind in ABANDONABLE for each in self.remaining)
+
+
+class DrainAdmin(AdminRequests):
+    """Sends the requests of `quorate raft drain`. Its methods wait for an election, and raise QuorateError."""
+
+    async def set_draining(self, group: str, is_draining: bool) -> None:
+        """Start or end the drain of a Raft group."""
+        await self._call_group(group, RequestCode.RAFT_DRAIN, body=msgspec.json.encode({"draining": is_draining}))
+
+    async def report(self, group: str) -> DrainReport:
+        """Collect the report for a Raft group from all Raft groups of its cluster."""
+        status = await self._status(group)
+        clusters = (await self.cluster()).cluster_addr_table.values()
+        successors: list[str] = []
+        is_writable: dict[str, bool] = {}
+        readers: dict[str, set[str]] = defaultdict(set)
+        for name in sorted(name for names in clusters if group in names for name in names if name != group):
+            offsets = await self._call_group(name, RequestCode.GET_ALL_CONSUMER_OFFSET)
+            for key in decode_body(offsets.body, ConsumerOffsetTable).offset_table:
+                topic, _, reader = key.partition("@")
+                readers[topic].add(reader)
+            self._client.routes.forget(name)  # even a very recent route may predate another operator's drain
+            if await takes_sends(self, name):
+                successors.append(name)
+                topics = await self._call_group(name, RequestCode.GET_ALL_TOPIC_CONFIG)
+                for topic, config in decode_body(topics.body, TopicConfigSerializeWrapper).topic_config_table.items():
+                    is_writable[topic] = is_writable.get(topic, False) or config.has_writable_queue
+        own = [topic for topic in status.topics if not topic.internal]
+        orders = await self._order_configurations()
+        return DrainReport(
+            status=status,
+            remaining=tuple(_remaining(status, readers)),
+            successors=tuple(successors),
+            only_here=tuple(
+                each.name
+                for each in own
+                if each.name not in is_writable or (each.writable and not is_writable[each.name])
+            ),
+            pinned=tuple(each.name for each in own if f";{group}:" in f";{orders.get(each.name, '')}"),
+        )
+
+    async def _status(self, group: str) -> DrainStatus:
+        accept = (ResponseCode.SUCCESS, ResponseCode.REQUEST_CODE_NOT_SUPPORTED)
+        response = await self._call_group(group, RequestCode.RAFT_DRAIN_STATUS, accept=accept)
+        if response.code != ResponseCode.SUCCESS:
+            raise QuorateError(f"{group} cannot drain yet: upgrade all nodes of the Raft group first")
+        return decode_body(response.body, DrainStatus)
+
+    async def _order_configurations(self) -> Mapping[str, str]:
+        """Return each topic's order configuration, such as "broker-a:8;broker-b:8"."""
+        response = await self._client.routes.call_name_server(
+            RequestCode.GET_KVLIST_BY_NAMESPACE,
+            {"namespace": ORDER_NAMESPACE},
+            accept=(ResponseCode.SUCCESS, ResponseCode.QUERY_NOT_FOUND),
+        )
+        return decode_body(response.body, KVTable).table if response.code == ResponseCode.SUCCESS else {}
+
+
+async def takes_sends(admin: AdminRequests, group: str) -> bool:
+    """Return whether the routes let producers send to a Raft group. They do not if it is draining, wiped or down."""
+    try:
+        # Every Raft group has a topic of its own name, which loses its write permission together with all others.
+        return bool((await admin.route(group)).writable)
+    except NoTopic:
+        return False
+
+
+def _remaining(status: DrainStatus, readers: Mapping[str, set[str]]) -> Iterator[Remaining]:
+    """Yield the unfinished messages. `readers` has each topic's consumer groups in the other Raft groups."""
+    for topic in status.topics:
+        if topic.messages:
+            yield from _remaining_in(topic, readers.get(topic.name, set()))
+    if status.scheduled:
+        yield Remaining(SCHEDULED, None, None, status.scheduled)
+    if status.transactions:
+        yield Remaining(TRANSACTIONS, None, None, status.transactions)
+
+
+def _remaining_in(topic: DrainTopic, readers_elsewhere: set[str]) -> Iterator[Remaining]:
+    name = topic.name
+    kind = RETRIES if name.startswith(RETRY_TOPIC_PREFIX) else LAG
+    # A consumer group that has been offline since the topic came to this Raft group has no offset here.
+    lags = dict.fromkeys(readers_elsewhere.difference(topic.broadcast_groups), topic.messages) | topic.lag
+    yield from (Remaining(kind, name, group, lag) for group, lag in sorted(lags.items()) if lag)
+    yield from (Remaining(UNREAD, name, group, None) for group in topic.broadcast_groups)
+    if not lags and not topic.broadcast_groups:
+        is_dead = name.startswith(DLQ_TOPIC_PREFIX) or name == CHECK_MAX_TIME_TOPIC
+        yield Remaining(DEAD_LETTERS if is_dead else RETRIES if kind == RETRIES else UNREAD, name, None, topic.messages)

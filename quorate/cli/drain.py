@@ -1,0 +1,255 @@
+"""`quorate raft drain`: move producers off a Raft group, and report when the group can be removed."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Any, Final
+
+import click
+from attrs import asdict, frozen
+
+from quorate.cli.connect import Target, check_reachable, connected
+from quorate.cli.exits import CHECK_FAILED, GAVE_UP_WAITING, USAGE, Failure, print_json
+from quorate.cli.output import number, table
+from quorate.cli.run import run
+from quorate.cli.target import json_option, remote_options
+from quorate.cli.times import local_time
+from quorate.cli.unavailable import fail_if_incomplete, unregistered_groups
+from quorate.cluster.hints import command
+
+if TYPE_CHECKING:
+    import quorate
+    from quorate._admin.drain import DrainAdmin, DrainReport
+    from quorate.runtime.env import Clock
+
+POLL_S: Final = 2.0
+NAMED_MAX: Final = 10
+
+
+@frozen(kw_only=True)
+class _Options:
+    group: str
+    is_preview: bool
+    is_undo: bool
+    accepts_reordering: bool
+    abandoned: tuple[str, ...]
+    wait_s: float
+    as_json: bool
+
+
+@click.command()
+@click.argument("group")
+@click.option("--preview", "is_preview", is_flag=True, help="Only show what the Raft group holds.")
+@click.option("--undo", "is_undo", is_flag=True, help="End the drain, so that the Raft group takes sends again.")
+@click.option(
+    "--accept-reordering",
+    "accepts_reordering",
+    is_flag=True,
+    help="Proceed, although the order keys of ordered topics will select other queues.",
+)
+@click.option(
+    "--abandon",
+    "abandoned",
+    type=click.Choice(["dead-letters", "unread"]),
+    multiple=True,
+    help="Let the Raft group go although it holds dead letters, or messages that no consumer group reads.",
+)
+@click.option(
+    "--wait",
+    "wait_s",
+    type=click.FloatRange(0),
+    default=600.0,
+    show_default=True,
+    help="Seconds to wait until the Raft group can be removed.",
+)
+@remote_options
+@json_option
+def drain(namesrv: str | None, data_path: str | None, config_path: str | None, **given: Any) -> None:
+    """Move producers off the Raft group GROUP, and wait until it can be removed.
+
+    No send fails. Consumers, delayed messages, retries and transactions continue until they are finished. The command
+    deletes nothing, and exits with 0 only once the Raft group can go. If it is interrupted, the drain continues: repeat
+    the command to resume waiting.
+    """
+    options = _Options(**given)
+    if options.is_preview and options.is_undo:
+        raise click.UsageError("--preview changes nothing and --undo ends the drain: pass only one of them")
+    run(_drain, options, (namesrv, data_path, config_path))
+
+
+async def _drain(options: _Options, target: Target) -> None:
+    from quorate._admin.drain import DrainAdmin
+
+    group = options.group
+    async with connected(target) as mq:
+        await _check_registered(mq, options, target)
+        admin = DrainAdmin(mq)
+        report = await admin.report(group)
+        if options.is_undo:
+            await _undo(admin, report, options)
+            return
+        if not report.status.draining and not options.is_preview:
+            await _start(admin, report, options)
+            report = await admin.report(group)
+        if not options.is_preview:
+            report = await _wait(admin, mq.clock, report, options)
+    obstacle = _obstacle(report, options)
+    if options.as_json:
+        print_json(_document(report, options, can_remove=obstacle is None))
+    else:
+        _print_remaining(report)
+    if obstacle is not None and not options.is_preview:
+        raise obstacle
+    if not options.as_json:
+        click.echo(f"{group} can be removed: stop its nodes" if obstacle is None else obstacle.message)
+
+
+async def _check_registered(mq: quorate.Client, options: _Options, target: Target) -> None:
+    """Raise Failure if the Raft group is unknown, or if one that the result depends on is down."""
+    await check_reachable(mq, target)
+    down = await unregistered_groups(mq, target)
+    names = sorted((await mq.admin.cluster()).broker_addr_table)
+    if options.group not in (*names, *down):
+        raise Failure(f'no Raft group "{options.group}" is registered; there are {", ".join(names)}', USAGE)
+    fail_if_incomplete({name: why for name, why in down.items() if name == options.group or not options.is_undo})
+
+
+async def _start(admin: DrainAdmin, report: DrainReport, options: _Options) -> None:
+    """Start the drain. Raises Failure, and leaves the Raft group as it was, if producers would fail or lose order."""
+    group = options.group
+    refusal = _placement_problem(report, group) or _order_problem(report, options)
+    if refusal is None:
+        await admin.set_draining(group, True)
+        # Another operator may have drained the other Raft group of a topic at the same time.
+        refusal = _placement_problem(await admin.report(group), group)
+        if refusal is not None:
+            await admin.set_draining(group, False)
+    if refusal is not None:
+        raise refusal
+    if not options.as_json:
+        click.echo(f"{group} is draining; `{command('raft', 'drain', group, '--undo')}` ends that", err=True)
+
+
+async def _undo(admin: DrainAdmin, report: DrainReport, options: _Options) -> None:
+    was_draining = report.status.draining
+    if was_draining:
+        refusal = _order_problem(report, options)
+        if refusal is not None:
+            raise refusal
+        await admin.set_draining(options.group, False)
+    if options.as_json:
+        print_json({"group": options.group, "draining": False})
+    else:
+        click.echo(f"{options.group} {'takes sends again' if was_draining else 'is not draining'}")
+
+
+async def _wait(admin: DrainAdmin, clock: Clock, report: DrainReport, options: _Options) -> DrainReport:
+    """Poll until more waiting cannot help or the time is up, and return the last report."""
+    deadline = clock.monotonic() + options.wait_s
+    while report.status.draining and not report.is_finished and clock.monotonic() < deadline:
+        if not options.as_json:
+            click.echo(f"{options.group}: {_progress(report)}", err=True)
+        await clock.sleep(min(POLL_S, max(0.0, deadline - clock.monotonic())))
+        report = await admin.report(options.group)
+    return report
+
+
+def _obstacle(report: DrainReport, options: _Options) -> Failure | None:
+    """Return the reason why the Raft group cannot be removed now, or None if it can."""
+    group = options.group
+    misplaced = _placement_problem(report, group)
+    if misplaced is not None:
+        return misplaced
+    if not report.status.draining:
+        start = f"{group} is not draining; `{command('raft', 'drain', group)}` starts that"
+        return _order_problem(report, options) or Failure(start, CHECK_FAILED)
+    if not report.is_finished:
+        text = f"{group} cannot be removed yet: {_progress(report)}. It keeps draining; repeat the command to wait"
+        return Failure(text, GAVE_UP_WAITING)
+    kinds = sorted({each.kind for each in report.remaining}.difference(options.abandoned))
+    if kinds:
+        flags = " ".join(f"--abandon {kind}" for kind in dict.fromkeys([*options.abandoned, *kinds]))
+        return Failure(
+            f"{group} still holds messages that would be lost with it ({', '.join(kinds)}). Consume them, or resend "
+            f"dead letters with `quorate dlq resend`; then repeat the command with {flags} to give up what is left",
+            CHECK_FAILED,
+        )
+    return None
+
+
+def _placement_problem(report: DrainReport, group: str) -> Failure | None:
+    """Return a failure if some producers would have no other Raft group to send to."""
+    if not report.successors:
+        return Failure(f"{group} is the last Raft group that takes sends; add another one first", CHECK_FAILED)
+    if report.only_here:
+        extend = command("topic", "create", report.only_here[0], "--group", report.successors[0])
+        return Failure(
+            f"{group} is the last Raft group of {_topics(report.only_here)}; first delete each topic or add it to "
+            f"another Raft group, as in `{extend}`",
+            CHECK_FAILED,
+            topics=report.only_here,
+        )
+    if report.pinned:
+        return Failure(
+            f"the order configuration of {_topics(report.pinned)} makes producers send to {group}; first remove the "
+            "Raft group from it with `mqadmin updateOrderConf`",
+            CHECK_FAILED,
+            topics=report.pinned,
+        )
+    return None
+
+
+def _order_problem(report: DrainReport, options: _Options) -> Failure | None:
+    """Return a failure if a change of the writable queues could reorder messages, and the user has not accepted it."""
+    if options.accepts_reordering or not report.ordered:
+        return None
+    return Failure(
+        f"the order keys of {_topics(report.ordered)} would select other queues, so newer messages could overtake "
+        "older ones; pause their producers until their consumers have caught up, and pass --accept-reordering",
+        USAGE,
+        topics=report.ordered,
+    )
+
+
+def _topics(names: Sequence[str]) -> str:
+    more = f" and {number(len(names) - NAMED_MAX)} more" if len(names) > NAMED_MAX else ""
+    return f"topic{'s' if len(names) > 1 else ''} {', '.join(names[:NAMED_MAX])}{more}"
+
+
+def _progress(report: DrainReport) -> str:
+    """Describe in one line what the drain is waiting for."""
+    from quorate._admin.drain import ABANDONABLE, QUIET_MS
+
+    totals: dict[str, int] = {}
+    for each in report.remaining:
+        if each.kind not in ABANDONABLE:
+            totals[each.kind] = totals.get(each.kind, 0) + (each.messages or 0)
+    parts = [f"{kind} {number(count)}" for kind, count in totals.items()]
+    if report.status.quiet_ms < QUIET_MS:
+        parts.append(f"no message stored for {report.status.quiet_ms // 1000} of {QUIET_MS // 1000} s")
+    return ", ".join(parts)
+
+
+def _print_remaining(report: DrainReport) -> None:
+    rows = [
+        (each.kind, each.topic or "-", each.consumer_group or "-", number(each.messages)) for each in report.remaining
+    ]
+    click.echo(table(("remaining", "topic", "consumer group", "messages"), rows) if rows else "no unfinished messages")
+    if report.status.last_due_ms is not None:
+        due = datetime.fromtimestamp(report.status.last_due_ms / 1000, UTC)
+        click.echo(f"the last scheduled message is due at {local_time(due)}")
+
+
+def _document(report: DrainReport, options: _Options, *, can_remove: bool) -> dict[str, Any]:
+    return {
+        "group": options.group,
+        "draining": report.status.draining,
+        "can_remove": can_remove,
+        "quiet_ms": report.status.quiet_ms,
+        "remaining": [asdict(each) for each in report.remaining],
+        "last_due_ms": report.status.last_due_ms,
+        "only_here": report.only_here,
+        "pinned": report.pinned,
+        "ordered": report.ordered,
+    }
