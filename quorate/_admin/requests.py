@@ -30,12 +30,19 @@ class AdminRequests:
     def __init__(self, client: Connected) -> None:
         self._client = client
 
-    async def cluster(self) -> ClusterInfo:
-        """Return the clusters, Raft groups and member addresses that a name server knows."""
-        response = await self._client.routes.ask_name_servers(
-            RequestCode.GET_BROKER_CLUSTER_INFO,
-            is_known=lambda response: bool(decode_body(response.body, ClusterInfo).broker_addr_table),
-        )
+    async def cluster(self, *, expected: Iterable[str] = ()) -> ClusterInfo:
+        """Return the clusters, Raft groups and member addresses that a name server knows.
+
+        A name server that has just started may lack some Raft groups. If it lacks one of the `expected` names, the
+        client changes to another name server.
+        """
+        names = frozenset(expected)
+
+        def is_known(response: Command) -> bool:
+            registered = decode_body(response.body, ClusterInfo).broker_addr_table
+            return bool(registered) and names <= registered.keys()
+
+        response = await self._client.routes.ask_name_servers(RequestCode.GET_BROKER_CLUSTER_INFO, is_known=is_known)
         return decode_body(response.body, ClusterInfo)
 
     async def route(self, topic: str) -> TopicRoute:

@@ -141,7 +141,7 @@ async def _browse(
 
     async with connected(target) as mq:
         browser = Browser(mq, topic, expression, show)
-        queues, unavailable = await browser.queues(), await unregistered_groups(mq, target)
+        unavailable, queues = await unregistered_groups(mq, target), await browser.queues()
         is_every_queue = not isinstance(start, dict) or "" in start
         if not isinstance(start, dict):
             await browser.seek(queues, start)

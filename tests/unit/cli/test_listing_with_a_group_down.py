@@ -12,11 +12,13 @@ import pytest
 
 import quorate
 from broker.remoting.router import Router
+from quorate.access.config import AccessMode
 from quorate.cli import dlq, group, topic
 from quorate.cli.exits import NOBODY_REACHED, Failure
 from tests.support.broker.node_rig import cluster_of
 from tests.support.client.jobs import fill, receive
 from tests.support.client.whole_cluster import whole_cluster
+from tests.support.control_plane import control_plane
 from tests.support.env import wait_until
 
 
@@ -101,3 +103,14 @@ async def test_a_group_that_the_name_servers_have_forgotten_is_named(
         await topic._list(False, target, False)
     printed = capsys.readouterr()
     assert printed.out == "jobs\n" and "Raft group broker-b is down" in printed.err
+
+
+async def test_a_name_server_that_lacks_a_raft_group_is_passed_over(tmp_path: Path) -> None:
+    async with control_plane(tmp_path, AccessMode.OFF) as plane:
+        servers = [await plane.name_server(name) for name in ("ns0", "ns1")]
+        await plane.broker("a", ("ns0", "ns1"))
+        await plane.broker("b", ("ns1",))
+        await wait_until(lambda: [len(each.routes.cluster_info().broker_addr_table) for each in servers] == [1, 2])
+        async with quorate.connect([await plane.address(name) for name in ("ns0", "ns1")], env=plane.env) as mq:
+            await mq.admin.cluster(expected=["broker-b"])
+            assert sorted((await mq.admin.cluster()).broker_addr_table) == ["broker-a", "broker-b"]
