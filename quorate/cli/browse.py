@@ -11,8 +11,9 @@ from typing import TYPE_CHECKING, Final
 import click
 import trio
 
+from quorate._admin.dead_letters import CLOCKS_DIFFER_MS
 from quorate._admin.requests import map_concurrently
-from quorate.errors import CertificateError, NoRoute, NoTopic, Unavailable
+from quorate.errors import CertificateError, NoRoute, Unavailable
 
 if TYPE_CHECKING:
     import quorate
@@ -36,6 +37,8 @@ class Browser:
         self._show = show
         self._offsets: dict[MessageQueue, int] = {}
         """The next offset of each queue that is being read."""
+        self._since_ms = 0
+        """The store time at which to start a queue that appears later. Its Raft group may only have been down."""
 
     async def queues(self) -> list[MessageQueue]:
         return await self._consumer.queues(self._topic)
@@ -51,6 +54,10 @@ class Browser:
             end = await self._consumer.max_offset(queue)
             return end if isinstance(start, str) else min(start[queue], end)
 
+        if isinstance(start, int):
+            self._since_ms = start
+        elif start == "last":
+            self._since_ms = self._clock.wall_ms() - CLOCKS_DIFFER_MS
         self._offsets = dict(zip(queues, await map_concurrently(offset_in, queues), strict=True))
 
     async def read_stored(self) -> None:
@@ -105,12 +112,14 @@ class Browser:
         is_failing = False
         with scope:
             while True:
-                offset = self._offsets.setdefault(queue, 0)
                 try:
+                    if queue not in self._offsets:
+                        self._offsets[queue] = await self._consumer.search(queue, self._since_ms)
+                    offset = self._offsets[queue]
                     result = await self._consumer.pull(queue, offset, filter=self._expression, suspend=LONG_POLL_S)
                 except CertificateError:
                     raise
-                except (NoRoute, NoTopic, Unavailable) as error:
+                except (NoRoute, Unavailable) as error:
                     if not is_failing:
                         click.echo(f"quorate: {error}; trying again", err=True)
                     is_failing = True

@@ -17,7 +17,7 @@ from quorate.cli.output import printable
 from quorate.cli.run import run
 from quorate.cli.target import given, remote_options
 from quorate.cli.times import TIME
-from quorate.cli.unavailable import fail_if_incomplete, unregistered_groups
+from quorate.cli.unavailable import fail_if_incomplete, incomplete_text, unregistered_groups
 from quorate.runtime.env import Clock
 from quorate.runtime.real import real_env
 
@@ -155,6 +155,8 @@ async def _browse(
         with waiting:
             await browser.read_stored()
             if follow:
+                if unavailable:
+                    click.echo(f"quorate: {incomplete_text(unavailable)}", err=True)
                 await browser.follow(adds_queues=is_every_queue)
     if waiting.cancelled_caught and taken != count and (count is not None or not follow):
         wanted = "" if count is None else f" of {count}"

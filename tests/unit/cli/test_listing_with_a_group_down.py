@@ -13,7 +13,7 @@ import pytest
 import quorate
 from broker.remoting.router import Router
 from quorate.access.config import AccessMode
-from quorate.cli import dlq, group, topic
+from quorate.cli import dlq, group, message, topic
 from quorate.cli.exits import NOBODY_REACHED, Failure
 from tests.support.broker.node_rig import cluster_of
 from tests.support.client.jobs import fill, receive
@@ -114,3 +114,13 @@ async def test_a_name_server_that_lacks_a_raft_group_is_passed_over(tmp_path: Pa
         async with quorate.connect([await plane.address(name) for name in ("ns0", "ns1")], env=plane.env) as mq:
             await mq.admin.cluster(expected=["broker-b"])
             assert sorted((await mq.admin.cluster()).broker_addr_table) == ["broker-a", "broker-b"]
+
+
+async def test_a_search_is_incomplete_and_a_deletion_is_refused(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with with_frozen_group(tmp_path, monkeypatch) as namesrv:
+        with pytest.raises(Failure, match="Raft group broker-b is down"):
+            await message._find("k", None, (None, None), 1, (namesrv, None, None), True)
+        with pytest.raises(Failure, match="would keep group g"):
+            await group._loss("g", (namesrv, None, None))

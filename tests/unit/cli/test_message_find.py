@@ -68,6 +68,16 @@ async def test_a_delayed_message_is_held_until_it_is_due(tmp_path: Path, find: F
             await trio.sleep(3 if held else 0)
 
 
+async def test_a_half_message_is_held_until_its_commit(tmp_path: Path, find: Find) -> None:
+    async with whole_cluster(tmp_path) as (mq, namesrv, _):
+        await mq.admin.create_topic("jobs", queues=1)
+        producer = mq.transaction_producer("shop", lambda _message: None)
+        async with producer.transaction("jobs", "half", key="k"):
+            assert [each["held"] for each in await find(namesrv, "k")] == ["transaction"]
+        await trio.sleep(1)
+        assert [(each["held"], each["body"]) for each in await find(namesrv, "k")] == [(None, "half")]
+
+
 async def test_the_states_of_a_pull_consumer(tmp_path: Path, find: Find) -> None:
     async with whole_cluster(tmp_path) as (mq, namesrv, _):
         await mq.admin.create_topic("jobs", queues=1)
