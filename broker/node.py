@@ -320,6 +320,8 @@ class BrokerNode:
             cut_frames=hot.cut_frames if hot is not None else None,
             fast_path=self.pull.fast_path,
             grpc=self._load_grpc if self.config.grpc else None,
+            # Clients of a group address are still sending when the node leaves, and can retry on another member.
+            closes_with_reset=self.config.group_address is not None,
             task_status=task_status,
         )
 

@@ -17,7 +17,7 @@ from quorate.remoting.shared_reader import Receiver, SharedReader, ShortCut
 from quorate.remoting.time_slices import HARD_LIMIT_S, TimeSlices
 from quorate.runtime.env import Clock, Env, Listener, Stream
 from quorate.runtime.limits import clients_max
-from quorate.runtime.net import SocketStream, TcpStream, give_up_after, negotiate
+from quorate.runtime.net import SocketStream, TcpStream, give_up_after, negotiate, reset_on_close
 from quorate.runtime.readable import CAN_WATCH
 
 if TYPE_CHECKING:
@@ -67,6 +67,7 @@ async def serve(
     cut_frames: CutFrames | None = None,
     fast_path: ShortCut | None = None,
     grpc: LoadGrpc | None = None,
+    closes_with_reset: bool = False,
     task_status: Any = trio.TASK_STATUS_IGNORED,
 ) -> None:
     """Accept connections on `listener` and serve them until cancelled, then close them all.
@@ -81,10 +82,14 @@ async def serve(
     once, for the first such connection, and returns their server. If the listener has no TLS of its own, gRPC clients
     that ask for TLS get a self-signed certificate.
 
+    With `closes_with_reset`, remoting connections end with a TCP reset, also if the process is killed. The Java 4.9
+    client then retries its requests in flight at once. After an orderly close, it lets them time out.
+
     Any exception from `handler` other than RemoteProtocolError is a bug and stops the server.
     """
     async with trio.open_nursery() as nursery:
         server = _Server(env, nursery, handler, log, limits or Limits(), cut_frames, fast_path, grpc)
+        server.closes_with_reset = closes_with_reset
         nursery.start_soon(server.close_idle)
         nursery.start_soon(server.slices.run)
         for each in further:
@@ -124,6 +129,7 @@ class _Server:
         self._per_address_max = limits.connections_per_address or self._connections_max
         self._backlog = Backlog(limits.backlog_bytes)
         self._partial = Backlog(limits.unauthenticated_bytes, PARTIAL_FRAMES_REASON)
+        self.closes_with_reset = False
         self.slices = TimeSlices()
         self.reader = self._start_reader(handler.on_read_done, fast_path)
         self._rejected = _RejectionLog(env, log, "connections refused: too many")
@@ -193,6 +199,8 @@ class _Server:
             del self._connections[id(connection)]
 
     async def _serve_remoting(self, stream: Stream, connection: Connection, first: bytes) -> None:
+        if self.closes_with_reset:
+            reset_on_close(stream)
         self._handler.on_open(connection)
         frames = FrameReader(self._limits.frame_bytes, self._cut_frames)
         requests = Requests(connection, frames, self._handler, self.slices, self._env.clock, self._log, self._partial)

@@ -11,6 +11,7 @@ import errno
 import math
 import os
 import socket
+import struct
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any, Protocol, TypeAlias
@@ -401,6 +402,13 @@ def give_up_after(stream: Stream, seconds: float) -> None:
     """
     if isinstance(stream, SocketStream):
         stream.give_up_after(seconds)
+
+
+def reset_on_close(stream: Stream) -> None:
+    """Make closing a TCP connection send a reset and discard unsent data. Other kinds of stream are unaffected."""
+    if isinstance(stream, TcpStream):
+        with suppress(OSError):  # the connection has already ended
+            stream.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
 
 
 class TcpListener:
