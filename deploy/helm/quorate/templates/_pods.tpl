@@ -98,7 +98,7 @@ spec:
         {{- merge (dict "quorate/config" (sha256sum .restarts)) $values.podAnnotations | toYaml | nindent 8 }}
     spec:
       {{- include "quorate.podBasics" (list $root .selector 10001 (eq $values.antiAffinity "required")) | nindent 6 }}
-      terminationGracePeriodSeconds: {{ .values.terminationGracePeriodSeconds | default 30 | int }}
+      terminationGracePeriodSeconds: {{ .values.terminationGracePeriodSeconds | default 90 | int }}
       containers:
         - name: quorate
           image: {{ printf "%s:%s" $values.image.repository ($values.image.tag | default $root.Chart.AppVersion) | quote }}
