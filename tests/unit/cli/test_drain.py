@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -109,6 +110,7 @@ async def test_sends_move_away_without_failing_and_come_back(operator: Operator)
     assert await operator.groups_of(T) == ({A, B}, {A, B})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_checkpoint", [False, True])
 async def test_a_drain_survives_a_restart_and_keeps_new_topics_away(operator: Operator, has_checkpoint: bool) -> None:
     mq, cluster = operator.mq, operator.rig.cluster
@@ -131,7 +133,7 @@ async def test_a_drain_survives_a_restart_and_keeps_new_topics_away(operator: Op
     assert await operator.groups_of(T) == ({A, B}, {B})
 
 
-async def test_the_group_can_go_once_everything_is_finished_or_abandoned(operator: Operator) -> None:
+async def test_pending_work_continues_and_keeps_the_group_from_going(operator: Operator) -> None:
     mq, rig = operator.mq, operator.rig
     await operator.create("nobody")
     await mq.send("nobody", b"m", queue=quorate.MessageQueue("nobody", A, 0))
@@ -172,12 +174,16 @@ async def test_the_group_can_go_once_everything_is_finished_or_abandoned(operato
     assert ("retries", f"%RETRY%{G}", G, 1) in remaining((await operator.drain())[1])
 
 
-async def test_an_empty_group_can_go_once_routes_have_expired(operator: Operator) -> None:
+@pytest.mark.slow
+async def test_a_group_with_only_abandoned_messages_can_go_once_routes_have_expired(operator: Operator) -> None:
+    await operator.mq.send(T, b"m", queue=OF_A)
+    await trio.sleep(5)
     began = trio.current_time()
-    code, document = await operator.drain(wait_s=600)
+    code, document = await operator.drain(wait_s=600, abandoned=("unread",))
     assert (code, document["can_remove"]) == (DONE, True) and trio.current_time() - began >= QUIET_MS / 1000
 
 
+@pytest.mark.slow
 async def test_a_consumer_group_that_has_only_read_elsewhere_counts(operator: Operator) -> None:
     await operator.mq.send(T, b"m", queue=OF_A)
     await operator.mq.send(T, b"m", queue=quorate.MessageQueue(T, B, 0))
@@ -210,13 +216,15 @@ async def test_a_drain_that_would_fail_or_reorder_sends_is_refused(operator: Ope
     assert "broker-b is the last Raft group that takes sends" in operator.error
 
 
+@pytest.mark.slow
 async def test_two_drains_at_once_leave_a_group_that_takes_sends(operator: Operator) -> None:
     async with trio.open_nursery() as nursery:
         for group in (A, B):
-            nursery.start_soon(lambda name=group: operator.drain(name, as_json=False))
+            nursery.start_soon(partial(operator.drain, group, as_json=False))
     assert (await operator.groups_of(T))[1]
 
 
+@pytest.mark.slow
 async def test_a_group_with_an_older_member_is_not_drained(operator: Operator, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(type(operator.rig.broker().group), "older_members", lambda _group, _version: ["n2"])
     with pytest.raises(quorate.RequestRefused, match="n2 cannot drain yet: upgrade"):
