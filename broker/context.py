@@ -125,6 +125,7 @@ class BrokerContext:
         self.recalls = RecallService(state)
         self.transactions = TransactionService(state, self.jobs, self.authorizer)
         self.forwarder = Forwarder(state, lambda: self.master_address, self.sends.counters)
+        self.pulls.check_with_leader(self.forwarder)
         self.grpc = GrpcLoader(state)
         self.health = BrokerHealth(state, self.access)
         self.settings_changed()

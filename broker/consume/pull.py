@@ -16,8 +16,10 @@ from attrs import frozen
 from msgspec import Struct
 
 from broker.access.service import AccessService
+from broker.cluster.forwarding import Forwarder
 from broker.consume.filters import UNITS_SCANNED_MAX, PropertyScan, pick_units, units_scanned
 from broker.consume.groups import GroupService
+from broker.consume.leader_checks import WAIT_MS_MAX, LeaderChecks, Move, Position
 from broker.consume.long_poll import SHORT_POLLING_MS, SUSPEND_MAX_MS, LongPollTable, Parked
 from broker.consume.offsets import LOG_UNAVAILABLE, OffsetService
 from broker.consume.subscriptions import ALL, SQL92, Subscription, is_tag_type, tag_hashes
@@ -175,6 +177,13 @@ class PullService:
         self._cold_send, self._cold_receive = trio.open_memory_channel[
             tuple[_Pull, Callable[[], Awaitable[PullResult | Failure]]]
         ](COLD_JOBS_MAX)
+        self._leader_checks: LeaderChecks | None = None
+
+    def check_with_leader(self, forwarder: Forwarder) -> None:
+        """Respond to the checks of followers from now on, and send such checks if the Raft group has an address."""
+        checks = LeaderChecks(self._state, forwarder, self._move_for)
+        if self._state.config.group_address is not None:
+            self._leader_checks = checks
 
     def fetch(
         self, caller: Caller, request: PullRequest, done: Callback[PullResult], zero_copy: ZeroCopy | None = None
@@ -192,7 +201,40 @@ class PullService:
         self._offsets.pulled[request.group, request.topic, request.queue_id] = request.offset
         if request.commit_offset >= 0 and self._raft.is_ready_leader:
             self._offsets.update(request.group, request.topic, request.queue_id, request.commit_offset)
-        self._attempt(pull)
+        if self._leader_checks is None or self._raft.is_ready_leader or not self._ask_leader(self._leader_checks, pull):
+            self._attempt(pull)
+
+    # ------------------------------------------------------------------------------- pulls through a group address
+
+    def _ask_leader(self, checks: LeaderChecks, pull: _Pull) -> bool:
+        """On a follower, check the pull's offset with the leader if that is due. Return whether the pull now waits."""
+        request = pull.request
+        if request.wait_ms is not None:
+            request.wait_ms = min(request.wait_ms, WAIT_MS_MAX)
+        position = Position(request.group, request.topic, request.queue_id, request.offset)
+        return checks.start_if_due(pull.caller, position, partial(self._checked, pull))
+
+    def _checked(self, pull: _Pull, move: Move | None) -> None:
+        if pull.caller.is_closed:
+            return
+        if move is None or not self._raft.is_serving:
+            self._resume(pull)
+            return
+        queue = pull.request.topic, pull.request.queue_id
+        if self._offsets.recreated:
+            self._offsets.recreated.mark_positioned(pull.request.group, *queue, pull.caller)
+        pull.low, pull.high = self._queues.offsets_of(*queue)
+        pull.done(self._empty(pull, PullStatus.MOVED, *move))
+
+    def _move_for(self, caller: Caller, position: Position) -> Move | None:
+        """On the leader, decide whether a consumer that pulls from a follower must move to another offset."""
+        if self._state.topics.get(position.topic) is None:
+            return None
+        self._offsets.pulled[position[:3]] = position.offset
+        results: list[PullResult | Failure] = []
+        self._attempt(_Pull(caller, PullRequest(*position, 0), results.append, None, None), may_read=False)
+        moves = (each for each in results if isinstance(each, PullResult) and each.status is PullStatus.MOVED)
+        return next((Move(each.reason, each.next_offset) for each in moves), None)
 
     # --------------------------------------------------------------------------------------------------- validation
 
@@ -270,8 +312,11 @@ class PullService:
 
     # ------------------------------------------------------------------------------------- offsets and long polling
 
-    def _attempt(self, pull: _Pull) -> None:
-        """Serve a validated pull: read messages, wait for new ones, or tell the consumer to use another offset."""
+    def _attempt(self, pull: _Pull, may_read: bool = True) -> None:
+        """Serve a validated pull: read messages, wait for new ones, or tell the consumer to use another offset.
+
+        Without `may_read`, a pull whose offset is valid gets no result.
+        """
         request, offsets = pull.request, self._offsets
         group, topic, queue_id, offset = request.group, request.topic, request.queue_id, request.offset
         low, high = pull.low, pull.high = self._queues.offsets_of(topic, queue_id)
@@ -287,6 +332,8 @@ class PullService:
             else:
                 # The leader may already have moved the consumer without this follower knowing it.
                 self._wait(pull, "OFFSET_OF_DELETED_TOPIC")
+        elif not may_read and low <= offset <= high:
+            return
         elif low <= offset < high:
             try:
                 if pull.sql92 is None:

@@ -114,7 +114,7 @@ class RecreatedTopics:
         """Return whether the consumer's offset is left over from a deleted topic of the same name."""
         return self._is_former((group, topic, queue_id), self._owner(group, caller))
 
-    def _mark_positioned(self, group: str, topic: str, queue_id: int, caller: Caller) -> None:
+    def mark_positioned(self, group: str, topic: str, queue_id: int, caller: Caller) -> None:
         """Record that the consumer no longer uses an offset from before the topic was deleted and recreated."""
         if len(self._positioned) >= POSITIONED_MAX:
             self._positioned.clear()
@@ -128,7 +128,7 @@ class RecreatedTopics:
         """
         connected = self._clients.consumer_group(group)
         if connected is None or caller in connected.members or caller.is_forwarded:
-            self._mark_positioned(group, topic, queue_id, caller)
+            self.mark_positioned(group, topic, queue_id, caller)
             if self._has_never_asked((group, topic, queue_id)) and self._exists(topic, queue_id):
                 self._offsets.begin(group, topic, queue_id)
 
@@ -145,7 +145,7 @@ class RecreatedTopics:
         if self._offsets.is_former(*key) or self._has_never_asked(key):
             # Logging the offset also informs the next leader.
             self._offsets.update(group, topic, queue_id, offset)
-        self._mark_positioned(group, topic, queue_id, caller)
+        self.mark_positioned(group, topic, queue_id, caller)
 
     def is_stale(self, group: str, topic: str, queue_id: int, offset: int) -> bool:
         """Return whether the `offset` that a consumer commits belongs to a deleted topic of the same name.

@@ -538,8 +538,10 @@ def _subscription_data(subscription: Subscription) -> SubscriptionData:
 
 
 def _connection_body(group: ConsumerGroup) -> ConsumerConnection:
+    # With a group address, a client has two connections to one of the members. The older one is listed.
+    members = {member.client_id: member for member in reversed(group.members.values())}
     return ConsumerConnection(
-        connection_set=[_connection_info(member) for member in group.members.values()],
+        connection_set=[_connection_info(members[client_id]) for client_id in group.client_ids()],
         subscription_table={
             topic: _subscription_data(subscription) for topic, subscription in group.subscriptions.items()
         },

@@ -315,6 +315,7 @@ def _settings(broker: BrokerContext) -> dict[str, Any]:
     settings |= {name: getattr(config, name) for name in BROKER_SETTINGS}
     settings |= {name: getattr(changed, name) for name in QUOTA_SETTINGS}
     settings["delay_levels"] = changed.overrides.get("messageDelayLevel", config.delay_levels)
+    settings["address"] = config.group_address
     return settings
 
 

@@ -110,6 +110,8 @@ async def _run_checks(
                 is_supervised = state is not None and state.is_running
                 for group in cluster.groups:
                     live += check_group(group, sections.get(group.name), is_supervised=is_supervised)
+                if namesrv is None:
+                    live += await _check_group_addresses(env, cluster, config)
                 name_servers = await _name_servers(env, namesrv, config)
                 live += check_name_servers(name_servers)
                 live += await _check_security(env, cluster, name_servers, config if namesrv is None else None)
@@ -144,6 +146,17 @@ def _security_warnings(files: Files, config: ClusterConfig) -> Iterator[Finding]
         yield Finding("security", "warning", warning.text, warning.next_step)
 
 
+async def _check_group_addresses(env: Env, cluster: ReachedCluster, config: ClusterConfig) -> list[Finding]:
+    """Check the address of each running Raft group that has one. Quorate's own commands never use that address."""
+    from quorate.cluster.doctor import check_group_address
+    from quorate.cluster.raft_groups import view_groups
+
+    running = {group.name: group for group in cluster.groups if group.responding}
+    addresses = {each.name: [str(each.address)] for each in config.groups if each.address and each.name in running}
+    views = await view_groups(env, cluster.client, addresses)
+    return [check_group_address(running[view.name], view.nodes[0]) for view in views]
+
+
 async def _check_security(
     env: Env, cluster: ReachedCluster, name_servers: list[NodeStatus], config: ClusterConfig | None
 ) -> list[Finding]:
@@ -159,8 +172,8 @@ async def _check_security(
 def _sections(files: Files, started_with: ClusterConfig, config_path: str | None) -> dict[str, GroupSection]:
     """Return {Raft group name: its current settings in the configuration file}.
 
-    Which groups and nodes exist is taken from `started_with`, the configuration that `quorate up` saved at startup. The
-    file may list different ones, because command-line options override it.
+    The groups, their addresses and their nodes are taken from `started_with`, the configuration that `quorate up` saved
+    at startup. The file may list different ones, because command-line options override it.
     """
     from quorate.cluster.leader_spread import with_spread_leaders
 
@@ -168,7 +181,8 @@ def _sections(files: Files, started_with: ClusterConfig, config_path: str | None
     if config_path is not None or (started_with.source == CONFIG_NAME and files.exists(CONFIG_NAME)):
         for group in load_config(files, config_path).groups:
             if group.name in sections:
-                sections[group.name] = attrs.evolve(group, nodes=sections[group.name].nodes)
+                started = sections[group.name]
+                sections[group.name] = attrs.evolve(group, nodes=started.nodes, address=started.address)
     return sections
 
 

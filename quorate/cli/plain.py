@@ -39,6 +39,7 @@ def next_steps(config: ClusterConfig, *, is_ephemeral: bool) -> list[str]:
     data = config.cluster.data if is_ephemeral else None  # other commands cannot find a temporary directory
     return [
         f"clients:  {';'.join(config.namesrv_addresses())}",
+        *(f"          {group.name} has the group address {group.address}" for group in config.groups if group.address),
         *([SELF_SIGNED] if config.tls is None and config.cluster.grpc else []),
         f"try:      {command('produce', 'orders', 'hello', data=data)}",
         f"          {command('kill', 'leader', data=data)}",

@@ -63,6 +63,12 @@ Examples:
     is_flag=True,
     help="Generate certificates and an administrator, and enforce access control. The data directory stays secured.",
 )
+@click.option(
+    "--group-address",
+    "runs_balancers",
+    is_flag=True,
+    help="Run a load balancer for each Raft group, which hides failovers from stock clients.",
+)
 @json_option
 def up(
     config_path: str | None,
@@ -75,6 +81,7 @@ def up(
     as_json: bool,
     secure: bool = False,
     namesrvs: int | None = None,
+    runs_balancers: bool = False,
 ) -> None:
     """Start a cluster on this machine and monitor it. Ctrl-C stops all nodes."""
     if sys.platform == "win32":
@@ -100,6 +107,10 @@ def up(
         if port_base is not None:
             identity = read_identity(env.files, layout)
             config = with_vip_room(config, identity.config if identity is not None else None)
+        if runs_balancers:
+            from quorate.cluster.balancer import with_group_addresses
+
+            config = with_group_addresses(config, port_base)
         if secure or is_secured(env.files, layout):
             config = with_generated_security(config, layout)
             generate_files(env, config, layout)
@@ -110,7 +121,9 @@ def up(
     except ClusterError as error:
         raise Failure(str(error), CLUSTER_ANSWERED_ERROR) from None
     config = attrs.evolve(config, cluster=attrs.evolve(config.cluster, data=data))
-    start = Start(config, layout, restarts=not no_restart, ephemeral=ephemeral, warnings=warnings)
+    start = Start(
+        config, layout, restarts=not no_restart, ephemeral=ephemeral, warnings=warnings, runs_balancers=runs_balancers
+    )
     for warning in () if as_json else warnings:
         click.echo(f"warning: {warning}", err=True)
     if is_detached:
@@ -162,6 +175,7 @@ class Start:
     restarts: bool = attrs.field(kw_only=True)
     ephemeral: bool = attrs.field(kw_only=True)
     warnings: tuple[str, ...] = attrs.field(default=(), kw_only=True)
+    runs_balancers: bool = attrs.field(default=False, kw_only=True)
 
 
 def _view(env: Env, start: Start, as_json: bool) -> View:
@@ -196,6 +210,7 @@ async def _up(env: Env, start: Start, view: View, daemon: Daemon | None, as_json
         start.layout,
         restarts_dead_nodes=start.restarts,
         ephemeral=start.ephemeral,
+        runs_balancers=start.runs_balancers,
         on_event=view.show,
     )
     async with trio.open_nursery() as nursery:
@@ -221,6 +236,8 @@ async def _when_ready(supervisor: Supervisor, start: Start, view: View, daemon: 
     document = supervisor.state().document(supervisor.layout.data)
     if supervisor.config.access_mode != "off":
         document["credentials"] = access_config(supervisor.config, supervisor.config.nodes()[0].name).admin_file
+    if addresses := {group.name: str(group.address) for group in start.config.groups if group.address is not None}:
+        document["group_addresses"] = addresses
     if start.warnings:
         document["warnings"] = list(start.warnings)
     if supervisor.notice:

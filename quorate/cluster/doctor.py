@@ -13,7 +13,7 @@ from quorate.cluster.hints import command
 from quorate.cluster.raft_groups import GroupView, NodeView
 from quorate.cluster.status import NodeStatus, with_cause
 from quorate.runtime.limits import OPEN_FILES_RECOMMENDED, OPEN_FILES_RESERVED, can_lock_memory
-from quorate.runtime.net import numeric_host
+from quorate.runtime.net import address_text, numeric_host
 
 Level = Literal["ok", "warning", "bad"]
 
@@ -211,6 +211,22 @@ def check_group(group: GroupView, section: GroupSection | None, *, is_supervised
         yield from _check_members(group, best.report, section)
 
 
+def check_group_address(group: GroupView, reached: NodeView) -> Finding:
+    """Check that a running Raft group's address leads to one of its members. `reached` is the response from there."""
+    about = f"{group.name} at its group address {reached.address}"
+    if reached.report is None:
+        return Finding(
+            about,
+            "bad",
+            f"does not respond, so stock clients cannot use the group: {reached.reason}",
+            "start its load balancer (on one machine: `quorate up --group-address`), or remove `address` from the "
+            "[[group]] and restart the nodes",
+        )
+    if reached.report.get("group_uuid") not in [_report(node).get("group_uuid") for node in group.responding]:
+        return Finding(about, "bad", "leads to another Raft group", "correct the load balancer's list of servers")
+    return Finding(about, "ok", f"leads to {reached.node_id}")
+
+
 def _report(node: NodeView) -> Mapping[str, Any]:
     assert node.report is not None
     return node.report
@@ -237,6 +253,7 @@ def _check_guarantee(group: GroupView, voters: list[str], section: GroupSection 
 def _check_settings(group: GroupView, section: GroupSection, is_supervised: bool) -> Iterator[Finding]:
     """Warn about settings whose value on a running node differs from the configuration."""
     configured = asdict(section, recurse=False)
+    configured["address"] = None if section.address is None else address_text(section.address.pair)
     configured["priorities"] = {node.name: node.priority for node in section.nodes if node.priority}
     differing: dict[tuple[str, str], list[str]] = {}
     for node in group.responding:

@@ -13,12 +13,13 @@ import sys
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
+from functools import partial
 from typing import TYPE_CHECKING, Any, Literal
 
 import trio
 from attrs import define, field, frozen
 
-from quorate.cluster.config import ClusterConfig, Node
+from quorate.cluster.config import Address, ClusterConfig, Node
 from quorate.cluster.hints import command
 from quorate.cluster.layout import (
     ClusterError,
@@ -135,6 +136,7 @@ class Supervisor:
         *,
         restarts_dead_nodes: bool = True,
         ephemeral: bool = False,
+        runs_balancers: bool = False,
         on_event: Callable[[Event], None],
         command: Sequence[str] = (sys.executable, "-P", "-m", "quorate"),
         environment: Mapping[str, str] | None = None,
@@ -143,6 +145,7 @@ class Supervisor:
     ) -> None:
         """Create a supervisor without starting any node.
 
+        - `runs_balancers`: whether to serve the Raft groups' addresses with `quorate.cluster.balancer`.
         - `command`: the command line that runs `quorate`. Tests may substitute another program.
         - `environment`: additional environment variables for the nodes.
         - `on_role`: called with the node's name and event (`role`, `term`, `leader`, `ready`) on each Raft role change.
@@ -159,6 +162,7 @@ class Supervisor:
         self._env = env
         self._restarts = restarts_dead_nodes
         self._ephemeral = ephemeral
+        self._runs_balancers = runs_balancers
         self._on_event = on_event
         self._on_role = on_role
         self._command = tuple(command)
@@ -268,6 +272,12 @@ class Supervisor:
 
     async def _run_nodes(self) -> None:
         async with trio.open_nursery() as nursery:
+            for group in self.config.groups:
+                if self._runs_balancers and group.address is not None:
+                    from quorate.cluster.balancer import Balancer
+
+                    members = partial(self._running_members, group.name)
+                    await nursery.start(Balancer(self._env, group.name, group.address, members).run)
             nursery.start_soon(self._files.run)
             for slot in self._slots.values():
                 nursery.start_soon(self._supervise, slot)
@@ -279,6 +289,11 @@ class Supervisor:
             await self._stop_requested.wait()
             await self._stop_nodes()
             nursery.cancel_scope.cancel()
+
+    def _running_members(self, group: str) -> list[Address]:
+        """Return the client addresses of the Raft group's nodes that are up, the leader's first."""
+        nodes = [slot.node for slot in self._slots.values() if slot.node.group == group and slot.state == "up"]
+        return [node.listen for node in sorted(nodes, key=lambda node: node.name != self.leader_of(group))]
 
     async def _cancel_on_stop(self, scope: trio.CancelScope) -> None:
         await self._stop_requested.wait()

@@ -189,7 +189,7 @@ def test_names_that_lead_nowhere_or_back_to_this_machine(monkeypatch: pytest.Mon
 
 def test_nodes_report_every_setting_that_a_restart_applies() -> None:
     """`drain_s` can be overridden by a flag, and the others identify the group."""
-    reported = {*GROUP_SETTINGS, *BROKER_SETTINGS, *QUOTA_SETTINGS, "delay_levels"}
+    reported = {*GROUP_SETTINGS, *BROKER_SETTINGS, *QUOTA_SETTINGS, "delay_levels", "address"}
     assert set(fields_dict(GroupSection)) - reported == {"name", "nodes", "identity", "drain_s"}
 
 

@@ -75,6 +75,22 @@ def test_no_member_is_in_every_endpoint_set_of_a_client_that_keeps_its_streams(l
     assert not set.intersection(*sets)
 
 
+@pytest.mark.parametrize(
+    ("language", "kind", "needs_tls", "is_used"),
+    [
+        ("JAVA", "TRANSACTION", False, True),
+        (NODE, "NORMAL", True, True),
+        ("PYTHON", "TRANSACTION", True, True),
+        ("GO", "NORMAL", False, True),
+        ("GO", "TRANSACTION", False, False),
+    ],
+)
+def test_a_group_address_is_the_only_endpoint(language: str, kind: str, needs_tls: bool, is_used: bool) -> None:
+    group = GroupRoute("broker-a", 3, 3, 6, V4, V4, ("lb.example", 9))
+    queues = route_queues(pb.Resource(name=T), [group], [kind], Viewer(language, needs_tls))
+    assert [hosts_of(queue) == ["lb.example"] for queue in queues] == [is_used] * 3
+
+
 def test_the_only_live_member_is_in_every_endpoint_set() -> None:
     group = GroupRoute("broker-a", 3, 3, 6, V4[:1], V4)
     queues = route_queues(pb.Resource(name=T), [group], ["TRANSACTION"], Viewer("GO", needs_tls=False))

@@ -328,3 +328,21 @@ def test_terms_are_kept_for_a_bounded_number_of_groups() -> None:
 def test_live_brokers_compare_by_identity() -> None:
     routes = group_of_three()
     assert all(isinstance(live, LiveBroker) for live in routes.live_brokers())
+
+
+def test_stock_clients_get_the_group_address_as_the_master_with_or_without_a_leader() -> None:
+    def balanced() -> dict[int, str]:
+        route = routes.balanced_route("T")
+        assert route is not None and route.broker_datas[0].group_address is None
+        return route.broker_datas[0].broker_addrs
+
+    routes = group_of_three()
+    direct = addresses(routes)["broker-a"]
+    assert balanced() == direct
+    routes.register(registration(1, broker_id=2, group_address="lb:1"), 0.0)
+    assert balanced() == {0: "lb:1", 1: "10.0.0.0:10911", 2: "10.0.0.1:10911", 3: "10.0.0.2:10911"}
+    assert addresses(routes)["broker-a"] == routes.cluster_info().broker_addr_table["broker-a"].broker_addrs == direct
+    routes.connection_lost(CONNECTIONS[0])
+    assert balanced() == {0: "lb:1", 2: "10.0.0.1:10911", 3: "10.0.0.2:10911"}
+    routes.register(registration(2, raft_term=2, group_address="lb:2"), 0.0)
+    assert balanced() == {0: "lb:2", 1: "10.0.0.2:10911", 2: "10.0.0.1:10911"}

@@ -1,0 +1,110 @@
+"""Lets a follower ask the leader whether a consumer must move to another offset.
+
+Only the leader knows of offset resets, and only the leader may move a consumer whose offset is invalid. A consumer
+normally pulls from the leader, but a group address can keep it connected to a follower indefinitely. In a Raft group
+with such an address, a follower therefore checks one pull per second of each queue with the leader. The messages
+themselves always come from the follower's log.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+import msgspec
+
+from broker.cluster.forwarding import BUDGET_S, ForwardedConnection, Forwarder, Payload, Retry
+from broker.service import Caller, Failure
+
+if TYPE_CHECKING:
+    from broker.state.machine import BrokerState
+
+CHECK_EVERY_S: Final = 1.0
+WAIT_MS_MAX: Final = 5_000
+"""Longest time that a pull waits for messages on such a follower, so that idle queues are checked too."""
+QUEUES_MAX: Final = 100_000
+UNDERSTANDS_CHECKS: Final = 4
+"""The first version of the peer protocol in which a leader responds to these checks."""
+_ENCODING: Final = 64
+"""Identifies a check among the forwarded requests. The remoting protocol's encodings are 0 and 1."""
+
+
+class Position(NamedTuple):
+    """The offset from which a consumer group pulls in one queue."""
+
+    group: str
+    topic: str
+    queue_id: int
+    offset: int
+
+
+class Move(NamedTuple):
+    """The leader's decision that a consumer must continue from `offset`. `reason` is RocketMQ's name for the cause."""
+
+    reason: str
+    offset: int
+
+
+class _Check:
+    """Implements `broker.cluster.forwarding.Operation` for one check. A check that fails moves no consumer."""
+
+    principal = None
+    is_oneway = False
+    is_send = False
+    retry = Retry.IDEMPOTENT
+    time_limits_s = (0.0, BUDGET_S)  # a pull never waits for an election
+
+    def __init__(self, caller: Caller, position: Position, done: Callable[[Move | None], None]) -> None:
+        self.caller = caller
+        self.payload = _ENCODING, msgspec.msgpack.encode(position), b""
+        self._done = done
+
+    def withdrawn(self) -> None:
+        """Do nothing, because the pull's rights are checked again before it is served."""
+
+    def is_retryable(self, response: bytes) -> bool:
+        return False
+
+    def respond(self, response: bytes) -> None:
+        self._done(msgspec.msgpack.decode(response, type=Move) if response else None)
+
+    def fail(self, failure: Failure, last_response: bytes | None = None) -> None:
+        self._done(None)
+
+
+class LeaderChecks:
+    """Sends a follower's checks, and responds to them on the leader with the result of `decide`."""
+
+    def __init__(
+        self, state: BrokerState, forwarder: Forwarder, decide: Callable[[Caller, Position], Move | None]
+    ) -> None:
+        self._group = state.group
+        self._monotonic = state.env.clock.monotonic
+        self._forwarder = forwarder
+        self._decide = decide
+        self._checked: set[tuple[str, str, int]] = set()
+        """The (group, topic, queue id) of each pull that was checked in the current interval."""
+        self._interval_end = 0.0
+        forwarder.register(self._serve, _ENCODING)
+
+    def start_if_due(self, caller: Caller, position: Position, done: Callable[[Move | None], None]) -> bool:
+        """Ask the leader about a pull, and return True. Return False, and never call `done`, if no check is due."""
+        now, leader = self._monotonic(), self._group.leader_id
+        if now >= self._interval_end:
+            self._checked.clear()
+            self._interval_end = now + CHECK_EVERY_S
+        if position[:3] in self._checked or len(self._checked) >= QUEUES_MAX:
+            return False
+        self._checked.add(position[:3])
+        if leader in (None, self._group.node_id, *self._group.older_members(UNDERSTANDS_CHECKS)):
+            return False
+        self._forwarder.submit(_Check(caller, position, done))
+        return True
+
+    def _serve(self, caller: ForwardedConnection, payload: Payload) -> None:
+        try:
+            position = msgspec.msgpack.decode(payload[1], type=Position)
+        except msgspec.DecodeError as error:
+            raise ValueError(str(error)) from error
+        move = self._decide(caller, position)
+        caller.write(b"" if move is None else msgspec.msgpack.encode(move))
