@@ -68,6 +68,7 @@ func main() {
 		{"polled", s.polled},
 		{"request", s.requests},
 		{"traced", s.traced},
+		{"timeline", s.timeline},
 	}
 	wanted := map[string]bool{}
 	for _, name := range os.Args[3:] {
