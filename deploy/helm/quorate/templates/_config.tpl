@@ -73,7 +73,6 @@ resolvers kubernetes
 
 defaults
     mode tcp
-    option nolinger
     retries 3
     option redispatch 1
     timeout connect 500ms
@@ -91,6 +90,8 @@ frontend health
 frontend clients
     bind :10911
     bind :10909
+    option nolinger
+    timeout client-fin 20ms
     use_backend alive if { nbsrv(ready) eq 0 }
     default_backend ready
 {{- range $check := list "ready" "alive" "leader" }}
