@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from broker.access.mirror import AccessMirror
@@ -27,7 +28,7 @@ from broker.pop.long_poll import PopWaits
 from broker.pop.service import PopService
 from broker.produce.recall import RecallService
 from broker.produce.replies import ReplyPush, ReplyRelay, ReplyService, Requesters
-from broker.produce.retries import SendBackService
+from broker.produce.retries import SendBackService, count_dead_letter
 from broker.produce.service import SendService
 from broker.settings import OVERRIDES_FILE, BrokerSettings, read_overrides
 from broker.state.topics import TRACE_TOPIC
@@ -116,7 +117,7 @@ class BrokerContext:
         self.group_drain = GroupDrain(self)
         self.requesters = Requesters(self.clients, env.clock, self.authorizer)
         self.on_evict.append(self.requesters.forget_closed)
-        self.sends = SendService(state, self.requesters.note)
+        self.sends = SendService(state, self.requesters.note, partial(count_dead_letter, state, self.stats))
         self.quotas = self.sends.quotas
         self.send_backs = SendBackService(state, self.clients, self.stats, self.jobs, self.authorizer)
         self.dead_letters = DeadLetterService(state, self.acks, self.send_backs)

@@ -113,6 +113,8 @@ class Processors:
             RequestCode.ACCESS_DESCRIBE: (access.describe, Permission.SUPER),
             RequestCode.NODE_HEALTH: (self._node_health, Permission.GET_CLUSTER),
         }
+        self.requests = dict.fromkeys(self._handlers, 0)
+        """The number of requests since startup, for each supported request code."""
 
     def handle(self, request: Command, connection: Connection) -> bytes | Change | None:
         """Handle one request. A forbidden, malformed or unsupported request gets an error response and never raises."""
@@ -122,6 +124,7 @@ class Processors:
                 ResponseCode.REQUEST_CODE_NOT_SUPPORTED,
                 remark=f" request type {request.code} not supported",
             )
+        self.requests[request.code] += 1
         handler, permission = self._handlers[request.code]
         if request.code in _VOLUME_CODES and request.ext.get("namespace") == VOLUMES_NAMESPACE:
             permission = Permission.NODE_OR_SUPER

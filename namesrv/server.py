@@ -96,7 +96,7 @@ class NameServer:
                     grpc = partial(self._start_access_point, nursery) if self._config.grpc else None
                     await nursery.start(partial(serve, self._env, listener, handler, log=self._log, grpc=grpc))
                     if self._config.metrics is not None:
-                        await nursery.start(self._serve_http, self._config.metrics, health)
+                        await nursery.start(self._serve_http, self._config.metrics, health, registry, processors)
                     self.address = listener.address
                     self._log.info("name server started", listen=listener.address)
                     task_status.started(listener.address)
@@ -108,9 +108,12 @@ class NameServer:
         self,
         address: tuple[str, int],
         health: NamesrvHealth,
+        registry: Registry,
+        processors: Processors,
         task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
     ) -> None:
         """Serve the HTTP port until cancelled. Raises OSError if the port is taken."""
+        from namesrv.metrics import metrics_page
         from quorate.runtime.http import serve_metrics
 
         tls = self.tls
@@ -119,7 +122,7 @@ class NameServer:
         await serve_metrics(
             self._env,
             listener,
-            None,
+            partial(metrics_page, self._config, self.routes, registry, processors, self.access, tls),
             self._log,
             health=health,
             metrics_need_tls=tls is not None and tls.metrics_need_tls,

@@ -1,4 +1,4 @@
-"""Throughput counters for GET_BROKER_RUNTIME_INFO and VIEW_BROKER_STATS_DATA.
+"""Throughput counters for GET_BROKER_RUNTIME_INFO, VIEW_BROKER_STATS_DATA and the Prometheus metrics.
 
 Rates are computed from periodic samples. Broker totals are sampled every second. Counters per topic or group are
 sampled every 10 s, 10 min and 1 h, for the minute, hour and day statistics.
@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from array import array
 from collections import deque
-from typing import Final
+from typing import Final, NamedTuple
 
 from attrs import Factory, define, frozen
 
@@ -19,6 +19,7 @@ GROUP_GET_SIZE: Final = "GROUP_GET_SIZE"
 SEND_BACK_NUMS: Final = "SNDBCK_PUT_NUMS"
 BROKER_PUT_NUMS: Final = "BROKER_PUT_NUMS"
 BROKER_GET_NUMS: Final = "BROKER_GET_NUMS"
+DEAD_LETTER_NUMS: Final = "DLQ_PUT_NUMS"
 
 SAMPLE_FIELDS: Final = 4
 COUNTED_WITH: Final = {TOPIC_PUT_SIZE: TOPIC_PUT_NUMS, GROUP_GET_SIZE: GROUP_GET_NUMS}
@@ -34,7 +35,10 @@ ITEMS_MAX: Final = 100_000
 
 Clients choose these names, so their number would otherwise be unbounded.
 """
+SERIES_MAX: Final = 1_000
+"""Maximum number of topics, groups or pairs of them that have a series of their own in one Prometheus metric."""
 
+_BY_TOPIC_AND_GROUP: Final = (GROUP_GET_NUMS, SEND_BACK_NUMS, DEAD_LETTER_NUMS)
 _DAY_MS: Final = 86_400_000
 
 
@@ -120,6 +124,65 @@ class RateMeter:
         return f"{self.rate(10)} {self.rate(60)} {self.rate(600)}"
 
 
+class Totals(NamedTuple):
+    """A number of messages and their size."""
+
+    messages: int = 0
+    nbytes: int = 0
+
+    def plus(self, other: Totals) -> Totals:
+        return Totals(self.messages + other.messages, self.nbytes + other.nbytes)
+
+    def minus(self, other: Totals) -> Totals:
+        return Totals(self.messages - other.messages, self.nbytes - other.nbytes)
+
+
+def _totals_of(item: Item) -> Totals:
+    return Totals(item.value, item.nbytes)
+
+
+class CounterSeries:
+    """Divides a statistic into at most `SERIES_MAX` named Prometheus counters and one for the rest.
+
+    Prometheus takes any decrease of a counter for a restart, and any jump for traffic. So a key keeps its series once
+    it has one, and no count ever moves between series. A deleted key's series stays until its place is needed.
+    """
+
+    def __init__(self, items: dict[str, Item]) -> None:
+        self._items = items
+        self._named: dict[str, tuple[Item, Totals]] = {}
+        """For each named series, the key's counters and the amount to add to them."""
+        self._dropped = Totals()
+        """The sum of the last values of all dropped series."""
+        self._has_unnamed = False
+        """Whether a key found no place in the last call of `read`, so that it has been counted with the rest."""
+
+    def read(self, total: Totals) -> tuple[dict[str, Totals], Totals]:
+        """Return the value of each named series by key, and of the rest. `total` counts all keys since startup."""
+        items, named = self._items, self._named
+        deleted = []
+        for key, (item, added) in named.items():
+            current = items.get(key)
+            if current is None:
+                deleted.append(key)
+            elif current is not item:  # the key was deleted and created again
+                named[key] = current, added.plus(_totals_of(item))
+        had_unnamed, self._has_unnamed = self._has_unnamed, False
+        for key, item in items.items():
+            if key in named:
+                continue
+            if len(named) >= SERIES_MAX:
+                if not deleted:
+                    self._has_unnamed = True
+                    break
+                gone, added = named.pop(deleted.pop())
+                self._dropped = self._dropped.plus(added).plus(_totals_of(gone))
+            named[key] = item, Totals().minus(_totals_of(item)) if had_unnamed else Totals()
+        values = {key: added.plus(_totals_of(item)) for key, (item, added) in named.items()}
+        in_named = Totals(sum(each.messages for each in values.values()), sum(each.nbytes for each in values.values()))
+        return values, total.minus(self._dropped).minus(in_named)
+
+
 class BrokerStats:
     """All throughput counters of one broker node. Call `sample` once a second."""
 
@@ -138,6 +201,7 @@ class BrokerStats:
                 TOPIC_PUT_NUMS,
                 GROUP_GET_NUMS,
                 SEND_BACK_NUMS,
+                DEAD_LETTER_NUMS,
                 BROKER_PUT_NUMS,
                 BROKER_GET_NUMS,
             )
@@ -146,6 +210,12 @@ class BrokerStats:
         self._group_get_nums = self._items[GROUP_GET_NUMS]
         self._broker_put = self._items[BROKER_PUT_NUMS].setdefault(cluster, Item())
         self._broker_get = self._items[BROKER_GET_NUMS].setdefault(cluster, Item())
+        self._dead_letters = 0
+        self._forgotten_get_bytes = 0
+        """The bytes that were delivered from topics or to groups that have since been deleted."""
+        self._stored = CounterSeries(self._topic_put_nums)
+        self._delivered = CounterSeries(self._group_get_nums)
+        self._dead = CounterSeries(self._items[DEAD_LETTER_NUMS])
         self._day = wall_ms // _DAY_MS
         self.put_this_morning = self.put_yesterday_morning = 0
         self.get_this_morning = self.get_yesterday_morning = 0
@@ -199,7 +269,15 @@ class BrokerStats:
         self.get_missed.total += 1
 
     def count_send_back(self, topic: str, group: str) -> None:
-        items = self._items[SEND_BACK_NUMS]
+        self._count_one(SEND_BACK_NUMS, topic, group)
+
+    def count_dead_letter(self, topic: str, group: str) -> None:
+        """Count a message of `topic` that was stored in the dead-letter topic of `group`."""
+        self._dead_letters += 1
+        self._count_one(DEAD_LETTER_NUMS, topic, group)
+
+    def _count_one(self, name: str, topic: str, group: str) -> None:
+        items = self._items[name]
         key = f"{topic}@{group}"
         item = items.get(key) or self._new_item(items, key)
         item.value += 1
@@ -214,14 +292,14 @@ class BrokerStats:
 
     def forget_topic(self, topic: str) -> None:
         self._topic_put_nums.pop(topic, None)
-        for items in (self._group_get_nums, self._items[SEND_BACK_NUMS]):
+        for items in map(self._items.__getitem__, _BY_TOPIC_AND_GROUP):
             for key in [key for key in items if key.startswith(f"{topic}@")]:
-                del items[key]
+                self._forgotten_get_bytes += items.pop(key).nbytes
 
     def forget_group(self, group: str) -> None:
-        for items in (self._group_get_nums, self._items[SEND_BACK_NUMS]):
+        for items in map(self._items.__getitem__, _BY_TOPIC_AND_GROUP):
             for key in [key for key in items if key.endswith(f"@{group}")]:
-                del items[key]
+                self._forgotten_get_bytes += items.pop(key).nbytes
 
     # -------------------------------------------------------------------------------------------------------- sampling
 
@@ -279,6 +357,19 @@ class BrokerStats:
         """
         counted_with = COUNTED_WITH.get(name)
         return self._items.get(counted_with or name, {}).get(key), 3 if counted_with else 1
+
+    def stored_series(self) -> tuple[dict[str, Totals], Totals]:
+        """Return the stored messages by topic, and those of the topics beyond `SERIES_MAX`."""
+        return self._stored.read(Totals(self.put.total, self.put_bytes))
+
+    def delivered_series(self) -> tuple[dict[str, Totals], Totals]:
+        """Return the delivered messages by the key `topic@group`, and those of the keys beyond `SERIES_MAX`."""
+        nbytes = self._forgotten_get_bytes + sum(item.nbytes for item in self._group_get_nums.values())
+        return self._delivered.read(Totals(self.transferred.total, nbytes))
+
+    def dead_letter_series(self) -> tuple[dict[str, Totals], Totals]:
+        """Return the dead letters by the key `topic@group`, and those of the keys beyond `SERIES_MAX`."""
+        return self._dead.read(Totals(self._dead_letters))
 
     def put_average_bytes(self) -> float:
         return self.put_bytes / self.put.total if self.put.total else 0.0

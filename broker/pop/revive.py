@@ -19,12 +19,13 @@ from broker.pop.retry_topics import holds_pull_retries, retry_topics_of
 from broker.pop.table import RELEASED_MS, BatchKey, QueueKey, offsets_of
 from broker.produce.destinations import one_queue_topic
 from broker.produce.reappend import Reappend, as_sent, propose_reappends
+from broker.produce.retries import count_dead_letter
 from broker.produce.spent_properties import pairs_of_retry
-from broker.service import ignore_result
+from broker.service import Failure, ignore_result
 from broker.state.topics import dlq_topic, retry_topic
 from broker.storage.records import decode_record, join_properties, properties_dict
 from dledger.errors import NotLeader, Overloaded, TooLarge
-from quorate.remoting.codes import RETRY_TOPIC_PREFIX
+from quorate.remoting.codes import DLQ_TOPIC_PREFIX, RETRY_TOPIC_PREFIX
 from quorate.remoting.message import offset_msg_id
 from quorate.remoting.pop_info import PROPERTIES_MAX, RETRY_V2, normal_topic, pop_retry_topic
 
@@ -172,8 +173,15 @@ class PopReviver:
             ("topic_put", one_queue_topic(topic)) for topic in topics if state.topics.get_pending(topic) is None
         ]
         ops.append(("pop_done", [[*redelivery.key, redelivery.bit] for redelivery in redeliveries]))
+        messages = [redelivery.message for redelivery in redeliveries]
+
+        def count(failure: Failure | None) -> None:
+            for message in messages if failure is None else ():
+                if message.topic.startswith(DLQ_TOPIC_PREFIX.encode()):
+                    count_dead_letter(state, self._broker.stats, message.topic, message.properties)
+
         with suppress(NotLeader, Overloaded, TooLarge):  # the batches are retried after RETRY_AFTER_S
-            propose_reappends(state, [redelivery.message for redelivery in redeliveries], ops, ignore_result)
+            propose_reappends(state, messages, ops, count)
 
 
 class RetryMigration:

@@ -21,6 +21,7 @@ from broker.storage.records import (
     SYS_TRANSACTION_MASK,
     Record,
     decode_record,
+    find_property,
     join_properties,
 )
 from broker.timers.levels import DELAYS_MS
@@ -28,7 +29,7 @@ from dledger.errors import NotLeader, Overloaded, TooLarge
 from quorate.access.control import Principal
 from quorate.access.model import Action
 from quorate.remoting.bodies import SubscriptionGroupConfig
-from quorate.remoting.codes import PERM_WRITE
+from quorate.remoting.codes import DLQ_TOPIC_PREFIX, PERM_WRITE
 from quorate.remoting.message import offset_msg_id
 from quorate.remoting.pop_info import normal_topic
 
@@ -132,6 +133,14 @@ class SendBack:
     """The message's original topic, used only for statistics."""
     unit_mode: bool = False
     client_version: int = VERSION_READS_LONG_TOPICS
+
+
+def count_dead_letter(state: BrokerState, stats: BrokerStats, dead_letter_topic: bytes, properties: bytes) -> None:
+    """Count a stored dead letter under its consumer group and its original topic."""
+    name = dead_letter_topic.decode()
+    origin = (find_property(properties, b"RETRY_TOPIC\x01") or b"").decode("utf-8", "replace")
+    # A client can set this property to any text, which must not become a label of a metric.
+    stats.count_dead_letter(name if state.topics.get(origin) is None else origin, name.removeprefix(DLQ_TOPIC_PREFIX))
 
 
 class SendBackService:
@@ -240,7 +249,12 @@ class SendBackService:
                 state.proposer.ensure_topic(topic, ready)  # it is being deleted
             else:
                 target = self._target(record, name, queue_id, request.delay_level, request.delay_ms, dead=dead)
-                self._store(finish, record, target)
+                self._store(partial(count, target) if dead else finish, record, target)
+
+        def count(target: Target, failure: Failure | None) -> None:
+            if failure is None:
+                count_dead_letter(state, self._stats, target.topic, target.properties)
+            finish(failure)
 
         state.proposer.ensure_topic(topic, ready)
 

@@ -69,13 +69,23 @@ class SendCounters:
 
 
 class SendService:
-    """Stores producers' messages. Calls `on_send(caller, topic, properties)` for each send that it receives."""
+    """Stores producers' messages.
 
-    def __init__(self, state: BrokerState, on_send: Callable[[Caller, str, bytes], None] | None = None) -> None:
+    Calls `on_send(caller, topic, properties)` for each send that it receives, and `on_dead_letter(topic, properties)`
+    for each message that it has stored in a dead-letter topic because its retries are exhausted.
+    """
+
+    def __init__(
+        self,
+        state: BrokerState,
+        on_send: Callable[[Caller, str, bytes], None] | None = None,
+        on_dead_letter: Callable[[bytes, bytes], None] | None = None,
+    ) -> None:
         self._state = state
         self._config = state.config
         self._dedup = state.dedup
         self._on_send = on_send
+        self._on_dead_letter = on_dead_letter
         self.counters = SendCounters()
         self.quotas = Quotas(state.env.clock.monotonic)
         self.completer = PropertyCompleter(state)
@@ -166,10 +176,16 @@ class SendService:
     def _store_dead_letter(self, send: IncomingSend) -> None:
         """Store the message in its group's dead-letter topic, which may have to be created first."""
         target = self._destinations.dead_letters(send)
-        name = target.topic.decode()
+        name, done = target.topic.decode(), send.done
+
+        def stored(result: SendResult | Failure) -> None:
+            if self._on_dead_letter is not None and not isinstance(result, Failure):
+                self._on_dead_letter(target.topic, target.properties)
+            done(result)
 
         def ready(failure: Failure | None) -> None:
             if failure is None:
+                send.done = stored
                 self._store(send, target, self._state.topics.committed[name])
             else:
                 send.done(failure_before_logging(failure))

@@ -75,6 +75,8 @@ class DueTimes:
         self.levels = parse_levels(config.delay_levels)
         self.waiting = 0
         """Approximate number of undelivered timer messages."""
+        self.overdue: Callable[[], tuple[int, int]] = lambda: (0, 0)
+        """Returns how many timer messages are due but undelivered, and for how many ms the first has been due."""
         self.is_full = False
         """True if undelivered timer messages take up all of `retention_bytes`. Set only on the leader."""
         self.needed_to = 0

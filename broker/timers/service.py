@@ -114,6 +114,7 @@ class TimerService:
         """Monotonic time until which the next delivery waits for more due messages, unless its batch is full."""
         self._was_delivery = False
         self._wake = trio.Event()
+        state.due_times.overdue = self._overdue
         state.on_role.append(self._role_changed)
         state.peer_messages.subscribe(state.due_times.receive_time, TIME)
 
@@ -121,6 +122,13 @@ class TimerService:
     def waiting(self) -> int:
         """Approximate number of undelivered timer messages in memory. More may be waiting on disk."""
         return len(self._wheel) + len(self._taken)
+
+    def _overdue(self) -> tuple[int, int]:
+        """Return how many timer messages in memory are due, and for how many ms the first of them has been due."""
+        now_ms = self._due_times.clock.now_ms()
+        count, first_ms = self._wheel.due_by(now_ms)
+        taken = [due_ms for position, _size, due_ms in self._taken if (due_ms, position) > self._timers.delivered]
+        return count + len(taken), max(0, now_ms - min([first_ms, *taken]))
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Deliver timer messages, and monitor the disk space that undelivered ones take. Runs until cancelled."""

@@ -214,6 +214,19 @@ class TimerWheel:
         numbers = self._levels[2].numbers
         return numbers[0] if numbers else NEVER_MS
 
+    def due_by(self, now_ms: int) -> tuple[int, int]:
+        """Return the number of messages in the buckets that end by `now_ms`, and the first such bucket's start time.
+
+        The time is NEVER_MS if there is no such bucket.
+        """
+        nbytes, first_ms = 0, NEVER_MS
+        for level in self._levels:
+            end = (now_ms + 1) // level.width_ms
+            if level.numbers and level.numbers[0] < end:
+                nbytes += sum(len(bucket) for number, bucket in level.buckets.items() if number < end) - level.first
+                first_ms = min(first_ms, level.numbers[0] * level.width_ms)
+        return nbytes // UNIT_BYTES, first_ms
+
     def forget_before(self, due_ms: int) -> None:
         """Drop the buckets that end by `due_ms`, whose messages have all been delivered."""
         for level in self._levels:

@@ -6,6 +6,7 @@ being replicated, further decisions are batched for the next entry.
 
 from __future__ import annotations
 
+from collections import Counter
 from enum import Enum
 from errno import EIO
 from typing import TYPE_CHECKING, Final
@@ -70,6 +71,8 @@ class TransactionResolver:
         self._logged: dict[int, _Resolution] = {}
         """The commits and rollbacks in the log entry that is currently being replicated, by transaction id."""
         self._gathered_bytes = 0
+        self.resolved: Counter[Decision] = Counter()
+        """The number of transactions that this node has ended with each decision."""
 
     def position_of(self, transaction: int) -> int | None:
         """Return the log position of a transaction's half message, or None if it cannot be looked up right now.
@@ -160,6 +163,8 @@ class TransactionResolver:
 
     def _done(self, failure: Failure | None) -> None:
         ends, self._logged = self._logged, {}
+        if failure is None:
+            self.resolved.update(end.decision for end in ends.values())
         # The log would reject the waiting decisions too.
         if failure is not None and (failure in (BUSY, DISK_FULL) or not self._state.is_ready_leader):
             ends, self._ends, self._gathered_bytes = {**ends, **self._ends}, {}, 0
