@@ -170,7 +170,7 @@ class LiveView:
     def _tables(self, rows: Sequence[_Row], headings: Sequence[str]) -> list[Table]:
         gap = 2 if self._console.width >= ROOMY_COLUMNS else 1
         tables = []
-        for group in self._config.groups:
+        for group in self._config.present_groups:
             table = Table(box=None, padding=(0, gap, 0, 0), pad_edge=False, header_style="bold")
             table.add_column(group.name, no_wrap=True)
             table.add_column("role", no_wrap=True)

@@ -31,7 +31,7 @@ def clock_time(at_ms: int) -> str:
 
 def promises(config: ClusterConfig) -> list[str]:
     """Return the distinct durability guarantees of the cluster's Raft groups, as sentences."""
-    return list(dict.fromkeys(promise_of(group.flush, len(group.founders)) for group in config.groups))
+    return list(dict.fromkeys(promise_of(group.flush, len(group.founders)) for group in config.present_groups))
 
 
 def next_steps(config: ClusterConfig, *, is_ephemeral: bool) -> list[str]:

@@ -128,7 +128,7 @@ async def find_node(env: Env, running: Running, name: str) -> RunningNode:
     from quorate.cluster.status import leader_among, read_broker_status
 
     try:
-        wanted = running.config.group(group).name if group else running.config.groups[0].name
+        wanted = running.config.group(group).name if group else running.config.present_groups[0].name
     except ConfigError as error:
         raise Failure(str(error), USAGE) from None
     members = [node for node in running.state.nodes if node.group == wanted]

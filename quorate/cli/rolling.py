@@ -87,7 +87,7 @@ class _RollingRestart:
         return Failure(f"{problem}\n  {progress}", exit_code, restarted=names)
 
     def _check_possible(self, found: Sequence[NodeHealth]) -> None:
-        for group in self._config.groups:
+        for group in self._config.present_groups:
             if len(group.present) < REDUNDANT_VOTERS:
                 raise self._stopped(
                     f"{group.name} has fewer than {REDUNDANT_VOTERS} nodes, so a restart interrupts it; "
@@ -159,7 +159,7 @@ class _RollingRestart:
                 while True:
                     table = (await client.admin.cluster()).broker_addr_table
                     led = {name for name, brokers in table.items() if MASTER_ID in brokers.broker_addrs}
-                    if all(group.name in led for group in self._config.groups):
+                    if all(group.name in led for group in self._config.present_groups):
                         return
                     await self._env.clock.sleep(POLL_S)
         raise self._timed_out(node, f"does not know the leader of every Raft group after {self._timeout_s:g} s")

@@ -75,7 +75,7 @@ async def _status(data_path: str | None, config_path: str | None, as_json: bool)
         raise Failure(f"no node responds: {', '.join(down)}", NOBODY_REACHED)
     leaderless = [
         group.name
-        for group in config.groups
+        for group in config.present_groups
         if not any(one.role == "leader" and one.group == group.name for one in statuses)
     ]
     cut_off = [one.name for one in statuses if one.problem is not None]

@@ -22,7 +22,7 @@ async def unregistered_groups(mq: quorate.Client, target: Target) -> dict[str, s
     config = config_of(real_env().files, *target)
     if config is None:
         return {}
-    configured = [group.name for group in config.groups if group.present]
+    configured = [group.name for group in config.present_groups]
     registered = (await mq.admin.cluster(expected=configured)).broker_addr_table
     names = (name for name in configured if name not in registered)
     return dict.fromkeys(names, "none of its nodes is registered with the name servers")

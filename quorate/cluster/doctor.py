@@ -96,7 +96,7 @@ def check_config(
             f"choose ports below {first}, or: sysctl -w net.ipv4.ip_local_reserved_ports={','.join(map(str, at_risk))}",
         )
     yield from _check_names(config)
-    for group in config.groups:
+    for group in config.present_groups:
         if group.name not in running:
             guarantee = promise_of(group.flush, len(group.founders))
             yield Finding(group.name, "ok", f"as configured, not confirmed by a running node: {guarantee}")

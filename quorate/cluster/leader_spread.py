@@ -20,12 +20,12 @@ def with_spread_leaders(config: ClusterConfig) -> ClusterConfig:
     """
     leaders: Counter[str] = Counter()
     free: list[GroupSection] = []
-    for group in config.groups:
+    for group in config.present_groups:
         if any(node.priority for node in group.present) or len(_hosts(group)) == 1:
             highest = max(node.priority for node in group.present)
             hosts = {_host(node) for node in group.present if node.priority == highest}
             leaders.update(hosts if len(hosts) == 1 else ())
-        elif group.present:
+        else:
             free.append(group)
 
     # Groups choose in the order of the file, so appending a group does not change the first choice of the others.

@@ -318,6 +318,11 @@ class ClusterConfig:
     access: AccessSection | None = None
 
     @property
+    def present_groups(self) -> tuple[GroupSection, ...]:
+        """The Raft groups that should be running: all that have a node that is not marked `removed`."""
+        return tuple(group for group in self.groups if group.present)
+
+    @property
     def has_tls(self) -> bool:
         """Whether any port of the cluster accepts TLS."""
         return self.tls is not None and (self.tls.mode, self.tls.node_mode) != ("disabled", "disabled")

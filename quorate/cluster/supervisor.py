@@ -169,7 +169,7 @@ class Supervisor:
         self._environment = environment
         self._enter_machine = enter_machine
         self._slots = {node.name: _Slot(node) for node in config.nodes()}
-        self._leaderships = {group.name: _Leadership() for group in config.groups}
+        self._leaderships = {group.name: _Leadership() for group in config.present_groups}
         self._identity: ClusterIdentity | None = None
         self._unformatted: frozenset[str] = frozenset()
         self._files = StateWriter(env, layout, lambda text: self._emit("disk", None, text))

@@ -38,6 +38,8 @@ def _problems(config: ClusterConfig) -> Iterator[str]:
         yield "no [[namesrv]]; a cluster needs at least one name server"
     if not config.groups:
         yield "no [[group]]; a cluster needs at least one Raft group"
+    elif not config.present_groups and all(group.nodes for group in config.groups):
+        yield "every node has removed = true; a cluster needs at least one Raft group"
     for namesrv in config.namesrvs:
         if not _NAME.fullmatch(namesrv.name):
             yield f'namesrv: name "{namesrv.name}" {_NAME_RULE}'

@@ -174,3 +174,15 @@ async def test_from_one_raft_group_to_three_and_back_under_load(hosts: Hosts) ->
         consumers.cancel_scope.cancel()
     assert [row["group"] for row in await hosts.run("raft list")] == ["broker-b"]
     print(f"sent {dict(load.stored_in)}, retried {dict(load.retried_in)}")
+
+
+def test_up_runs_without_a_first_raft_group_that_was_removed(tmp_path: Path) -> None:
+    group = '[[group]]\nname = "broker-{}"\nsegment_bytes = 8388608\n'
+    node = '[[group.node]]\nname = "n0"\nlisten = "127.0.0.1:{0}1"\npeer = "127.0.0.1:{0}5"\n'
+    first, second = "[[namesrv]]\n" + group.format("a") + node.format(1091), group.format("b") + node.format(1101)
+    with harness.cluster(tmp_path / "data", config=first + second) as running:
+        running.verb("topic", "create", TOPIC, "--group", "broker-b")
+    with harness.cluster(tmp_path / "data", config=f"{first}removed = true\n{second}") as running:
+        assert {row["name"] for row in running.verb("status")} == {"ns0", "b-n0"}
+        assert {row["broker_name"] for row in running.verb("topic", "route", TOPIC)} == {"broker-b"}
+        running.verb("doctor")
