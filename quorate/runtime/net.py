@@ -279,6 +279,11 @@ class SocketStream:
             notify_closing(self._socket.fileno())
             self._socket.close()
 
+    def reset_on_close(self) -> None:
+        """Make closing the socket send a TCP reset."""
+        with suppress(OSError):  # the connection has already ended
+            self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+
     def give_up_after(self, seconds: float) -> None:
         """Set TCP keepalive and user timeout, so that the connection fails if the peer is unresponsive for
         `seconds`."""
@@ -405,10 +410,9 @@ def give_up_after(stream: Stream, seconds: float) -> None:
 
 
 def reset_on_close(stream: Stream) -> None:
-    """Make closing a TCP connection send a reset and discard unsent data. Other kinds of stream are unaffected."""
-    if isinstance(stream, TcpStream):
-        with suppress(OSError):  # the connection has already ended
-            stream.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+    """Make closing a TCP or TLS connection send a reset and discard unsent data. Other streams are unaffected."""
+    if isinstance(stream, SocketStream):
+        stream.reset_on_close()
 
 
 class TcpListener:

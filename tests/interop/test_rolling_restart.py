@@ -15,12 +15,13 @@ pytestmark = [pytest.mark.interop, pytest.mark.timeout(600)]
 VERSIONS = ("4.9.8", "5.5.0")
 
 
-def test_a_rolling_restart_fails_no_send(tmp_path, start_java, new_topics):
+@pytest.mark.parametrize("flags", [(), ("--group-address",)], ids=["direct", "group address"])
+def test_a_rolling_restart_fails_no_send(tmp_path, start_java, new_topics, flags):
     if outside_namesrv():
         pytest.skip("an outside cluster's processes are not ours to restart")
     topics = {version: f"Rolling_{version.replace('.', '')}" for version in VERSIONS}
     end = tmp_path / "end"
-    with contextmanager(our_cluster)(tmp_path / "data", 1) as target, ExitStack() as stack:
+    with contextmanager(our_cluster)(tmp_path / "data", 1, flags=flags) as target, ExitStack() as stack:
         new_topics(target, list(topics.values()))
         producers = {
             version: stack.enter_context(start_java("Busy", target.namesrv, topic, str(end), version=version))

@@ -80,7 +80,9 @@ def make_topics(target: Target, names: Sequence[str], queues: int = 4) -> None:
         wire.wait_until(lambda name=name: known(name), 30.0, f"route of {name}")  # type: ignore[misc]
 
 
-def our_cluster(data: Path, groups: int, config: Path | None = None, *, secure: bool = False) -> Iterator[Target]:
+def our_cluster(
+    data: Path, groups: int, config: Path | None = None, *, secure: bool = False, flags: Sequence[str] = ()
+) -> Iterator[Target]:
     """Yield a Quorate cluster for the lifetime of a fixture, or the external cluster if one is configured."""
     if secure and outside_namesrv():
         pytest.skip("an external cluster is under test, and its administrator's keys are unknown")
@@ -89,12 +91,14 @@ def our_cluster(data: Path, groups: int, config: Path | None = None, *, secure: 
         yield outside
         return
     with take_ports() as base:
-        yield from _our_cluster(base, data, groups, config, secure)
+        yield from _our_cluster(base, data, groups, config, secure, flags)
 
 
-def _our_cluster(base: int, data: Path, groups: int, config: Path | None, secure: bool) -> Iterator[Target]:
+def _our_cluster(
+    base: int, data: Path, groups: int, config: Path | None, secure: bool, flags: Sequence[str]
+) -> Iterator[Target]:
     quorate = [sys.executable, "-m", "quorate"]
-    command = [*quorate, "up", "--detach", "--json", "--port-base", str(base), "--groups", str(groups)]
+    command = [*quorate, "up", "--detach", "--json", "--port-base", str(base), "--groups", str(groups), *flags]
     command += [] if config is None else ["--config", str(config)]
     command += ["--secure"] if secure else []
     begin = time.monotonic()
