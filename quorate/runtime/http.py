@@ -32,7 +32,7 @@ _HEALTH_PATHS = {f"/health/{name}".encode(): name for name in CHECKS}
 class _Pages:
     """The content that a connection may request. `refuses_metrics` is set if /metrics needs TLS and it has none."""
 
-    render: Render | None
+    render: Render
     health: Health | None
     refuses_metrics: bool
 
@@ -40,7 +40,7 @@ class _Pages:
 async def serve_metrics(
     env: Env,
     listener: Listener,
-    render: Render | None,
+    render: Render,
     log: Logger,
     *,
     health: Health | None = None,
@@ -110,7 +110,7 @@ async def _page(request: h11.Request, pages: _Pages) -> tuple[int, str, bytes]:
     if path in _HEALTH_PATHS and pages.health is not None:
         verdict = await pages.health.check(_HEALTH_PATHS[path])
         return 200 if verdict.ok else 503, "application/json", json.dumps(asdict(verdict)).encode() + b"\n"
-    if path != b"/metrics" or pages.render is None:
+    if path != b"/metrics":
         return 404, CONTENT_TYPE, b"the paths are /metrics, " + b", ".join(_HEALTH_PATHS) + b"\n"
     if pages.refuses_metrics:
         return 403, CONTENT_TYPE, b"/metrics needs TLS\n"
