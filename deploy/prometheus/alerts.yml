@@ -1,0 +1,131 @@
+# Alert rules for Quorate. Add this file to `rule_files` in prometheus.yml, and adapt the thresholds to your needs.
+# QuorateNodeDown expects the name of the scrape job to contain "quorate".
+groups:
+  - name: quorate
+    rules:
+      - alert: QuorateNoLeader
+        expr: max by (cluster, group) (dledger_ready) == 0
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: "Raft group {{ $labels.group }} has no leader, and accepts no messages."
+          description: Run `quorate doctor`. Start or reconnect nodes until a majority of the Raft group runs.
+
+      - alert: QuorateNodeDown
+        expr: up{job=~".*quorate.*"} == 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "Prometheus cannot scrape {{ $labels.instance }}."
+          description: Run `quorate status`. If the node is down, read the end of its log, and start it again.
+
+      - alert: QuorateFollowerBehind
+        expr: >-
+          (dledger_match_lag_seconds > 30 or dledger_peer_connected == 0)
+          and on (cluster, group, node_id) dledger_ready == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.remote_id }} of Raft group {{ $labels.group }} is disconnected or falls behind."
+          description: >-
+            Stop no other member of this Raft group. Run `quorate raft list`, and check the follower's process, disk
+            and network.
+
+      - alert: QuorateNodeRecovering
+        expr: dledger_recovering == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.node_id }} of Raft group {{ $labels.group }} may have lost entries, and awaits a leader."
+          description: Start all members of the Raft group. If one is lost for good, follow docs/guides/recovery.md.
+
+      - alert: QuorateDiskFailing
+        expr: dledger_disk_ok == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "The disk of {{ $labels.node_id }} in Raft group {{ $labels.group }} is failing, full or stalled."
+          description: Read the node's log for the cause. Free some space, or replace the disk.
+
+      - alert: QuorateDiskFilling
+        expr: dledger_disk_usage_ratio > 0.8
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The disk of {{ $labels.node_id }} in Raft group {{ $labels.group }} is more than 80 % full."
+          description: >-
+            Enlarge the disk, or lower `retention_hours` or `retention_bytes`. Above the second of the
+            `disk_watermarks` (85 % by default), messages are deleted even if nobody has consumed them.
+
+      - alert: QuorateSendsRejected
+        expr: >-
+          sum by (cluster, group, reason) (rate(rocketmq_refused_sends_total[2m])) > 0
+          or sum by (cluster, group, reason) (rate(rocketmq_dropped_oneway_sends_total[2m])) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Raft group {{ $labels.group }} rejects or drops sends ({{ $labels.reason }})."
+          description: >-
+            For a quota, slow the producer down or raise the quota. For overload, check the disks and followers, or add
+            a Raft group. For other reasons, send without one-way mode to see the error.
+
+      - alert: QuorateConsumerLagging
+        expr: >-
+          max by (cluster, consumer_group, topic) (rocketmq_consumer_lag_latency_milliseconds{is_system="false"}) / 1000
+          > 60
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.consumer_group }} is {{ $value | humanizeDuration }} behind on {{ $labels.topic }}."
+          description: >-
+            Run `quorate group list`. Start or add consumers, or find the message that blocks them. If the consumer
+            group is no longer used, remove it with `quorate group delete`.
+
+      # A series appears with its first dead letter, which `increase` alone would miss.
+      - alert: QuorateDeadLetters
+        expr: >-
+          sum by (cluster, consumer_group, topic) (
+            increase(rocketmq_send_to_dlq_messages_total[15m]) > 0
+            or (rocketmq_send_to_dlq_messages_total > 0
+              unless last_over_time(rocketmq_send_to_dlq_messages_total[1h] offset 15m))
+          )
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.consumer_group }} has given up on messages of {{ $labels.topic }}."
+          description: >-
+            Inspect them with `quorate dlq list {{ $labels.consumer_group }}`. Fix the consumer, and run
+            `quorate dlq resend` before retention deletes them.
+
+      - alert: QuorateDelayedMessagesLate
+        expr: rocketmq_timer_dequeue_latency_milliseconds / 1000 > 30
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Raft group {{ $labels.group }} delivers delayed messages {{ $value | humanizeDuration }} late."
+          description: Check the leader's disk and log. If many messages are due at once, spread their due times.
+
+      - alert: QuorateTransactionsAbandoned
+        expr: sum by (cluster, group) (increase(quorate_abandoned_transactions_total[15m])) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "Raft group {{ $labels.group }} has given up on transactions that no producer resolved."
+          description: >-
+            Fix the producer's check-back handler. The undelivered messages are in the topic TRANS_CHECK_MAX_TIME_TOPIC.
+
+      - alert: QuorateNameServerWithoutQuorum
+        expr: quorate_namesrv_quorum == 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "Name server {{ $labels.node_id }} reaches no quorum. It serves routes, but no changes of users."
+          description: Start the other name servers, and check the network between their `peer` ports.
+
+      - alert: QuorateCertificateUnusableSoon
+        expr: >-
+          rocketmq_tls_certificate_expiry_timestamp_seconds - time() < 14 * 86400
+          or rocketmq_tls_reload_failed == 1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The certificate of {{ $labels.node_id }} expires within two weeks, or its TLS files are unusable."
+          description: Replace the node's certificate and key before you restart it. The node reloads them by itself.

@@ -1,0 +1,189 @@
+"""The Grafana board and the alert rules, evaluated by a real Prometheus that scrapes a real cluster."""
+
+from __future__ import annotations
+
+import json
+import math
+import re
+import shutil
+import subprocess
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
+from pathlib import Path
+from typing import Any
+from urllib.error import URLError
+from urllib.parse import urlencode
+from urllib.request import ProxyHandler, build_opener
+
+import pytest
+import trio
+import yaml
+
+import quorate
+from tests.support.cluster import harness
+from tests.support.cluster.harness import Cluster, wait_for
+
+pytestmark = [
+    pytest.mark.cluster,
+    pytest.mark.timeout(420),
+    pytest.mark.skipif(shutil.which("prometheus") is None, reason="prometheus is not installed"),
+]
+
+DEPLOY = Path(__file__).parents[2] / "deploy"
+RULES = DEPLOY / "prometheus" / "alerts.yml"
+BOARD = json.loads((DEPLOY / "grafana" / "quorate.json").read_text())
+VARIABLES = {"cluster": "DefaultCluster", "group": ".*", "topic": ".*", "consumer_group": ".*", "__rate_interval": "1m"}
+METRICS_PORTS = (60, 61, 62, 63)
+"""The metrics ports of the name server and the brokers, counted from the port base."""
+PROMETHEUS_PORT = 70
+ROCKETMQ_QUERIES = [
+    'sum by (topic, message_type) (rate(rocketmq_messages_in_total{node_type="broker", is_system="false"}[1m])) > 0',
+    'sum by (cluster, node_id) (rate(rocketmq_throughput_in_total{topic="orders"}[1m])) > 0',
+    *(
+        f'sum(rate(rocketmq_{name}_out_total{{topic="orders", consumer_group="billing"}}[1m])) > 0'
+        for name in ("messages", "throughput")
+    ),
+    *(
+        f'max(rocketmq_consumer_{name}{{topic="orders", consumer_group="billing", is_retry="false"}})'
+        for name in ("lag_messages", "ready_messages", "inflight_messages", "lag_latency", "queueing_latency")
+    ),
+    'sum(rocketmq_consumer_connections{consumer_group="billing", protocol_type="remoting"}) > 0',
+    "rocketmq_storage_message_reserve_time_milliseconds > 0",
+    "rocketmq_storage_size_bytes > 0",
+    "rocketmq_consumer_group_number > 0",
+    "rocketmq_timing_messages > 0",
+    "rocketmq_commit_messages_total > 0",
+    "rocketmq_rollback_messages_total > 0",
+    "histogram_quantile(0.99, rate(dledger_replicate_entry_latency_milliseconds_bucket[1m]))",
+]
+"""Queries with the names and labels that boards for Apache RocketMQ 5 use."""
+
+
+def board_queries() -> list[str]:
+    """Return the query of each panel and variable, with a value for each variable."""
+    queries = [target["expr"] for panel in BOARD["panels"] for target in panel["targets"]]
+    for variable in BOARD["templating"]["list"]:
+        if found := re.fullmatch(r"label_values\((.*), (\w+)\)", variable["query"]):
+            queries.append(f"count by ({found[2]}) ({found[1]}) unless count({found[1]})")
+    return [re.sub(r"\$(\w+)", lambda found: VARIABLES[found[1]], query) for query in queries]
+
+
+class Prometheus:
+    """A client of a Prometheus server's HTTP API."""
+
+    def __init__(self, port: int) -> None:
+        self._url = f"http://127.0.0.1:{port}"
+
+    def get(self, path: str, **parameters: str) -> Any:
+        with build_opener(ProxyHandler({})).open(f"{self._url}/api/v1/{path}?{urlencode(parameters)}") as response:
+            return json.load(response)["data"]
+
+    def values(self, query: str) -> list[float]:
+        values = (float(series["value"][1]) for series in self.get("query", query=query)["result"])
+        return [value for value in values if not math.isnan(value)]
+
+    def has_scraped_all(self) -> bool:
+        try:
+            return self.values("sum(up)") == [len(METRICS_PORTS)]
+        except URLError:
+            return False  # it is still starting
+
+    def alerts(self) -> set[str]:
+        """Return the alerts whose condition holds, even if it has not yet held for as long as the rule demands."""
+        alerts = self.get("alerts")["alerts"]
+        assert not [alert for alert in alerts if re.search("<no value>|<error", str(alert["annotations"]))]
+        return {alert["labels"]["alertname"] for alert in alerts}
+
+
+@contextmanager
+def scraped_cluster(folder: Path, base: int) -> Iterator[tuple[Cluster, Prometheus]]:
+    """Run a cluster of one name server and three brokers, and a Prometheus that scrapes them every second."""
+    targets = [f"127.0.0.1:{base + port}" for port in METRICS_PORTS]
+    text = f'[[namesrv]]\nname = "ns0"\nlisten = "127.0.0.1:{base}"\nmetrics = "{targets[0]}"\n'
+    text += '[[group]]\nname = "broker-a"\nsegment_bytes = 16777216\n'
+    for number, name in enumerate(harness.BROKERS):
+        text += f'[[group.node]]\nname = "{name}"\nmetrics = "{targets[1 + number]}"\n'
+        text += f'listen = "127.0.0.1:{base + 10 + 10 * number}"\npeer = "127.0.0.1:{base + 15 + 10 * number}"\n'
+    (folder / "cluster.toml").write_text(text)
+    settings = {
+        "global": {"scrape_interval": "1s", "evaluation_interval": "1s"},
+        "rule_files": [str(RULES)],
+        "scrape_configs": [{"job_name": "quorate", "static_configs": [{"targets": targets}]}],
+    }
+    (folder / "prometheus.yml").write_text(yaml.safe_dump(settings))
+    data = folder / "data"
+    up = ("up", "--detach", "--json", "--no-restart", "--data", str(data), "--config", str(folder / "cluster.toml"))
+    flags = ["--config.file=prometheus.yml", f"--web.listen-address=127.0.0.1:{base + PROMETHEUS_PORT}"]
+    running = Cluster(data, json.loads(harness.quorate(*up).stdout), base, 0.0, None)
+    try:
+        with subprocess.Popen(["prometheus", *flags, "--storage.tsdb.path=tsdb"], cwd=folder) as process:
+            try:
+                prometheus = Prometheus(base + PROMETHEUS_PORT)
+                wait_for(prometheus.has_scraped_all, 60, "the first scrapes", 0.25)
+                yield running, prometheus
+            finally:
+                process.kill()
+    finally:
+        harness.quorate("down", "--data", str(data), check=False)
+
+
+async def wait_in_thread(condition: Callable[[], Any], what: str) -> None:
+    await trio.to_thread.run_sync(wait_for, condition, 120, what, 0.5)
+
+
+async def load(client: quorate.Client) -> None:
+    """Send and consume plain, delayed and transactional messages until cancelled."""
+
+    async def is_stored(_message: quorate.Message) -> bool:
+        return True
+
+    shop = client.transaction_producer("shop", is_stored)
+    await client.send("orders", "later", delay=3600)
+    async with client.subscribe("orders", group="billing", start="first") as inbox:
+        async for message in inbox:
+            await message.ack()
+            async with shop.transaction("payments", "paid"):
+                pass
+            async with shop.transaction("payments", "declined") as transaction:
+                transaction.roll_back()
+            await trio.sleep(0.05)
+            await client.send("orders", "next")
+
+
+async def test_every_query_finds_data_and_only_faults_raise_alerts(tmp_path: Path, other_ports: int) -> None:
+    disk = shutil.disk_usage(tmp_path)
+    about_this_machine = {"QuorateDiskFilling"} if disk.free < disk.total / 4 else set()
+    with scraped_cluster(tmp_path, other_ports) as (running, prometheus):
+
+        async def raised(*names: str) -> None:
+            await wait_in_thread(lambda: prometheus.alerts() >= set(names), f"the alerts {names}")
+
+        async with quorate.connect(running.namesrv) as client, trio.open_nursery() as nursery:
+            for topic in ("orders", "payments"):
+                await client.admin.create_topic(topic, queues=4)
+            await client.send("orders", "first")
+            nursery.start_soon(load, client)
+            for query in board_queries() + ROCKETMQ_QUERIES:
+                await wait_in_thread(partial(prometheus.values, query), query)
+            (rules,) = [group["rules"] for group in prometheus.get("rules")["groups"]]
+            assert {rule["health"] for rule in rules} == {"ok"}
+            assert prometheus.alerts() - about_this_machine == set()
+            names = set(prometheus.get("label/__name__/values"))
+            used = set(re.findall(r"\b(?:dledger|rocketmq|quorate)_\w+", RULES.read_text()))
+            assert {name for name in used - names if not name.startswith("rocketmq_tls_")} == set()
+
+            async with client.subscribe("payments", group="audit", start="first") as inbox:
+                async for message in inbox:
+                    message.reject()
+                    break
+            nursery.cancel_scope.cancel()
+        await raised("QuorateDeadLetters", "QuorateConsumerLagging")
+
+        leader = running.leader()
+        first, second = (name for name in harness.BROKERS if name != leader)
+        running.stop(first)
+        await raised("QuorateNodeDown", "QuorateFollowerBehind")
+        assert "QuorateNoLeader" not in prometheus.alerts()
+        running.stop(second)
+        await raised("QuorateNoLeader")
