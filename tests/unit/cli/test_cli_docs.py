@@ -53,7 +53,7 @@ def test_every_setting_of_a_running_server_is_in_the_tables(tmp_path: Path) -> N
 
 def test_the_sample_for_several_hosts_can_be_read() -> None:
     (sample,) = re.findall(r"```toml\n(.*?)```", OPERATIONS, re.DOTALL)
-    assert [node.name for node in parse(sample, "sample").nodes()] == ["ns0", "n0", "n1", "n2"]
+    assert [node.name for node in parse(sample, "sample").nodes()] == ["ns0", "ns1", "ns2", "n0", "n1", "n2"]
 
 
 @pytest.mark.parametrize("page", [PAGE, SETTINGS, OPERATIONS, README], ids=["cli", "settings", "operations", "readme"])
