@@ -15,7 +15,7 @@ VERBS = {
     "down": ("quorate.cli.processes:down", "Stop the cluster that `up` started."),
     "ps": ("quorate.cli.processes:ps", "List the processes of a cluster."),
     "status": ("quorate.cli.status:status", "Show role, term and log positions of each node."),
-    "health": ("quorate.cli.health:health", "Check that nodes are ready or safe to stop, or wait for it."),
+    "health": ("quorate.cli.health:health", "Show whether nodes are ready or safe to stop, or wait for it."),
     "doctor": ("quorate.cli.doctor:doctor", "Check the machine, configuration and cluster for problems."),
     "kill": ("quorate.cli.processes:kill", "Kill a node with SIGKILL: n1, leader, broker-b/leader."),
     "restart": ("quorate.cli.processes:restart", "Restart a node gracefully, or all nodes in turn."),

@@ -12,7 +12,7 @@ from click.core import ParameterSource
 _TARGET_OPTIONS: Final = {"namesrv": "--namesrv", "data_path": "--data", "config_path": "--config"}
 _START_OPTIONS: Final = {"port_base": "--port-base", "groups": "--groups", "namesrvs": "--namesrvs"}
 """Options that `up` and `serve` need in order to start the same cluster again."""
-FOR_THIS_MACHINE: Final = frozenset({"up", "down", "ps", "status", "kill", "restart", "serve", "restore"})
+FOR_THIS_MACHINE: Final = frozenset({"up", "down", "ps", "status", "health", "kill", "restart", "serve", "restore"})
 """Subcommands that have no --namesrv option."""
 _NOT_BY_DEFAULT: Final = frozenset({ParameterSource.COMMANDLINE, ParameterSource.ENVIRONMENT})
 
