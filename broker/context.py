@@ -114,7 +114,7 @@ class BrokerContext:
         self.on_evict: list[Callable[[], None]] = []
         """Callbacks that run every 10 s to drop the state of clients that have gone."""
         self.cluster_topics = ClusterTopics(state)
-        self.group_drain = GroupDrain(self)
+        self.group_drain = GroupDrain(state, self.clients)
         self.requesters = Requesters(self.clients, env.clock, self.authorizer)
         self.on_evict.append(self.requesters.forget_closed)
         self.sends = SendService(state, self.requesters.note, partial(count_dead_letter, state, self.stats))

@@ -21,7 +21,8 @@ from quorate.remoting.codes import DLQ_TOPIC_PREFIX, RETRY_TOPIC_PREFIX, SCHEDUL
 from quorate.remoting.message_types import FIFO, topic_type
 
 if TYPE_CHECKING:
-    from broker.context import BrokerContext
+    from broker.consume.clients import ClientTable
+    from broker.state.machine import BrokerState
 
 DRAIN_SINCE: Final = 4
 """The first peer protocol version whose nodes know the `drain` operation."""
@@ -31,10 +32,10 @@ _TIMERS_PER_STEP: Final = 64
 class GroupDrain:
     """Starts and ends the drain of this node's Raft group, and reports its progress."""
 
-    def __init__(self, broker: BrokerContext) -> None:
-        self._broker = broker
-        self._state = broker.state
-        self._clock = broker.env.clock
+    def __init__(self, state: BrokerState, clients: ClientTable) -> None:
+        self._state = state
+        self._clients = clients
+        self._clock = state.env.clock
         self._sample: tuple[int, bool] | None = None
         """The number of messages ever stored and the drain flag, as last sampled."""
         self._quiet_since = 0.0
@@ -69,13 +70,13 @@ class GroupDrain:
         status.quiet_ms = int(1000 * (self._clock.monotonic() - self._quiet_since))
 
     def _count_topics(self, status: DrainStatus) -> Iterator[None]:
-        broker, state = self._broker, self._state
+        state, clients = self._state, self._clients
         readers: dict[str, list[str]] = defaultdict(list)
         ordered: set[str] = set()
         with_offsets = state.offsets.topics_by_group()
-        for group in sorted({*with_offsets, *(connected.name for connected in broker.clients.consumer_groups())}):
+        for group in sorted({*with_offsets, *(connected.name for connected in clients.consumer_groups())}):
             topics = with_offsets.get(group, [])
-            consumed = {*topics, *consumed_topics(broker, group, topics)}
+            consumed = {*topics, *consumed_topics(state, clients, group, topics)}
             settings = state.groups.get(group)
             if (settings is not None and settings.consume_message_orderly) or state.locks.is_ordered(group):
                 ordered |= consumed
@@ -103,7 +104,7 @@ class GroupDrain:
             yield
 
     def _count_lag(self, topic: DrainTopic, group: str) -> Iterator[None]:
-        for queue in queue_lags(self._broker, group, topic.name):
+        for queue in queue_lags(self._state, self._clients, group, topic.name):
             if queue.lag is None:
                 topic.broadcast_groups.append(group)
                 return

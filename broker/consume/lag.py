@@ -14,7 +14,7 @@ from broker.pop.table import bit_of
 from broker.state.topics import retry_topic
 
 if TYPE_CHECKING:
-    from broker.context import BrokerContext
+    from broker.consume.clients import ClientTable
     from broker.state.machine import BrokerState
 
 
@@ -32,27 +32,26 @@ class QueueLag(NamedTuple):
     """The number of unfinished messages. None for a broadcasting group, whose offsets the broker does not know."""
 
 
-def consumed_topics(broker: BrokerContext, group: str, with_offsets: Iterable[str]) -> list[str]:
+def consumed_topics(state: BrokerState, clients: ClientTable, group: str, with_offsets: Iterable[str]) -> list[str]:
     """Return the topics that count for a consumer group's lag, including its retry topics.
 
     `with_offsets` lists the topics in which the group has committed offsets. That list is used if no member is
     connected. Otherwise the group's subscriptions are used.
     """
-    connected = broker.clients.consumer_group(group)
+    connected = clients.consumer_group(group)
     topics = list(connected.subscriptions if connected is not None and connected.subscriptions else with_offsets)
-    retries = [name for topic in topics for name in retry_topics_of(broker.state, group, topic)]
+    retries = [name for topic in topics for name in retry_topics_of(state, group, topic)]
     if connected is None or connected.message_model != "BROADCASTING":
         retries.append(retry_topic(group))
-    return sorted(name for name in {*topics, *retries} if broker.state.topics.get(name) is not None)
+    return sorted(name for name in {*topics, *retries} if state.topics.get(name) is not None)
 
 
-def queue_lags(broker: BrokerContext, group: str, topic: str) -> Iterator[QueueLag]:
+def queue_lags(state: BrokerState, clients: ClientTable, group: str, topic: str) -> Iterator[QueueLag]:
     """Yield the group's lag in each queue that is readable or still holds unfinished messages."""
-    state = broker.state
     config = state.topics.get(topic)
     if config is None:
         return
-    connected = broker.clients.consumer_group(group)
+    connected = clients.consumer_group(group)
     is_broadcast = connected is not None and connected.message_model == "BROADCASTING"
     in_flight = _in_flight(state, group, topic)
     closed = sorted(queue_id for queue_id in state.queues.queues_of(topic) if queue_id >= config.read_queue_nums)

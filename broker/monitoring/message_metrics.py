@@ -128,7 +128,7 @@ class MessageMetrics:
             groups.setdefault(connected.name, [])
         backlogs, messages, ready = [], 0, 0
         for group, with_offsets in groups.items():
-            topics = consumed_topics(broker, group, with_offsets)
+            topics = consumed_topics(broker.state, broker.clients, group, with_offsets)
             yield len(topics) or 1
             for topic in topics:
                 if not broker.group.is_ready_leader:
@@ -151,7 +151,7 @@ class MessageMetrics:
         broker, state = self._broker, self._state
         # The messages that a departed consumer had pulled will be delivered again.
         pulled = broker.offsets.pulled if broker.clients.consumer_group(group) is not None else {}
-        for queue_id, resume, lag in queue_lags(broker, group, topic):
+        for queue_id, resume, lag in queue_lags(broker.state, broker.clients, group, topic):
             if lag is not None:
                 key, end = (group, topic, queue_id), state.queues.max_offset(topic, queue_id) if lag else resume
                 window = state.tables.pop_order.get(key)

@@ -58,7 +58,9 @@ class ProgressProcessor:
         topics = [name for name in [ext.get("topic"), *(ext.get("topicList") or "").split(";")] if name]
         body = ConsumeStats()
         if optional(ext, "withLag", bool, False):
-            topics = topics or consumed_topics(self._broker, group, self._state.offsets.topics_of(group))
+            topics = topics or consumed_topics(
+                self._state, self._broker.clients, group, self._state.offsets.topics_of(group)
+            )
             message = optional(ext, "queueId", int, -1), optional(ext, "messageOffset", int, -1)
             return respond_in_steps(self._broker, request, conn, body, self._add_lags(body, group, topics, message))
         steps = (
@@ -75,7 +77,7 @@ class ProgressProcessor:
         """
         for topic in topics:
             first_in_flight = self._state.tables.pop.first_in_flight(group, topic)
-            for queue_id, resume_offset, lag in queue_lags(self._broker, group, topic):
+            for queue_id, resume_offset, lag in queue_lags(self._state, self._broker.clients, group, topic):
                 body.offset_table[self._queue(topic, queue_id)] = OffsetWrapper(
                     broker_offset=self._queues.max_offset(topic, queue_id),
                     consumer_offset=self._consumed(group, topic, queue_id, first_in_flight),

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import trio
 
@@ -72,6 +73,12 @@ class AdminRequests:
         if response.code not in accept:
             raise refusal(response.code, response.remark, address)
         return response
+
+    async def health(self, address: str) -> dict[str, Any] | None:
+        """Return the results of one node's health checks by name, or None if the node's release has no such checks."""
+        accepted = (ResponseCode.SUCCESS, ResponseCode.REQUEST_CODE_NOT_SUPPORTED)
+        response = await self.call(address, RequestCode.NODE_HEALTH, accept=accepted)
+        return json.loads(bytes(response.body)) if response.code == ResponseCode.SUCCESS else None
 
     async def broker_info(self, address: str, *, timeout: float = 3.0) -> dict[str, str]:
         """Return one broker's runtime information (GET_BROKER_RUNTIME_INFO), including its Raft state."""

@@ -196,6 +196,7 @@ class AdminProxy(Proxy[Admin]):
     route = forwarded(Admin.route)
     topics = forwarded(Admin.topics)
     call = forwarded(Admin.call)
+    health = forwarded(Admin.health)
     broker_info = forwarded(Admin.broker_info)
     create_topic = forwarded(Admin.create_topic)
     delete_topic = forwarded(Admin.delete_topic)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Mapping, Sequence
 
 import trio
@@ -10,7 +9,6 @@ from attrs import frozen
 
 import quorate
 from quorate.cluster.config import ClusterConfig, Node
-from quorate.remoting.codes import RequestCode, ResponseCode
 from quorate.runtime.env import Env
 from quorate.runtime.health import ALIVE, CHECKS, RUNNING, Verdict
 
@@ -57,19 +55,17 @@ class HealthReader:
         return [found[node.name] for node in nodes]
 
     async def _read_one(self, client: quorate.Client, node: Node) -> NodeHealth:
-        accepted = (ResponseCode.SUCCESS, ResponseCode.REQUEST_CODE_NOT_SUPPORTED)
         address = str(self.config.client_address(node))
         try:
-            response = await client.admin.call(address, RequestCode.NODE_HEALTH, accept=accepted)
+            document = await client.admin.health(address)
         except (quorate.AccessDenied, quorate.CertificateError):
             raise
         except quorate.RequestRefused as error:
             return NodeHealth(node, {ALIVE: RUNNING}, str(error))
         except quorate.QuorateError as error:
             return NodeHealth(node, {ALIVE: Verdict(False, str(error))}, str(error))
-        if response.code != ResponseCode.SUCCESS:
+        if document is None:
             return NodeHealth(node, {ALIVE: RUNNING}, "the node's release has no health checks; use `quorate status`")
-        document = json.loads(bytes(response.body))
         return NodeHealth(node, {name: Verdict(document[name]["ok"], document[name]["reason"]) for name in CHECKS})
 
     async def wait(self, nodes: Sequence[Node], check: str, timeout_s: float) -> list[NodeHealth]:
