@@ -103,7 +103,6 @@ class BrokerContext:
             self.authorizer,
             self.sessions.is_alive,
         )
-        self.sessions.on_gone.append(self.leases.client_gone)
         self.address = f"{config.advertised[0]}:{config.advertised[1]}"
         self.master_address = ""
         """The leader's address, as the name servers reported it to this follower."""
@@ -116,7 +115,6 @@ class BrokerContext:
         self.cluster_topics = ClusterTopics(state)
         self.group_drain = GroupDrain(state, self.clients)
         self.requesters = Requesters(self.clients, env.clock, self.authorizer)
-        self.on_evict.append(self.requesters.forget_closed)
         self.sends = SendService(state, self.requesters.note, partial(count_dead_letter, state, self.stats))
         self.quotas = self.sends.quotas
         self.send_backs = SendBackService(state, self.clients, self.stats, self.jobs, self.authorizer)
@@ -130,8 +128,13 @@ class BrokerContext:
         self.grpc = GrpcLoader(state)
         self.health = BrokerHealth(state, self.access)
         self.settings_changed()
-        state.on_topics_changed.append(self._topics_changed)
-        state.on_groups_changed.append(self._groups_changed)
+        self._add_listeners()
+
+    def _add_listeners(self) -> None:
+        self.sessions.on_gone.append(self.leases.client_gone)
+        self.on_evict.append(self.requesters.forget_closed)
+        self.state.on_topics_changed.append(self._topics_changed)
+        self.state.on_groups_changed.append(self._groups_changed)
         if self.authorizer.is_enforcing:
             self.access.on_changed.append(self._rights_changed)
 

@@ -17,7 +17,13 @@ WIRE_FORMAT = (
     "quorate.remoting.codes.ResponseCode",
 )
 REMOTING_CLIENTS = frozenset(
-    {"broker.access.mirror", "broker.cluster.registration", "broker.cluster.topics", "broker.grpc.other_groups"}
+    {
+        "broker.access.mirror",
+        "broker.cluster.first_start",
+        "broker.cluster.registration",
+        "broker.cluster.topics",
+        "broker.grpc.other_groups",
+    }
 )
 """These modules send requests of their own: to the name servers, and to the brokers of other groups."""
 

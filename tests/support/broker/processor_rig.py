@@ -64,6 +64,8 @@ def broker_config(folder: Path, *, node: int = 0, nodes: int = 3, **changes: Any
 class RigGroup(MemoryGroup):
     """Adds what processors ask of a group beyond its log."""
 
+    waits_for_log = False
+
     def __init__(self, machine: Any, config: BrokerConfig, *, leading: bool) -> None:
         super().__init__(machine, leading=leading)
         self.node_id = config.node_id
@@ -122,6 +124,9 @@ class RigGroup(MemoryGroup):
 
     def read_cached(self, physical_offset: int, nbytes: int) -> bytes | None:
         return super().read_cached(physical_offset, nbytes) if self.cached else None
+
+    def connections_to(self, _peer_id: str) -> None:
+        """Report no connection, so that a health check waits for no peer."""
 
     def send_app(self, peer_id: str, payload: bytes) -> bool:
         if not self.connected:
