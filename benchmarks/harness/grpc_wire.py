@@ -223,9 +223,9 @@ class Channel:
         """Decode a header block, and return an empty string only if it has the gRPC status OK."""
         table = self._decoder.header_table.dynamic_entries
         before = list(table)
-        fields = dict(self._decoder.decode(block, raw=True))
-        status = fields.get(b"grpc-status")
-        error = "" if status == b"0" else f"gRPC status {status!r} {fields.get(b'grpc-message', b'')[:60]!r}"
+        fields = {name.decode(): value.decode() for name, value in self._decoder.decode(block, raw=True)}
+        status = fields.get("grpc-status")
+        error = "" if status == "0" else f"gRPC status {status!r} {fields.get('grpc-message', '')[:60]!r}"
         if list(table) == before:
             self._errors[block] = error
         else:
