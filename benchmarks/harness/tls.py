@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import select
 import socket
 import ssl
-from contextlib import suppress
 
 from benchmarks.harness import wire
+from quorate.runtime.tls_records import RECORD_BYTES_MAX, record_layer
 
 _READ_BYTES = 256 << 10
+_SILENCE_LIMIT_S = 15.0
 
 
 class BufferedTls:
@@ -20,44 +22,35 @@ class BufferedTls:
 
     def __init__(self, connection: socket.socket, host: str, ca: str) -> None:
         self._connection = connection
-        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         self._encrypted = memoryview(bytearray(_READ_BYTES))
-        self._unsent = memoryview(b"")
-        context = ssl.create_default_context(cafile=ca)
-        self._tls = context.wrap_bio(self._incoming, self._outgoing, server_hostname=host)
+        incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        tls = ssl.create_default_context(cafile=ca).wrap_bio(incoming, outgoing, server_hostname=host)
+        self._records = record_layer(tls, incoming, outgoing, host)
         while True:
             try:
-                self._tls.do_handshake()
-                connection.sendall(self._outgoing.read())
+                tls.do_handshake()
+                connection.sendall(outgoing.read())
                 return
             except ssl.SSLWantReadError:
-                connection.sendall(self._outgoing.read())
-                if not self._fill():
+                connection.sendall(outgoing.read())
+                if not incoming.write(connection.recv(_READ_BYTES)):
                     raise wire.WireError("the broker closed the connection during the TLS handshake") from None
 
-    def _fill(self) -> int:
-        return self._incoming.write(self._encrypted[: self._connection.recv_into(self._encrypted)])
-
-    def send(self, data: memoryview) -> int:
-        """Return the size of `data` once all of it is sent. Until then, return 0, and expect the same data again."""
-        if not self._unsent:
-            self._tls.write(data)
-            self._unsent = memoryview(self._outgoing.read())
-        self._unsent = self._unsent[self._connection.send(self._unsent) :]
-        return 0 if self._unsent else len(data)
+    def send(self, data: bytes | memoryview) -> int:
+        """Return the number of bytes sent. The next call must begin with the rest of `data`."""
+        sent = self._records.send(self._connection.fileno(), (data,))
+        if not sent:
+            raise BlockingIOError
+        return sent
 
     def sendall(self, data: bytes | memoryview) -> None:
-        self._tls.write(data)
-        self._connection.sendall(self._outgoing.read())
+        while data:
+            data = data[self._records.send(self._connection.fileno(), (data,)) :]
 
     def recv_into(self, buffer: memoryview) -> int:
         """Decrypt at least one record into `buffer`. Return the number of bytes, or 0 at end of stream."""
-        size = 0
-        while not size and self._fill():
-            with suppress(ssl.SSLWantReadError):
-                while self._incoming.pending:
-                    count: int = self._tls.read(_READ_BYTES, buffer[size:])  # type: ignore[assignment]
-                    if not count:
-                        return size
-                    size += count
+        encrypted = self._encrypted[: len(buffer) - RECORD_BYTES_MAX]
+        while (size := self._records.receive(self._connection.fileno(), encrypted, buffer)) is None:
+            if not self._connection.getblocking() or not select.select([self._connection], [], [], _SILENCE_LIMIT_S)[0]:
+                raise BlockingIOError
         return size

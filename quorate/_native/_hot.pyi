@@ -1,6 +1,9 @@
+import ssl
 from array import array
 from collections.abc import Callable, Sequence
 from typing import Any, Final
+
+from quorate.runtime.tls_records import PythonRecordLayer
 
 SOURCES: Final[int]
 """Checksum of the C sources that the extension was built from (see `sources.py`)."""
@@ -122,6 +125,20 @@ class KeyTable:
     def enter(self, rows: array[int], /) -> None: ...
     def rows(self, since: int = 0, /) -> list[tuple[int, int]]: ...
 
+class RecordLayer(PythonRecordLayer):
+    """The C version of `PythonRecordLayer`. It has the same interface, but is not a subclass at run time."""
+
+    def __init__(
+        self,
+        tls: Any,
+        incoming: ssl.MemoryBIO,
+        outgoing: ssl.MemoryBIO,
+        check_replies: Callable[[], None],
+        want_read: type[ssl.SSLError],
+        /,
+    ) -> None:
+        """`tls` has the `read` and `write` of an `ssl.SSLObject`. `read` raises `want_read` if it needs more input."""
+
 class Mapped:
     """Messages in the memory-mapped log, optionally preceded by a response header. `len` gives the size in bytes."""
 
@@ -202,8 +219,8 @@ def serve_pulls(
 ]:
     """Serve the cached pulls of ready clients like `build_pull_response`, for a bounded time. Linux only.
 
-    `clients` maps each descriptor that `epoll` watches to (connection, cached pulls, TLS stream or None). With a TLS
-    stream, all I/O goes through its `receive_nowait` and `send_nowait`. Cached pulls are keyed by `pull_key`, and are
+    `clients` maps each descriptor that `epoll` watches to (connection, cached pulls, TLS record layer or None).
+    With a record layer, all I/O goes through its `receive` and `send`. Cached pulls are keyed by `pull_key`, and are
     tuples that begin with the queue, the maximum messages, the signature check (None if access control is off), the
     accepted tag hashes (None for all) and the time to wait for a message (None for no long polling).
     `ahead` has the read-ahead units. `stretch_around(start, end)` returns a view of the log, its start position, and

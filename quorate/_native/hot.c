@@ -182,7 +182,7 @@ PyMODINIT_FUNC PyInit__quorate_hot(void)
         return NULL;
     PyObject *created = PyModule_Create(&module);
     if (created
-        && (add_mapped(created) || add_key_table(created) || add_signing_key(created)
+        && (add_mapped(created) || add_key_table(created) || add_signing_key(created) || add_record_layer(created)
             || PyModule_AddIntConstant(created, "SOURCES", SOURCES)))
         Py_CLEAR(created);
     return created;

@@ -29,7 +29,7 @@
 /* The first items of a `CachedPull`. */
 enum { CACHED_QUEUE, CACHED_MESSAGES_MAX, CACHED_SIGNATURE, CACHED_CODES, CACHED_WAIT, CACHED_ITEMS };
 
-static PyObject *name_outbox_bytes, *name_has_memory, *name_receive_nowait, *name_send_nowait;
+static PyObject *name_outbox_bytes, *name_has_memory, *name_receive, *name_send;
 
 /* The cache key: a pull's header without its three varying numbers and its signature. */
 typedef struct {
@@ -322,8 +322,9 @@ typedef struct {
 /* A client whose socket is readable. */
 typedef struct {
     int descriptor;
+    PyObject *number; /* the descriptor as a Python object */
     PyObject *client, *known;
-    PyObject *tls;    /* the TLS stream, or NULL if the socket carries plaintext */
+    PyObject *tls;    /* the TLS record layer, or NULL if the socket carries plaintext */
     PyObject *copies; /* with TLS, the list of the responses that are not encrypted yet */
     Py_ssize_t copied_bytes;
     PyObject *unsent; /* describes the responses that the socket did not accept, or NULL */
@@ -434,7 +435,7 @@ static int send_copies(Client *client)
 {
     if (!client->copied_bytes)
         return 1;
-    PyObject *result = PyObject_CallMethodOneArg(client->tls, name_send_nowait, client->copies);
+    PyObject *result = PyObject_CallMethodObjArgs(client->tls, name_send, client->number, client->copies, NULL);
     Py_ssize_t taken = result ? PyLong_AsSsize_t(result) : -1;
     Py_XDECREF(result);
     if (!clear_exception())
@@ -477,24 +478,22 @@ static int serve_plain_client(Service *service, Client *client)
     return serve_input(service, client, (Input){data, data + (length < 0 ? 0 : length)});
 }
 
-/* Read once from a TLS stream, and continue like `serve_input`. A failed read counts as the end of the stream. */
+/* Read once from a TLS connection, and continue like `serve_input`. A failed read counts as the end of the stream. */
 static int serve_tls_client(Service *service, Client *client)
 {
-    static const uint8_t nothing[1];
-    PyObject *most = PyLong_FromLong(READ_BYTES);
-    PyObject *data = most ? PyObject_CallMethodOneArg(client->tls, name_receive_nowait, most) : NULL;
-    Py_XDECREF(most);
-    if (!data)
-        return clear_exception() && serve_input(service, client, (Input){nothing, nothing});
-    int go_on = data == Py_None;
-    Py_buffer view;
-    if (!go_on && (client->copies = PyList_New(0)) && !PyObject_GetBuffer(data, &view, PyBUF_SIMPLE)) {
-        const uint8_t *start = view.buf;
-        go_on = serve_input(service, client, (Input){start, start + view.len});
-        PyBuffer_Release(&view);
-    }
+    uint8_t encrypted[READ_BYTES], data[READ_BYTES + TLS_RECORD_BYTES_MAX];
+    PyObject *source = PyMemoryView_FromMemory((char *)encrypted, sizeof encrypted, PyBUF_WRITE);
+    PyObject *target = source ? PyMemoryView_FromMemory((char *)data, sizeof data, PyBUF_WRITE) : NULL;
+    PyObject *size = target ? PyObject_CallMethodObjArgs(client->tls, name_receive, client->number, source, target, NULL) : NULL;
+    int is_idle = size == Py_None;
+    size_t length = size && !is_idle ? PyLong_AsSize_t(size) : 0;
+    Py_XDECREF(source);
+    Py_XDECREF(target);
+    Py_XDECREF(size);
+    if (is_idle || !clear_exception() || !(client->copies = PyList_New(0)))
+        return is_idle;
+    int go_on = serve_input(service, client, (Input){data, data + (length > sizeof data ? 0 : length)});
     Py_CLEAR(client->copies);
-    Py_DECREF(data);
     return go_on;
 }
 
@@ -509,9 +508,9 @@ static int is_true(const Client *client, PyObject *name)
 
 /* Return whether a client is left to Python: it has no cached pulls, it has unsent data, or it uses TLS and the server
    has no memory for copies. Returns -1 on error. */
-static int is_for_python(Service *service, PyObject *descriptor, Client *client)
+static int is_for_python(Service *service, Client *client)
 {
-    client->client = PyDict_GetItemWithError(service->clients, descriptor);
+    client->client = PyDict_GetItemWithError(service->clients, client->number);
     if (!client->client || !PyTuple_Check(client->client) || PyTuple_GET_SIZE(client->client) != 3)
         return PyErr_Occurred() ? -1 : 1;
     client->known = PyTuple_GET_ITEM(client->client, 1);
@@ -531,10 +530,10 @@ static int serve_ready(Service *service, int epoll)
     int go_on = !PyList_SetSlice(service->others, 0, PY_SSIZE_T_MAX, NULL); /* clears the list */
     for (int number = 0; go_on && number < count; number++) {
         Client client = {.descriptor = events[number].data.fd};
-        PyObject *descriptor = PyLong_FromLong(client.descriptor);
-        int is_left = descriptor ? is_for_python(service, descriptor, &client) : -1;
+        client.number = PyLong_FromLong(client.descriptor);
+        int is_left = client.number ? is_for_python(service, &client) : -1;
         if (is_left > 0)
-            go_on = !PyList_Append(service->others, descriptor);
+            go_on = !PyList_Append(service->others, client.number);
         else if (is_left < 0)
             go_on = 0;
         else {
@@ -543,7 +542,7 @@ static int serve_ready(Service *service, int epoll)
             go_on = client.tls ? serve_tls_client(service, &client) : serve_plain_client(service, &client);
             Py_DECREF(client.client);
         }
-        Py_XDECREF(descriptor);
+        Py_XDECREF(client.number);
     }
     return go_on && is_any;
 }
@@ -581,7 +580,7 @@ int prepare_pulls(void)
 {
     name_outbox_bytes = PyUnicode_InternFromString("outbox_bytes");
     name_has_memory = PyUnicode_InternFromString("has_memory");
-    name_receive_nowait = PyUnicode_InternFromString("receive_nowait");
-    name_send_nowait = PyUnicode_InternFromString("send_nowait");
-    return name_outbox_bytes && name_has_memory && name_receive_nowait && name_send_nowait ? 0 : -1;
+    name_receive = PyUnicode_InternFromString("receive");
+    name_send = PyUnicode_InternFromString("send");
+    return name_outbox_bytes && name_has_memory && name_receive && name_send ? 0 : -1;
 }

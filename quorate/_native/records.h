@@ -16,6 +16,7 @@
 #define AFTER_TOPIC 2 /* the length of the properties */
 #define UNIT_BYTES 20
 #define QUEUES_MAX 64
+#define TLS_RECORD_BYTES_MAX (5 + 16384 + 2048)
 
 #pragma GCC visibility push(hidden)
 
@@ -173,6 +174,7 @@ PyObject *join_frame(PyObject *module, PyObject *args);
 PyObject *map_messages(PyObject *module, PyObject *args);
 int add_mapped(PyObject *module);
 int add_key_table(PyObject *module);
+int add_record_layer(PyObject *module);
 int add_signing_key(PyObject *module);
 int prepare_responses(void);
 PyObject *pick_units(PyObject *module, PyObject *args);

@@ -445,11 +445,11 @@ class Connection:
         """Let the C extension serve this connection's repeated pull requests, bypassing the Python handler.
 
         `known` caches the connection's earlier pull requests. The extension uses a plaintext socket directly, and any
-        other socket only through its TLS stream. This fast path ends when backpressure pauses the connection.
+        other socket only through its record layer. This fast path ends when backpressure pauses the connection.
         """
         stream = self._stream
         if isinstance(stream, SocketStream) and stream.watched_by is not None:
-            tls = None if isinstance(stream, TcpStream) else stream
+            tls = None if isinstance(stream, TcpStream) else stream.records
             stream.watched_by.known[stream.descriptor] = self, known, tls
 
     def pause(self, seconds: float) -> None:

@@ -92,6 +92,8 @@ class SocketStream:
     __slots__ = ("_buffer", "_is_drained", "_local", "_peer", "_socket", "watched_by")
 
     channel_binding = b""
+    records: Any
+    """The TLS record layer (see `tls_records`). A `TcpStream` has none."""
 
     def __init__(self, connected: socket.socket, buffer: memoryview) -> None:
         connected.setblocking(False)

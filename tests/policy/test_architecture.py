@@ -14,7 +14,7 @@ from tests.support.trees import LAYERS, PACKAGES, ROOT, Module, imports, layer_o
 
 # A layer may always import itself. The longest matching entry rules.
 ARROWS: dict[str, frozenset[str]] = {
-    "quorate.runtime": frozenset(),
+    "quorate.runtime": frozenset({"quorate._native"}),
     "quorate.remoting": frozenset({"quorate.runtime"}),
     "quorate.access": frozenset({"quorate.remoting", "quorate.runtime"}),
     "quorate.grpc": frozenset({"quorate.access", "quorate.remoting", "quorate.runtime"}),

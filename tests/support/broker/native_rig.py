@@ -120,19 +120,22 @@ class Client(RigConnection):
         return sent + self.take()
 
 
-class DecryptedStream:
-    """Stands in for a TLS stream that has decrypted `data`, and whose socket accepts `room` more bytes."""
+class FakeRecordLayer:
+    """Stands in for a TLS record layer that has decrypted `data`, and whose socket accepts `room` more bytes."""
 
     def __init__(self, conn: RigConnection, data: bytes | Exception | None, room: int | Exception) -> None:
         self._conn, self._data, self._room = conn, data, room
 
-    def receive_nowait(self, _max_bytes: int) -> memoryview | None:
+    def receive(self, _descriptor: int, _encrypted: memoryview, decrypted: memoryview) -> int | None:
         if isinstance(self._data, Exception):
             raise self._data
         data, self._data = self._data, None
-        return None if data is None else memoryview(data)
+        if data is None:
+            return None
+        decrypted[: len(data)] = data
+        return len(data)
 
-    def send_nowait(self, parts: list[bytes]) -> int:
+    def send(self, _descriptor: int, parts: list[bytes]) -> int:
         if isinstance(self._room, Exception):
             raise self._room
         sent = b"".join(parts)[: self._room]
@@ -150,7 +153,7 @@ def serve_decrypted(
     with ours, theirs, select.epoll() as epoll:
         epoll.register(ours, select.EPOLLIN | select.EPOLLONESHOT)
         theirs.send(b"encrypted")
-        known = {} if conn.told is None else {ours.fileno(): (conn, conn.told, DecryptedStream(conn, data, room))}
+        known = {} if conn.told is None else {ours.fileno(): (conn, conn.told, FakeRecordLayer(conn, data, room))}
         done = rig.pull.fast_path(epoll.fileno(), known)
     if not known:
         conn.told = None
