@@ -320,6 +320,7 @@ class BrokerNode:
             limits=limits,
             further=further,
             cut_frames=hot.cut_frames if hot is not None else None,
+            take_unparsed=self.router.take_unparsed if hot is not None else None,
             fast_path=self.pull.fast_path,
             grpc=self._load_grpc if self.config.grpc else None,
             # Clients of a group address are still sending when the node leaves, and can retry on another member.

@@ -133,7 +133,7 @@ class SendHandler:
         at = 0
         while at < len(gathered):
             if take is not None:
-                at, _reason = take(decoded, at, gathered[at][0], None, partial(self._respond_to_all, gathered))
+                at, _stored, _reason = take(decoded, at, gathered[at][0], None, partial(self._respond_to_all, gathered))
             if at < len(gathered):
                 gathered[at][0].resume(self._store_alone, *gathered[at])
                 at += 1

@@ -30,11 +30,12 @@ Respond = Callable[[bytes, bytes, Failure | None], None]
 `ids` holds their request ids as packed 32-bit integers. For remoting frames, `responses` holds the response frames. The
 id of a `DecodedSend` is its index, and its response is its queue offset as a packed 64-bit integer.
 """
-TakeSends = Callable[[list[Any], int, Caller, Any, Respond], tuple[int, str]]
+TakeSends = Callable[[list[Any] | memoryview, int, Caller, Any, Respond], tuple[int, int, str]]
 """Called as `take(sends, at, caller, grants, respond)` to store consecutive sends, starting at `sends[at]`.
 
-`sends` holds either remoting frames or `DecodedSend`s. `grants` is explained at `take_sends` in the C extension.
-Returns the index of the first send that was not stored, with the reason (see `broker.monitoring.paths`).
+`sends` is a list of remoting frames or of `DecodedSend`s, or the bytes of unparsed frames. `grants` is explained at
+`take_sends` in the C extension. Returns the index in `sends` of the first send that was not stored, the number of sends
+stored, and the reason for stopping (see `broker.monitoring.paths`).
 """
 
 
@@ -57,23 +58,25 @@ def native_sender(state: BrokerState, service: SendService, response_end: bytes 
         response_end,
     )
 
-    def take(frames: list[Any], at: int, conn: Caller, grants: Any, respond: Respond) -> tuple[int, str]:
+    def take(
+        frames: list[Any] | memoryview, at: int, conn: Caller, grants: Any, respond: Respond
+    ) -> tuple[int, int, str]:
         born_host = host_to_bytes(*conn.peer)
-        needed = 0
+        needed = stored = 0
         while True:
             try:
                 capacity = group.packed_capacity(needed)
             except (NotLeader, Overloaded, TooLarge):
-                return at, "overload"
+                return at, stored, "overload"
             staged: Staged | None = group.staged_of_open_batch()
             store_ms = next_store_ms()  # read anew, because a delay level counts from it
             generations = (dedup.current, dedup.previous) if dedup.enabled else (KeyTable(), KeyTable())
             allowed = (quotas.client_allowance(conn), quotas.topic_allowance) if quotas.are_set else None
-            taken, count, needed, reason, by_queue, usage, columns = take_sends(
+            at, taken, count, needed, reason, by_queue, usage, columns = take_sends(
                 frames, at, fixed, born_host, capacity, store_ms, *generations, grants, allowed
             )
             if taken:
-                at += taken
+                stored += taken
                 records, responses, opaques, hashes, positions, dedup_rows = columns
                 if staged is None:
                     staged = state.proposer.open_staged(capacity[0])
@@ -89,6 +92,6 @@ def native_sender(state: BrokerState, service: SendService, response_end: bytes 
                 for topic, messages, nbytes in usage:
                     quotas.count(conn, topic, messages, nbytes)
             if not needed:
-                return at, reason
+                return at, stored, reason
 
     return take

@@ -49,6 +49,7 @@ BAD_INPUT: Final = (HeaderError, BodyError)
 """The errors of a malformed request. The client gets SYSTEM_ERROR with the error's text."""
 PULLED_AT_ONCE_BYTES: Final = 65_536
 """If a client has more than this many bytes of unsent responses, its next pull waits until the socket drains."""
+_SEND_CODE: Final = int(RequestCode.SEND_MESSAGE_V2)
 
 
 class _TimeSliceOver(Exception):
@@ -162,6 +163,22 @@ class Router:
             self._group.iterate_now_if_idle()
             raise
 
+    def take_unparsed(self, conn: Client, data: memoryview) -> int:
+        """Store the sends at the start of a socket read on the fast path, and return their size in bytes.
+
+        The server parses the rest of `data`, and passes it to `on_frames`.
+        """
+        take = self._native.get(_SEND_CODE)
+        if take is None or not self._group.is_ready_leader or self._counters.busy != self._overload.seen:
+            return 0
+        self._group.defer_iteration()
+        try:
+            size, stored, _reason = take(data, 0, conn)
+        except UNEXPECTED:
+            return 0  # `on_frames` meets the same error and reports it
+        self._send_paths["immediate"] += stored
+        return size
+
     def _take(self, conn: Client, frames: list[Frame], *, can_pause: bool) -> list[Frame] | None:
         """Handle frames in order. Return the remaining frames if one of them must wait, else None.
 
@@ -197,10 +214,10 @@ class Router:
             try:
                 reason = "overload" if hot is self._hot_in_overload else "no_extension"
                 if code in native:
-                    taken, reason = native[code](frames, at, conn)
-                    if taken > at:
-                        self._send_paths["immediate"] += taken - at
-                        following = taken
+                    stopped_at, stored, reason = native[code](frames, at, conn)
+                    if stored:
+                        self._send_paths["immediate"] += stored
+                        following = stopped_at
                         continue
                 busy = counters.busy
                 handler(frame, conn)

@@ -37,11 +37,11 @@ if TYPE_CHECKING:
     from broker.produce.service import SendService
     from broker.state.machine import BrokerState
 
-NativeSends = Callable[[list[Frame], int, Client], tuple[int, str]]
+NativeSends = Callable[[list[Frame] | memoryview, int, Client], tuple[int, int, str]]
 """The C extension's send handler, called as `handler(frames, at, conn)`.
 
-It stores consecutive sends starting at `frames[at]`, and returns the index of the first frame that it did not handle,
-with the reason (see `broker.monitoring.paths`).
+It stores consecutive sends starting at `frames[at]`. `frames` may also be the bytes of unparsed frames. For the result,
+see `broker.produce.native.TakeSends`.
 """
 
 
@@ -148,7 +148,7 @@ class SendProcessor:
         if access is None and state.config.access.mode is not AccessMode.OFF:
             return None
 
-        def take_frames(frames: list[Frame], at: int, conn: Client) -> tuple[int, str]:
+        def take_frames(frames: list[Frame] | memoryview, at: int, conn: Client) -> tuple[int, int, str]:
             grants = None if access is None else access.send_grants(conn)
             return take(frames, at, conn, grants, partial(respond, conn))
 

@@ -43,7 +43,7 @@ def unfilled(nbytes: int, /) -> bytearray:
     """Allocate an uninitialized bytearray. The caller must overwrite it before anything reads it."""
 
 def take_sends(
-    frames: list[tuple[int, bytes, bytes]] | list[tuple[bytes, int, int, bytes, bytes]],
+    frames: list[tuple[int, bytes, bytes]] | list[tuple[bytes, int, int, bytes, bytes]] | memoryview,
     at: int,
     fixed: tuple[
         dict[str, Any],
@@ -68,6 +68,7 @@ def take_sends(
     int,
     int,
     int,
+    int,
     str,
     list[tuple[Any, bytes]],
     list[tuple[str, int, int]],
@@ -76,6 +77,7 @@ def take_sends(
     """Encode the sends from `frames[at]` on as records, until the entry is full or one needs the slow path.
 
     In place of a frame, an item may be a `DecodedSend` (`broker.produce.native`), unless there are `grants`.
+    `frames` may also hold the frames as they were received, in which case `at` is a byte offset.
 
     `fixed` holds the `PlainTopic`s by name, a function that returns the queue for a topic and a queue id, the methods
     `new_key` and `skip_keys` of the `PropertyCompleter`, a function that returns the `Terms` for a kind of held
@@ -88,10 +90,11 @@ def take_sends(
     `quotas` is None if none are set. Otherwise it holds the (messages, bytes) that the client may send, and a function
     that returns the same for a topic. A send beyond these amounts needs the slow path.
 
-    Returns the number of frames handled, their number of messages, the bytes that the next frame needs if it merely did
-    not fit, the reason if it needs the slow path, the new consume queue entries by queue, and the (topic, messages,
-    bytes) to count against the quotas. The last tuple has the records, the responses, and packed arrays of opaques, key
-    index hashes, key index positions and dedup window rows. One-way sends have no response, opaque or dedup row.
+    Returns the `at` of the first frame that was not handled, the number of frames handled, their number of messages,
+    the bytes that the next frame needs if it merely did not fit, the reason if it needs the slow path, the new consume
+    queue entries by queue, and the (topic, messages, bytes) to count against the quotas. The last tuple has the
+    records, the responses, and packed arrays of opaques, key index hashes, key index positions and dedup window rows.
+    One-way sends have no response, opaque or dedup row.
     """
 
 def release_held(

@@ -1,38 +1,34 @@
 /* The fast path of `FrameReader.parse` in quorate/remoting/frames.py: parses the leading complete frames of a read. */
 
-#include "records.h"
+#include "requests.h"
 
-static PyObject *cut_frame(const char *at, size_t header_length, size_t body_length)
+static PyObject *tuple_of(const Frame *frame)
 {
-    PyObject *kind = PyLong_FromLong((unsigned char)at[4]);
-    PyObject *header = kind ? PyBytes_FromStringAndSize(at + 8, header_length) : NULL;
-    PyObject *body = header ? PyBytes_FromStringAndSize(at + 8 + header_length, body_length) : NULL;
-    PyObject *frame = body ? PyTuple_Pack(3, kind, header, body) : NULL;
+    PyObject *kind = PyLong_FromLong(frame->serialization);
+    PyObject *header = kind ? PyBytes_FromStringAndSize((const char *)frame->header.start, frame->header.length) : NULL;
+    PyObject *body = header ? PyBytes_FromStringAndSize((const char *)frame->body.start, frame->body.length) : NULL;
+    PyObject *tuple = body ? PyTuple_Pack(3, kind, header, body) : NULL;
     Py_XDECREF(kind);
     Py_XDECREF(header);
     Py_XDECREF(body);
-    return frame;
+    return tuple;
 }
 
 PyObject *cut_frames(PyObject *Py_UNUSED(module), PyObject *args)
 {
     Py_buffer read;
-    Py_ssize_t limit, at = 0;
+    Py_ssize_t limit;
     if (!PyArg_ParseTuple(args, "y*n", &read, &limit))
         return NULL;
-    const char *data = read.buf;
+    const uint8_t *start = read.buf, *at = start;
     PyObject *frames = PyList_New(0);
-    while (frames && read.len - at >= 8) {
-        const uint8_t *prefix = (const uint8_t *)data + at;
-        Py_ssize_t total = read_u32(prefix), header_length = read_u32(prefix + 4) & 0xFFFFFF;
-        if (total > limit || header_length + 4 > total || total + 4 > read.len - at)
-            break;
-        PyObject *frame = cut_frame(data + at, header_length, total - 4 - header_length);
-        if (!frame || PyList_Append(frames, frame))
+    Frame frame;
+    for (Input input = {at, at + read.len}; frames && read_frame(&input, &frame) && input.at - at - 4 <= limit; at = input.at) {
+        PyObject *tuple = tuple_of(&frame);
+        if (!tuple || PyList_Append(frames, tuple))
             Py_CLEAR(frames);
-        Py_XDECREF(frame);
-        at += total + 4;
+        Py_XDECREF(tuple);
     }
     PyBuffer_Release(&read);
-    return frames ? Py_BuildValue("(Nn)", frames, at) : NULL;
+    return frames ? Py_BuildValue("(Nn)", frames, at - start) : NULL;
 }

@@ -392,15 +392,11 @@ static int respond(Service *service, Client *client, PyObject *note, const Pull 
 static int serve_pull(Service *service, Client *client, Input *input)
 {
     Key key;
-    Text frame;
+    Frame frame;
     Input rest = *input;
-    if (!read_counted(&rest, 4, &frame) || frame.length < 4)
+    if (!read_frame(&rest, &frame) || frame.body.length) /* a pull has no body */
         return 0;
-    /* A pull has no body, so the frame is only a header. */
-    uint32_t prefix = read_u32(frame.start);
-    if ((prefix & 0xFFFFFF) != frame.length - 4)
-        return 0;
-    PyObject *known = find_cached(client->known, &key, prefix >> 24, (Text){frame.start + 4, frame.length - 4});
+    PyObject *known = find_cached(client->known, &key, frame.serialization, frame.header);
     if (!known)
         return 0;
     PyObject *queue = PyTuple_GET_ITEM(known, CACHED_QUEUE), *codes = PyTuple_GET_ITEM(known, CACHED_CODES);

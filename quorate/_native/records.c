@@ -78,44 +78,14 @@ int64_t read_digits(Text text, size_t most)
     return number;
 }
 
-uint8_t *make_room(Buffer *buffer, size_t nbytes)
+uint8_t *grow_buffer(Buffer *buffer, size_t nbytes)
 {
-    size_t room = buffer->bytes ? PyBytes_GET_SIZE(buffer->bytes) : 0;
-    if (room - buffer->used < nbytes) {
-        room = 2 * room + nbytes + 512;
-        if (buffer->bytes)
-            _PyBytes_Resize(&buffer->bytes, room);
-        else
-            buffer->bytes = PyBytes_FromStringAndSize(NULL, room);
-        if (!buffer->bytes)
-            return NULL;
-    }
-    return (uint8_t *)PyBytes_AS_STRING(buffer->bytes) + buffer->used;
-}
-
-int append_bytes(Buffer *buffer, const void *data, size_t nbytes)
-{
-    uint8_t *at = make_room(buffer, nbytes);
-    if (!at)
-        return -1;
-    memcpy(at, data, nbytes);
-    buffer->used += nbytes;
-    return 0;
-}
-
-int append_u32(Buffer *buffer, uint32_t number)
-{
-    return append_bytes(buffer, &number, sizeof number);
-}
-
-int append_u64(Buffer *buffer, uint64_t number)
-{
-    return append_bytes(buffer, &number, sizeof number);
-}
-
-int append_key_row(Buffer *buffer, KeyRow row)
-{
-    return append_bytes(buffer, &row, sizeof row);
+    size_t room = 2 * (buffer->bytes ? PyBytes_GET_SIZE(buffer->bytes) : 0) + nbytes + 512;
+    if (buffer->bytes)
+        _PyBytes_Resize(&buffer->bytes, room);
+    else
+        buffer->bytes = PyBytes_FromStringAndSize(NULL, room);
+    return buffer->bytes ? (uint8_t *)PyBytes_AS_STRING(buffer->bytes) + buffer->used : NULL;
 }
 
 PyObject *take_bytes(Buffer *buffer)
@@ -208,11 +178,6 @@ PyObject *take_units(Queue *queues, int count)
         Py_CLEAR(queues[i].units.bytes);
     }
     return by_queue;
-}
-
-int append_row(Rows *rows, uint32_t hash, uint64_t position)
-{
-    return append_u32(&rows->hashes, hash) || append_u64(&rows->positions, position) ? -1 : 0;
 }
 
 int append_words(Rows *rows, Text keys, uint32_t seed, uint64_t position)

@@ -90,15 +90,42 @@ typedef struct {
     size_t used;
 } Buffer;
 
+/* The slow path of `make_room`. */
+uint8_t *grow_buffer(Buffer *buffer, size_t nbytes);
+
 /* Reserve `nbytes` and return where to write them, or NULL on error. The caller adds the bytes written to `used`. */
-uint8_t *make_room(Buffer *buffer, size_t nbytes);
+static inline uint8_t *make_room(Buffer *buffer, size_t nbytes)
+{
+    if (!buffer->bytes || PyBytes_GET_SIZE(buffer->bytes) - buffer->used < nbytes)
+        return grow_buffer(buffer, nbytes);
+    return (uint8_t *)PyBytes_AS_STRING(buffer->bytes) + buffer->used;
+}
 
 /* The append functions return -1 on error. Numbers are written in native byte order, for a Python `array`. */
-int append_bytes(Buffer *buffer, const void *data, size_t nbytes);
-int append_u32(Buffer *buffer, uint32_t number);
-int append_u64(Buffer *buffer, uint64_t number);
+static inline int append_bytes(Buffer *buffer, const void *data, size_t nbytes)
+{
+    uint8_t *at = make_room(buffer, nbytes);
+    if (!at)
+        return -1;
+    memcpy(at, data, nbytes);
+    buffer->used += nbytes;
+    return 0;
+}
 
-int append_key_row(Buffer *buffer, KeyRow row);
+static inline int append_u32(Buffer *buffer, uint32_t number)
+{
+    return append_bytes(buffer, &number, sizeof number);
+}
+
+static inline int append_u64(Buffer *buffer, uint64_t number)
+{
+    return append_bytes(buffer, &number, sizeof number);
+}
+
+static inline int append_key_row(Buffer *buffer, KeyRow row)
+{
+    return append_bytes(buffer, &row, sizeof row);
+}
 
 /* Return the bytes written and empty the buffer. Returns NULL on error. */
 PyObject *take_bytes(Buffer *buffer);
@@ -142,7 +169,10 @@ typedef struct {
 } Rows;
 
 /* Add a key's hash and the log position of its message. Returns -1 on error. */
-int append_row(Rows *rows, uint32_t hash, uint64_t position);
+static inline int append_row(Rows *rows, uint32_t hash, uint64_t position)
+{
+    return append_u32(&rows->hashes, hash) || append_u64(&rows->positions, position) ? -1 : 0;
+}
 
 /* Like `append_row` for each space-separated key in the KEYS property. */
 int append_words(Rows *rows, Text keys, uint32_t seed, uint64_t position);

@@ -224,6 +224,12 @@ static int read_literal(Input *input, Text *text)
 
 static inline int read_name(Input *input, Scratch *scratch, Text *name)
 {
+    const uint8_t *at = input->at;
+    if (input->end - at >= 4 && at[0] == '"' && at[1] >= 'a' && at[1] <= 'z' && at[2] == '"' && at[3] == ':') {
+        *name = (Text){at + 1, 1}; /* most names are one letter */
+        input->at += 4;
+        return 1;
+    }
     return skip(input, '"') && read_string(input, scratch, name) && skip(input, ':');
 }
 
@@ -379,23 +385,31 @@ static int convert_values(const Values *values, Request *request)
         && !(IS(value_of(values, BATCH), "1") && has_empty_option(values));
 }
 
-int read_send(PyObject *frame, Request *request, Field *fields, Scratch *scratch)
+int read_frame(Input *input, Frame *frame)
 {
-    if (!PyTuple_Check(frame) || PyTuple_GET_SIZE(frame) != 3 || !PyLong_Check(PyTuple_GET_ITEM(frame, 0))
-        || !PyBytes_Check(PyTuple_GET_ITEM(frame, 1)) || !PyBytes_Check(PyTuple_GET_ITEM(frame, 2)))
+    Text whole;
+    if (!read_counted(input, 4, &whole) || whole.length < 4)
         return 0;
-    int overflow;
-    long is_binary = PyLong_AsLongAndOverflow(PyTuple_GET_ITEM(frame, 0), &overflow);
-    Text text = text_of_bytes(PyTuple_GET_ITEM(frame, 1));
-    Input input = {text.start, text.start + text.length};
-    request->body = text_of_bytes(PyTuple_GET_ITEM(frame, 2));
+    size_t header_length = read_u32(whole.start) & 0xFFFFFF;
+    if (header_length > whole.length - 4)
+        return 0;
+    frame->serialization = whole.start[0];
+    frame->header = (Text){whole.start + 4, header_length};
+    frame->body = (Text){whole.start + 4 + header_length, whole.length - 4 - header_length};
+    return 1;
+}
+
+int read_send(const Frame *frame, Request *request, Field *fields, Scratch *scratch)
+{
+    Input input = {frame->header.start, frame->header.start + frame->header.length};
+    request->body = frame->body;
     request->fields = fields;
     request->opaque = request->field_count = 0;
     Header header;
     header.request = request;
     header.scratch = scratch;
     header.code = header.flag = header.has_code = header.has_fields = header.by_letter.seen = header.by_name.seen = 0;
-    if (!(is_binary == 1 ? read_binary(&input, &header) : is_binary == 0 && read_json(&input, &header)))
+    if (!(frame->serialization == 1 ? read_binary(&input, &header) : !frame->serialization && read_json(&input, &header)))
         return 0;
     /* Either kind of names is valid with any code. The producer group's name shows which one the client uses. */
     int has_letters = header.by_letter.seen >> GROUP & 1, has_names = header.by_name.seen >> GROUP & 1;

@@ -19,6 +19,7 @@ typedef struct {
     Text topic, properties, body;
     int is_batch, is_oneway;
     int is_decoded; /* not a remoting frame: the response is just the queue offset */
+    Py_ssize_t following; /* where the next request begins in the caller's input */
     size_t field_count;
     Field *fields; /* receives the first FIELDS_MAX fields; NULL if the signature will not be checked */
 } Request;
@@ -37,9 +38,17 @@ typedef struct {
 /* Read a length prefix of `width` bytes (2 or 4) and the bytes that it counts. Returns 0 if the input is too short. */
 int read_counted(Input *input, int width, Text *text);
 
+typedef struct {
+    long serialization;
+    Text header, body;
+} Frame;
+
+/* Read the frame that `input` starts with. Returns 0 if it is incomplete or malformed. */
+int read_frame(Input *input, Frame *frame);
+
 /* Parse a send frame. `request` points into the frame and into `scratch`, which must outlive it. Returns 0 if the frame
    needs the Python decoder, or if `scratch` is too full. `fields` is NULL, or an array of FIELDS_MAX items. */
-int read_send(PyObject *frame, Request *request, Field *fields, Scratch *scratch);
+int read_send(const Frame *frame, Request *request, Field *fields, Scratch *scratch);
 
 /* A send's access key and signature, and the values that the signature covers, in order. */
 typedef struct {

@@ -62,8 +62,10 @@ typedef struct {
 /* The state of one call of `take_sends`. */
 typedef struct {
     Fixed fixed;
-    PyObject *frames;
-    Py_ssize_t next_frame;
+    PyObject *frames; /* a list, or NULL if the frames are in `unparsed` */
+    Py_buffer unparsed;
+    Py_ssize_t next, end; /* the range that remains, as indexes into `frames` or as byte offsets into `unparsed` */
+    Py_ssize_t taken; /* the number of requests stored */
     Text born_host;
     PyObject *grants; /* NULL if access control is off */
     PyObject *topic_allowance; /* NULL if there are no quotas */
@@ -230,7 +232,8 @@ static int store(Run *run, const Send *send)
     uint64_t position = run->base + run->records.used;
     int is_oneway = send->request->is_oneway;
     /* The first request reserves space for the rest of the read, assuming that those requests have the same size. */
-    size_t expected = run->records.used ? send->size : send->size * (PyList_GET_SIZE(run->frames) - run->next_frame);
+    size_t requests = run->records.used ? 1 : (run->end - run->next) / (send->request->following - run->next);
+    size_t expected = send->size * requests;
     if (!make_room(&run->records, Py_MIN(expected, run->room)))
         return -1;
     if (!is_oneway
@@ -610,7 +613,7 @@ static int read_decoded(PyObject *send, Py_ssize_t index, Request *request)
         || !PyBytes_Check(body))
         return 0;
     int queue_overflow, born_overflow;
-    *request = (Request){.opaque = index, .is_decoded = 1};
+    *request = (Request){.opaque = index, .following = index + 1, .is_decoded = 1};
     request->topic = text_of_bytes(topic);
     request->queue_id = PyLong_AsLongLongAndOverflow(queue_id, &queue_overflow);
     request->born_ms = PyLong_AsLongLongAndOverflow(born_ms, &born_overflow);
@@ -619,15 +622,46 @@ static int read_decoded(PyObject *send, Py_ssize_t index, Request *request)
     return !queue_overflow && !born_overflow;
 }
 
-/* Parse a frame and add it to the window. With access control, the slow path gets every send whose user has no cached
-   right to the topic. */
-static Outcome add_to_window(const Run *run, Window *window, PyObject *frame)
+/* Read a `Frame` of quorate/remoting/frames.py. Returns 0 for any other object. */
+static int read_parsed(PyObject *tuple, Frame *frame)
+{
+    if (!PyTuple_Check(tuple) || PyTuple_GET_SIZE(tuple) != 3 || !PyLong_Check(PyTuple_GET_ITEM(tuple, 0))
+        || !PyBytes_Check(PyTuple_GET_ITEM(tuple, 1)) || !PyBytes_Check(PyTuple_GET_ITEM(tuple, 2)))
+        return 0;
+    int overflow;
+    frame->serialization = PyLong_AsLongAndOverflow(PyTuple_GET_ITEM(tuple, 0), &overflow);
+    frame->header = text_of_bytes(PyTuple_GET_ITEM(tuple, 1));
+    frame->body = text_of_bytes(PyTuple_GET_ITEM(tuple, 2));
+    return 1;
+}
+
+/* Parse the send at `at`, which counts like `run->next`. Returns 0 if it needs Python's decoder. */
+static int read_request(const Run *run, Py_ssize_t at, Parsed *send, Scratch *scratch)
+{
+    Frame frame;
+    Request *request = &send->request;
+    request->is_decoded = 0;
+    if (!run->frames) {
+        const uint8_t *start = run->unparsed.buf;
+        Input input = {start + at, start + run->end};
+        if (!read_frame(&input, &frame))
+            return 0;
+        request->following = input.at - start;
+    } else if (read_parsed(PyList_GET_ITEM(run->frames, at), &frame))
+        request->following = at + 1;
+    else
+        return !run->grants && read_decoded(PyList_GET_ITEM(run->frames, at), at, request);
+    return read_send(&frame, request, run->grants ? send->fields : NULL, scratch);
+}
+
+/* Parse the send at `*at`, add it to the window, and advance `*at`. With access control, the slow path gets every send
+   whose user has no cached right to the topic. */
+static Outcome add_to_window(const Run *run, Window *window, Py_ssize_t *at)
 {
     Parsed *send = &window->sends[window->count];
-    send->request.is_decoded = 0;
-    if (!read_send(frame, &send->request, run->grants ? send->fields : NULL, &window->scratch)
-        && (run->grants || !read_decoded(frame, run->next_frame, &send->request)))
+    if (!read_request(run, *at, send, &window->scratch))
         return HEADER;
+    *at = send->request.following;
     if (run->grants) {
         SignedText *text = &send->signed_text;
         const SigningKey *key = read_signed_text(&send->request, text)
@@ -646,10 +680,10 @@ static Outcome take_window(Run *run)
     Window window;
     window.count = window.scratch.used = 0;
     window.grant = (Grant){0};
-    size_t most = Py_MIN(run->grants ? CLAIMS_MAX : 1, PyList_GET_SIZE(run->frames) - run->next_frame);
+    size_t most = run->grants ? CLAIMS_MAX : 1;
     Outcome outcome = TAKEN;
-    while (outcome == TAKEN && window.count < most)
-        outcome = add_to_window(run, &window, PyList_GET_ITEM(run->frames, run->next_frame + window.count));
+    for (Py_ssize_t at = run->next; outcome == TAKEN && window.count < most && at < run->end;)
+        outcome = add_to_window(run, &window, &at);
     if (!window.count || outcome == FAILED)
         return outcome;
     if (run->grants)
@@ -660,7 +694,8 @@ static Outcome take_window(Run *run)
             return ACCESS;
         if ((outcome = take_send(run, &window.sends[number].request)) != TAKEN)
             return outcome;
-        run->next_frame++;
+        run->next = window.sends[number].request.following;
+        run->taken++;
     }
     return TAKEN;
 }
@@ -674,10 +709,10 @@ static int is_host(Py_ssize_t length)
 static int read_arguments(Run *run, PyObject *args)
 {
     Fixed *fixed = &run->fixed;
-    PyObject *grants, *quotas;
+    PyObject *sends, *grants, *quotas;
     Py_ssize_t room, store_host, suffix, response_end, born_host;
     unsigned long long base, store_ms;
-    if (!PyArg_ParseTuple(args, "O!n(O!O(OO)Onnny#y#y#)y#(Knn)KO!O!OO", &PyList_Type, &run->frames, &run->next_frame,
+    if (!PyArg_ParseTuple(args, "On(O!O(OO)Onnny#y#y#)y#(Knn)KO!O!OO", &sends, &run->next,
                           &PyDict_Type, &fixed->topics, &fixed->open_queue, &fixed->new_key, &fixed->skip_keys,
                           &run->holder->ask, &fixed->body_max, &fixed->properties_max, &fixed->entry_max,
                           &fixed->store_host.start, &store_host, &fixed->suffix.start, &suffix, &fixed->response_end.start,
@@ -691,7 +726,7 @@ static int read_arguments(Run *run, PyObject *args)
         PyErr_SetString(PyExc_TypeError, "the grants must be a dict or None");
         return -1;
     }
-    if (run->next_frame < 0 || room < 0 || fixed->body_max < 0 || fixed->entry_max < 0 || !is_host(store_host)
+    if (run->next < 0 || room < 0 || fixed->body_max < 0 || fixed->entry_max < 0 || !is_host(store_host)
         || !is_host(born_host)) {
         PyErr_SetString(PyExc_ValueError, "take_sends needs hosts of 8 or 20 bytes, and no negative numbers");
         return -1;
@@ -705,6 +740,10 @@ static int read_arguments(Run *run, PyObject *args)
     run->base = base;
     run->store_ms = store_ms;
     run->room = room;
+    run->frames = PyList_Check(sends) ? sends : NULL;
+    if (!run->frames && PyObject_GetBuffer(sends, &run->unparsed, PyBUF_SIMPLE))
+        return -1;
+    run->end = run->frames ? PyList_GET_SIZE(sends) : run->unparsed.len;
     return 0;
 }
 
@@ -717,10 +756,11 @@ PyObject *take_sends(PyObject *Py_UNUSED(module), PyObject *args)
     Run run = {.topics = topics, .queues = queues, .holder = &holder};
     if (read_arguments(&run, args))
         return NULL;
-    Py_ssize_t first = run.next_frame;
     Outcome outcome = TAKEN;
-    while (outcome == TAKEN && run.next_frame < PyList_GET_SIZE(run.frames))
+    while (outcome == TAKEN && run.next < run.end)
         outcome = take_window(&run);
+    if (!run.frames)
+        PyBuffer_Release(&run.unparsed);
     if (outcome != FAILED)
         report_derived_keys(&run);
     Py_CLEAR(run.validated.bytes);
@@ -731,8 +771,8 @@ PyObject *take_sends(PyObject *Py_UNUSED(module), PyObject *args)
         6);
     PyObject *usage = by_queue && all ? list_usage(&run) : NULL;
     if (usage)
-        return Py_BuildValue("(nnnONNN)", run.next_frame - first, run.count, (Py_ssize_t)run.needed, outcome_names[outcome],
-                             by_queue, usage, all);
+        return Py_BuildValue("(nnnnONNN)", run.next, run.taken, run.count, (Py_ssize_t)run.needed,
+                             outcome_names[outcome], by_queue, usage, all);
     Py_XDECREF(by_queue);
     Py_XDECREF(all);
     return NULL;

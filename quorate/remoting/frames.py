@@ -77,6 +77,23 @@ class FrameReader:
         self._ready = []
         return ready
 
+    def offer(self, data: Buffer, consume: Callable[[memoryview], int]) -> Buffer:
+        """Let `consume` handle leading frames of `data` before they are parsed. Pass the result to `parse` next.
+
+        `consume` gets bytes that begin with a frame, and returns the size of the complete frames that it has handled.
+        """
+        pending = self._pending
+        # The first condition keeps the cost of copying linear, and the second leaves oversized frames to `parse`.
+        if len(pending) > len(data) or len(pending) + len(data) > self._limit:
+            return data
+        if pending:
+            pending += data
+            data, self._pending = pending, bytearray()
+        view = memoryview(data)
+        size = consume(view)
+        self._seen_frame |= size > 0
+        return view[size:]
+
     def parse(self, data: Buffer) -> list[Frame]:
         """Consume `data` and return the frames that are now complete, in order. No reference to `data` is kept.
 

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Final, Protocol
+from collections.abc import Callable
+from typing import Final, Protocol, TypeAlias
 
 from quorate.remoting.connection import Connection, Log
 from quorate.remoting.errors import RemoteProtocolError
@@ -13,6 +14,15 @@ from quorate.runtime.env import Buffer, Clock
 
 AT_ONCE: Final = 1024
 """Maximum frames passed to the handler before other tasks get to run. One read may contain thousands."""
+UNPARSED_FROM_BYTES: Final = 8192
+"""Reads of at least this size are offered to the server's `TakeUnparsed` function. Smaller ones are cheap to parse."""
+
+TakeUnparsed: TypeAlias = Callable[[Connection, memoryview], int]
+"""The type of a function that handles the requests at the start of a read without creating an object for each.
+
+It returns the size of the frames that it has handled, and keeps no reference to the bytes. Afterwards, the server
+passes the other frames to the handler's `on_frames`, and calls its `on_read_done`.
+"""
 
 
 class FrameHandler(Protocol):
@@ -49,7 +59,18 @@ class Requests:
     The handler may postpone requests to apply backpressure. They are kept here until `catch_up` retries them.
     """
 
-    __slots__ = ("_clock", "_error", "_handler", "_log", "_partial", "_reader", "_rest", "_slices", "connection")
+    __slots__ = (
+        "_clock",
+        "_error",
+        "_handler",
+        "_log",
+        "_partial",
+        "_reader",
+        "_rest",
+        "_slices",
+        "_take_unparsed",
+        "connection",
+    )
 
     def __init__(
         self,
@@ -60,12 +81,14 @@ class Requests:
         clock: Clock,
         log: Log,
         partial: Backlog,
+        take_unparsed: TakeUnparsed | None = None,
     ) -> None:
         """`partial` limits the total memory of incomplete frames on the server's unauthenticated connections."""
         self.connection = connection
         self._partial = None if connection.is_authenticated else partial
         self._reader = reader
         self._handler = handler
+        self._take_unparsed = None if take_unparsed is None else lambda data: take_unparsed(connection, data)
         self._slices = slices
         self._clock = clock
         self._log = log
@@ -78,12 +101,15 @@ class Requests:
     def take(self, data: Buffer) -> bool:
         """Parse `data` and pass the complete frames to the handler. Empty `data` means end of stream.
 
-        Returns True if the handler got any frames. The caller must then call the handler's `on_read_done`. Whatever the
-        result, the caller must flush the connection.
+        Returns True if requests may have been handled. The caller must then call the handler's `on_read_done`. Whatever
+        the result, the caller must flush the connection.
         """
         if not data:
             self.connection.close("closed by peer")
             return False
+        is_offered = False
+        if len(data) >= UNPARSED_FROM_BYTES and self._take_unparsed is not None and self._partial is None:
+            data, is_offered = self._reader.offer(data, self._take_unparsed), True
         try:
             frames = self._reader.parse(data)
         except RefusedFrame as error:
@@ -92,7 +118,7 @@ class Requests:
         is_taken = bool(frames) and self._dispatch(frames)
         if self._partial is not None:
             self._track_partial(self._partial, has_new_frame=bool(frames))
-        return is_taken
+        return is_taken or is_offered
 
     def _track_partial(self, partial: Backlog, *, has_new_frame: bool) -> None:
         """Report the size of this connection's incomplete frame to `partial`.

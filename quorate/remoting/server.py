@@ -12,7 +12,7 @@ from attrs import frozen
 from quorate.remoting.connection import Connection, Limits, Log
 from quorate.remoting.frames import CutFrames, FrameReader
 from quorate.remoting.outbox import Backlog
-from quorate.remoting.requests import FrameHandler, Requests
+from quorate.remoting.requests import FrameHandler, Requests, TakeUnparsed
 from quorate.remoting.shared_reader import Receiver, SharedReader, ShortCut
 from quorate.remoting.time_slices import HARD_LIMIT_S, TimeSlices
 from quorate.runtime.env import Clock, Env, Listener, Stream
@@ -66,6 +66,7 @@ async def serve(
     further: Sequence[Listener] = (),
     cut_frames: CutFrames | None = None,
     fast_path: ShortCut | None = None,
+    take_unparsed: TakeUnparsed | None = None,
     grpc: LoadGrpc | None = None,
     closes_with_reset: bool = False,
     task_status: Any = trio.TASK_STATUS_IGNORED,
@@ -75,8 +76,9 @@ async def serve(
     The listener's address is passed to `task_status.started`. `further` lists additional listeners, which share the
     handler and the connection limit.
 
-    Two optional functions from the C extension speed the server up. `cut_frames` parses frames (see `FrameReader`).
+    Three optional functions from the C extension speed the server up. `cut_frames` parses frames (see `FrameReader`).
     `fast_path` serves repeated requests without calling `handler` (see `shared_reader.ShortCut`).
+    `take_unparsed` handles requests before their frames are parsed (see `requests.TakeUnparsed`).
 
     With `grpc`, connections that begin as HTTP/2 are served as gRPC, under the same limits. The function is called
     once, for the first such connection, and returns their server. If the listener has no TLS of its own, gRPC clients
@@ -90,6 +92,7 @@ async def serve(
     async with trio.open_nursery() as nursery:
         server = _Server(env, nursery, handler, log, limits or Limits(), cut_frames, fast_path, grpc)
         server.closes_with_reset = closes_with_reset
+        server.take_unparsed = take_unparsed
         nursery.start_soon(server.close_idle)
         nursery.start_soon(server.slices.run)
         for each in further:
@@ -130,6 +133,7 @@ class _Server:
         self._backlog = Backlog(limits.backlog_bytes)
         self._partial = Backlog(limits.unauthenticated_bytes, PARTIAL_FRAMES_REASON)
         self.closes_with_reset = False
+        self.take_unparsed: TakeUnparsed | None = None
         self.slices = TimeSlices()
         self.reader = self._start_reader(handler.on_read_done, fast_path)
         self._rejected = _RejectionLog(env, log, "connections refused: too many")
@@ -203,7 +207,16 @@ class _Server:
             reset_on_close(stream)
         self._handler.on_open(connection)
         frames = FrameReader(self._limits.frame_bytes, self._cut_frames)
-        requests = Requests(connection, frames, self._handler, self.slices, self._env.clock, self._log, self._partial)
+        requests = Requests(
+            connection,
+            frames,
+            self._handler,
+            self.slices,
+            self._env.clock,
+            self._log,
+            self._partial,
+            self.take_unparsed,
+        )
         try:
             await self._exchange(stream, requests, first, self.reader, self._handler.on_read_done)
         finally:

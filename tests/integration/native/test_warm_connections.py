@@ -7,13 +7,17 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import trio
 from attrs import evolve
 
 from broker.remoting.gate import Gate
+from broker.remoting.router import Router
 from quorate._native import hot
 from quorate.access.config import AccessConfig, AccessMode
 from quorate.access.model import User
 from quorate.remoting.codes import RequestCode, ResponseCode
+from quorate.remoting.command import Command, encode_command
+from quorate.remoting.frames import FrameReader, decode_frame
 from quorate.remoting.message_codec import decode_stored_many
 from quorate.remoting.pool import open_client
 from quorate.remoting.signature import sign
@@ -40,18 +44,66 @@ def note_calls(monkeypatch: pytest.MonkeyPatch, owner: type, name: str) -> list[
     return calls
 
 
+def secured(folder: Path, certificates: Certificates | None) -> dict[str, Any]:
+    admin_file = folder / "admin.toml"
+    admin_file.touch(0o600)
+    admin_file.write_text(f'access_key = "{ADMIN.name}"\nsecret_key = "{ADMIN.secret}"\n')
+    return {"access": AccessConfig(AccessMode.ENFORCE, str(admin_file)), "tls": certificates and certificates.node()}
+
+
+@pytest.mark.parametrize("has_tls", [False, True])
+@pytest.mark.parametrize("role", ["leader", "follower"])
+async def test_each_send_of_a_large_read_is_checked_and_stored_in_order(
+    role: str, has_tls: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    parsed = note_calls(monkeypatch, Router, "on_frames")
+    certificates = Certificates(tmp_path / "certs")
+    async with cluster_of(3, tmp_path, **secured(tmp_path, certificates if has_tls else None)) as (cluster, client):
+        leader = await cluster.leader()
+        name = next(name for name in cluster.nodes if (name == leader) == (role == "leader"))
+        net = client_net(cluster.env.net, certificates.client()) if has_tls else cluster.env.net
+        host, _, port = cluster.address(name).rpartition(":")
+        stream, reader, keys = await net.dial(host, int(port), timeout=HANG_S), FrameReader(), itertools.count()
+
+        async def send_together(secrets: list[str]) -> list[Command]:
+            requests = []
+            for opaque, secret in enumerate(secrets):
+                requests.append(client.request(RequestCode.SEND_MESSAGE_V2, send_ext(key=f"K{next(keys)}"), bytes(500)))
+                requests[-1].opaque = opaque
+                sign(requests[-1], ALICE.name, secret)
+            responses: list[Command] = []
+            with trio.fail_after(HANG_S):
+                await stream.send_parts([b"".join(map(encode_command, requests))])
+                while len(responses) < len(requests):
+                    responses += map(decode_frame, reader.parse(await stream.receive_some()))
+            return sorted(responses, key=lambda response: response.opaque)
+
+        def set_user(user: User) -> None:
+            for node in cluster.nodes.values():
+                node.broker.access.set_table(table_of(user))
+
+        set_user(ALICE)
+        for _ in range(2):  # the first send creates the topic, and the second caches the permission
+            await send_together([ALICE.secret])
+        parsed.clear()
+        responses = await send_together([ALICE.secret] * 30 + ["wrong"] + [ALICE.secret] * 9)
+        assert responses.pop(30).code == ResponseCode.NO_PERMISSION
+        assert [int(response.ext["queueOffset"]) for response in responses] == [*range(2, 41)]
+        sends = [frame for _, _, frames in parsed for frame in frames if b"alice-key" in frame[1]]
+        assert len(sends) == (10 if role == "leader" else 40)
+        set_user(evolve(ALICE, rules=()))
+        assert {response.code for response in await send_together([ALICE.secret] * 40)} == {ResponseCode.NO_PERMISSION}
+        assert cluster.nodes[leader].broker.state.queues.max_offset("T", 0) == 41
+        stream.abort()
+
+
 @pytest.mark.parametrize("has_tls", [False, True])
 async def test_a_wrong_key_a_withdrawn_right_and_an_old_secret_are_rejected(
     has_tls: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     checked_in_python = note_calls(monkeypatch, Gate, "admit")
-    admin_file, certificates = tmp_path / "admin.toml", Certificates(tmp_path / "certs")
-    admin_file.touch(0o600)
-    admin_file.write_text(f'access_key = "{ADMIN.name}"\nsecret_key = "{ADMIN.secret}"\n')
-    settings = {
-        "access": AccessConfig(AccessMode.ENFORCE, str(admin_file)),
-        "tls": certificates.node() if has_tls else None,
-    }
+    certificates = Certificates(tmp_path / "certs")
+    settings = secured(tmp_path, certificates if has_tls else None)
     async with cluster_of(1, tmp_path, **settings) as (cluster, _):
         broker, env = cluster.nodes[await cluster.leader()].broker, cluster.env
         env = evolve(env, net=client_net(env.net, certificates.client())) if has_tls else env

@@ -17,7 +17,7 @@ from quorate.access.config import AccessConfig, AccessMode
 from quorate.access.model import Action, Resource, Rule, User
 from quorate.access.table import AccessTable
 from quorate.remoting.codes import RequestCode, ResponseCode
-from quorate.remoting.frames import Frame, FrameReader
+from quorate.remoting.frames import Frame, FrameReader, encode_frames
 from quorate.remoting.message import UniqKeyGenerator
 from quorate.remoting.signature import signature_of
 from tests.support.broker.processor_rig import ProcessorRig, RigConnection
@@ -165,6 +165,15 @@ def serve_decrypted(
 def written_out(frame: Frame) -> bytes:
     serialization, header, body = frame
     return struct.pack(">II", 4 + len(header) + len(body), serialization << 24 | len(header)) + header + body
+
+
+def take_read(rig: ProcessorRig, conn: RigConnection, frames: list[Frame], *, is_unparsed: bool) -> None:
+    """Pass the frames of one read to a node, like `Requests.take` for a large read or else for a small one."""
+    if is_unparsed:
+        data = encode_frames(frames)
+        frames = FrameReader().parse(data[rig.router.take_unparsed(conn, memoryview(data)) :])
+    assert rig.router.on_frames(conn, frames) is None
+    rig.router.on_read_done()
 
 
 def mutated(rng: random.Random, frame: Frame) -> Frame:

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from quorate import _native as native
-from quorate.remoting.frames import FrameReader, RefusedFrame
+from quorate.remoting.frames import FrameReader, RefusedFrame, encode_frames
 
 pytestmark = pytest.mark.skipif(
     native.hot is None,
@@ -50,6 +50,32 @@ def test_both_cut_the_same_frames(seed: int) -> None:
     assert native.hot is not None
     found = cut_all(FrameReader(LIMIT, native.hot.cut_frames), reads)
     assert found == cut_all(FrameReader(LIMIT), reads)
+
+
+def test_offering_frames_before_they_are_parsed_loses_and_repeats_none() -> None:
+    rng, found, consumed = random.Random(0), list[Any](), 0
+
+    def consume(view: memoryview) -> int:
+        nonlocal consumed
+        frames = native.hot.cut_frames(view, 1 << 30)[0][: rng.randrange(5)]
+        found.extend(frames)
+        consumed += len(frames)
+        return len(encode_frames(frames))
+
+    for _ in range(300):
+        frames = [(0, rng.randbytes(20), rng.randbytes(rng.choice([0, 10, 500]))) for _ in range(20)]
+        oversized = (0, b"", bytes(LIMIT))
+        data, reader = encode_frames([*frames, oversized]), FrameReader(LIMIT, native.hot.cut_frames)
+        found.clear()
+        try:
+            while data:
+                size = rng.choice([1, 7, 100, 1_500, 3_000])
+                found += reader.parse(reader.offer(data[:size], consume))
+                data = data[size:]
+        except RefusedFrame as error:
+            found += error.frames
+        assert found == frames
+    assert consumed > 300
 
 
 def test_python_sees_no_complete_frame() -> None:

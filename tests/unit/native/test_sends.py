@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import random
 from collections import Counter
+from itertools import accumulate
 from pathlib import Path
 from typing import Any, cast
 
@@ -15,7 +16,7 @@ from quorate import _native as native
 from quorate.remoting.codes import RequestCode, ResponseCode
 from quorate.remoting.command import Command, encode_command, encode_request
 from quorate.remoting.errors import RemoteProtocolError
-from quorate.remoting.frames import Frame, FrameReader
+from quorate.remoting.frames import Frame, FrameReader, encode_frames
 from quorate.remoting.message_codec import encode_batch_item
 from tests.support.broker.processor_rig import ProcessorRig
 from tests.support.broker.state_kit import LONG_NAMES, Node, frame_of, make_node, send_fields, tables_of
@@ -187,17 +188,21 @@ def new_node(folder: Path, setting: str = "usual") -> Node:
     return node
 
 
-def handle(node: Node, frames: list[Frame], are_together: bool) -> int:
-    """As the router. Returns how many were taken together."""
+def handle(node: Node, frames: list[Frame], path: str) -> int:
+    """Store sends like the router, on the path "python", "parsed" or "unparsed". Return how many the C code stored."""
     at = together = 0
     take_native = node.send.take_native
+    assert take_native is not None
+    encoded = [encode_frames([frame]) for frame in frames]
+    data, starts = memoryview(b"".join(encoded)), [0, *accumulate(map(len, encoded))]
     while at < len(frames):
-        if are_together:
-            assert take_native is not None
-            taken, _reason = take_native(frames, at, node.conn)
-            together += taken - at
-            if taken > at:
-                at = taken
+        if path != "python":
+            sends, places = (data, starts) if path == "unparsed" else (frames, range(len(starts)))
+            stopped_at, stored, _reason = take_native(sends, places[at], node.conn)
+            at += stored
+            together += stored
+            assert stopped_at == places[at]
+            if stored:
                 continue
         try:
             node.send.handle_send(frames[at], node.conn)
@@ -208,14 +213,14 @@ def handle(node: Node, frames: list[Frame], are_together: bool) -> int:
 
 
 def compare(folder: Path, reads: list[list[Frame]], outcomes: list[str], setting: str = "usual") -> int:
-    """Do the same on two nodes, and compare all that it changes. Returns how many sends were taken together."""
-    together = 0
+    """Store the same sends on each path, and compare all effects. Return how many sends each C path stored."""
+    together: Counter[str] = Counter()
     found = []
-    for are_together in (False, True):
-        node = new_node(folder / str(are_together), setting)
+    for path in ("python", "parsed", "unparsed"):
+        node = new_node(folder / path, setting)
         staged: list[Any] = []
         for frames, outcome in zip(reads, outcomes, strict=True):
-            together += handle(node, frames, are_together)
+            together[path] += handle(node, frames, path)
             node.group.seal()
             for entry in node.group.entries[node.group.commit_index :]:
                 rows = entry.staged
@@ -231,9 +236,10 @@ def compare(folder: Path, reads: list[list[Frame]], outcomes: list[str], setting
         answers = sorted(FrameReader().parse(node.conn.take()))
         window = [sorted(keys.rows()) for keys in (node.state.dedup.current, node.state.dedup.previous)]
         found.append((staged, log, answers, tables_of(node.state), window, node.send._service.quotas.rejected))
-    for in_python, in_c in zip(*found, strict=True):
-        assert in_python == in_c
-    return together
+    for in_python, parsed, unparsed in zip(*found, strict=True):
+        assert in_python == parsed == unparsed
+    assert together["parsed"] == together["unparsed"]
+    return together["parsed"]
 
 
 @pytest.mark.parametrize("seed", range(40))
@@ -247,6 +253,15 @@ def test_both_store_and_answer_the_same(seed: int, tmp_path: Path) -> None:
         frames = frames[count:]
     outcomes = rng.choices(["stored", "waits", "cut", "unknown"], [4, 4, 1, 1], k=len(reads))
     assert compare(tmp_path, reads, outcomes, list(SETTINGS)[seed % len(SETTINGS)]) > 40
+
+
+def test_an_incomplete_or_malformed_frame_ends_the_unparsed_sends(tmp_path: Path) -> None:
+    node = new_node(tmp_path)
+    assert node.send.take_native is not None
+    whole = encode_frames([frame_of(RequestCode.SEND_MESSAGE_V2, 7, send_fields("T", ""), b"body")])
+    long_header = whole[:4] + (len(whole) - 7).to_bytes(4) + whole[8:]
+    for rest in (*(whole[:size] for size in range(len(whole))), long_header, bytes(8), b"\xff" * 8):
+        assert node.send.take_native(memoryview(whole + rest), 0, node.conn)[:2] == (len(whole), 1)
 
 
 @pytest.mark.parametrize("seed", range(40))
@@ -269,7 +284,7 @@ def test_a_special_property_is_found_at_any_position(tmp_path: Path) -> None:
     assert node.send.take_native is not None
     for text in texts:
         frame = frame_of(RequestCode.SEND_BATCH_MESSAGE, 1, send_fields("T", text), batch_frame(1, 1)[2])
-        assert node.send.take_native([frame], 0, node.conn) == (0, "special"), text
+        assert node.send.take_native([frame], 0, node.conn) == (0, 0, "special"), text
 
 
 def test_what_is_too_long_is_left_to_python(tmp_path: Path) -> None:
@@ -326,7 +341,7 @@ def test_no_ordinary_send_reaches_python(tmp_path: Path, way: str, setting: str)
         shapes = ["UNIQ_KEY\x01K{}\x02", "UNIQ_KEY\x01K-{}", "TAGS\x01订单\U0001f600\x02KEYS\x01{}", ""]
         sends = [send_fields("T", shapes[number % 4].format(number), queue_id=number % 4) for number in range(100)]
         frames = FrameReader().parse(b"".join(encode(number, ext, way, b"body") for number, ext in enumerate(sends)))
-    assert handle(node, frames, True) == 100
+    assert handle(node, frames, "parsed") == 100
     node.settle()
     assert sorted(node.answers()) == ([] if way == "oneway" else list(range(100)))
 
@@ -345,7 +360,7 @@ def test_a_single_send_is_read_once(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     monkeypatch.setattr("broker.produce.native.hot", Watched)
     node = new_node(tmp_path)
     usual = frame_of(RequestCode.SEND_MESSAGE_V2, 7, send_fields("T", "UNIQ_KEY\x01K\x02"), b"body")
-    assert handle(node, [batch_frame(7, 3) if is_batch else usual], True) == 1
+    assert handle(node, [batch_frame(7, 3) if is_batch else usual], "parsed") == 1
     assert len(calls) == 1
     node.settle()
     assert sorted(node.answers()) == [7]
@@ -358,7 +373,7 @@ def test_a_lone_send_is_acknowledged_after_its_commit_and_before_its_dispatch(
     node = new_node(tmp_path)
     node.answers()
     data = b"".join(encode(n, send_fields("T", f"UNIQ_KEY\x01K{n}\x02"), "binary", b"body") for n in range(sends))
-    assert handle(node, FrameReader().parse(data), are_together=True) == sends
+    assert handle(node, FrameReader().parse(data), "parsed") == sends
     assert not node.conn.written
     seen: list[bool] = []
     node.state.on_dispatch.append(lambda *_dispatched: seen.append(bool(node.conn.written)))
@@ -372,7 +387,7 @@ def test_lengths_in_a_binary_header_are_not_believed(tmp_path: Path) -> None:
     take_native = node.send.take_native
     assert take_native is not None
     (frame,) = FrameReader().parse(encode(1, send_fields("T", "UNIQ_KEY\x01K\x02"), "binary", b"body"))
-    assert take_native([frame], 0, node.conn) == (1, "")
+    assert take_native([frame], 0, node.conn) == (1, 1, "")
     header = frame[1]
     for at in range(len(header)):
         for damaged in (

@@ -31,6 +31,7 @@ from tests.support.broker.native_rig import (
     side_effects,
     signed,
     table_of,
+    take_read,
     user_with,
     written_out,
 )
@@ -179,16 +180,15 @@ class Writer:
         return self.frame(RequestCode.PULL_MESSAGE, opaque, fields)
 
 
-def exchange(rig: ProcessorRig, conn: RigConnection, frame: Frame, *, is_decrypted: bool = False) -> bytes | None:
+def exchange(rig: ProcessorRig, conn: RigConnection, frame: Frame, path: str = "") -> bytes | None:
     """Return the response to a request, or None if the request would close the connection."""
     try:
         if isinstance(conn, Client):
             response = conn.pull(rig, [frame])
-        elif is_decrypted and serve_decrypted(rig, conn, written_out(frame)) is None:
+        elif path == "decrypted pulls" and serve_decrypted(rig, conn, written_out(frame)) is None:
             response = b""
         else:
-            assert rig.router.on_frames(conn, [frame]) is None
-            rig.router.on_read_done()
+            take_read(rig, conn, [frame], is_unparsed=path == "unparsed sends")
             response = b""
     except RemoteProtocolError:
         return None
@@ -197,7 +197,7 @@ def exchange(rig: ProcessorRig, conn: RigConnection, frame: Frame, *, is_decrypt
 
 
 @pytest.mark.parametrize("seed", range(4))
-@pytest.mark.parametrize("path", ["sends", "pulls from the socket", "decrypted pulls"])
+@pytest.mark.parametrize("path", ["sends", "unparsed sends", "pulls from the socket", "decrypted pulls"])
 async def test_both_paths_agree_on_random_and_corrupt_requests(
     path: str, seed: int, tmp_path: Path, client: Client, admitted: list[Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -218,8 +218,8 @@ async def test_both_paths_agree_on_random_and_corrupt_requests(
         if opaque % 25 == 0:
             writers = [Writer(rng, user) for user in (ALICE, BOB)]
         writer = rng.choice(writers)
-        frame = writer.send(native, opaque) if path == "sends" else writer.pull(native, opaque)
-        response = exchange(native, conns[0], frame, is_decrypted=path == "decrypted pulls")
+        frame = writer.send(native, opaque) if "sends" in path else writer.pull(native, opaque)
+        response = exchange(native, conns[0], frame, path)
         assert response == exchange(python, conns[1], frame), frame
         assert native.broker.access.audit.totals == python.broker.access.audit.totals, frame
     assert side_effects(native) == side_effects(python)
@@ -230,10 +230,13 @@ async def test_both_paths_agree_on_random_and_corrupt_requests(
     assert native.broker.access.audit.totals.total() > 40
 
 
-async def test_each_send_of_one_read_is_checked_with_its_own_user_and_topic(tmp_path: Path) -> None:
+@pytest.mark.parametrize("is_unparsed", [False, True])
+async def test_each_send_of_one_read_is_checked_with_its_own_user_and_topic(is_unparsed: bool, tmp_path: Path) -> None:
     rig = secured_rig(tmp_path)
     rig.broker.access.set_table(TABLES[0])
     allowed = [(ALICE, "T"), (BOB, "U")]
+    for user, topic in allowed * is_unparsed:  # only sends with a cached permission are stored unparsed
+        rig.ask(RequestCode.SEND_MESSAGE_V2, signed(rig.send_ext(topic), user, topic.encode()), topic.encode())
     others = [(ALICE, "U"), (BOB, "T"), *((user, "T") for user in STRANGERS)]
     sends = random.Random(0).choices(allowed * 6 + others, k=200)
     frames = []
@@ -242,16 +245,17 @@ async def test_each_send_of_one_read_is_checked_with_its_own_user_and_topic(tmp_
         frames.append(
             (SERIALIZE_JSON, json_header(RequestCode.SEND_MESSAGE_V2, number, [*fields.items()], ""), b"body")
         )
-    assert rig.router.on_frames(rig.conn, frames) is None
+    take_read(rig, rig.conn, frames, is_unparsed=is_unparsed)
     rig.group.commit()
     codes = {response.opaque: response.code for response in rig.conn.received()}
     expected = [ResponseCode.SUCCESS if send in allowed else ResponseCode.NO_PERMISSION for send in sends]
     assert codes == dict(enumerate(expected))
 
 
+@pytest.mark.parametrize("is_unparsed", [False, True])
 @pytest.mark.parametrize("shortest", [1, 900, 4_270])
 async def test_signatures_that_are_verified_together_cover_every_byte(
-    shortest: int, tmp_path: Path, admitted: list[Any]
+    shortest: int, is_unparsed: bool, tmp_path: Path, admitted: list[Any]
 ) -> None:
     """The sizes cross SHA-1's block boundaries, and the limit up to which eight sends are hashed at once."""
     rig, rng = secured_rig(tmp_path), random.Random(shortest)
@@ -268,7 +272,7 @@ async def test_signatures_that_are_verified_together_cover_every_byte(
         body[rng.choice([0, -1])] ^= number in forged
         header = json_header(RequestCode.SEND_MESSAGE_V2, number, [*fields.items()], "")
         frames.append((SERIALIZE_JSON, header, bytes(body)))
-    assert rig.router.on_frames(rig.conn, frames) is None
+    take_read(rig, rig.conn, frames, is_unparsed=is_unparsed)
     rig.group.commit()
     codes = {response.opaque: response.code for response in rig.conn.received()}
     assert codes == {n: ResponseCode.NO_PERMISSION if n in forged else ResponseCode.SUCCESS for n in range(300)}
