@@ -18,6 +18,7 @@ from typing import Any
 
 from benchmarks import against_apache, losses, paired
 from benchmarks.harness import kernel, pairs
+from benchmarks.harness.clusters import python_of
 from benchmarks.harness.java import ToolMissing
 from benchmarks.harness.report import print_comparison
 from benchmarks.harness.stock_sends import stock_sends
@@ -40,6 +41,7 @@ def _parser() -> argparse.ArgumentParser:
         f"With --paired, comparisons: {', '.join(paired.COMPARISONS)}",
     )
     parser.add_argument("--systems", help="without --paired, any of " + ", ".join(_SYSTEMS))
+    parser.add_argument("--baseline", type=Path, help="with --paired, compare with the Quorate of this checkout")
     parser.add_argument("--client", choices=list(stock_sends()), help="send this client's frames to Apache or NATS")
     parser.add_argument(
         "--quick", action="store_true", help="run one short round as a smoke test; the figures are unreliable"
@@ -71,6 +73,8 @@ def _set_lengths(options: argparse.Namespace, quick: Sequence[float], default: S
 def _run_against_apache(
     options: argparse.Namespace, data: Path, parser: argparse.ArgumentParser
 ) -> tuple[dict[str, Any], str]:
+    if options.baseline is not None:
+        parser.error("--baseline needs --paired")
     rows = _chosen(options.only, [*_ROWS, "grpc"], parser) or _ROWS
     _set_lengths(options, quick=(1, 2.0, 8.0), default=(3, 8.0, 180.0))
     comparison = against_apache.Comparison(
@@ -94,7 +98,11 @@ def _run_against_apache(
 def _run_paired(options: argparse.Namespace, data: Path, parser: argparse.ArgumentParser) -> tuple[dict[str, Any], str]:
     if options.systems:
         parser.error("--paired does not take --systems; name the comparisons with --only, as in --only nats,signed")
-    chosen = _chosen(options.only, paired.COMPARISONS, parser) or paired.DEFAULT
+    chosen: Sequence[str] = _chosen(options.only, paired.COMPARISONS, parser)
+    if options.baseline is not None:
+        if not python_of(options.baseline).exists():
+            parser.error(f"{python_of(options.baseline)} does not exist; run `uv sync` in {options.baseline}")
+        chosen = [*chosen, paired.BASELINE]
     _set_lengths(options, quick=(1, 0.3, 8.0), default=(9, 0.5, 150.0))
     comparison = paired.PairedRun(
         rounds=options.rounds,
@@ -105,8 +113,9 @@ def _run_paired(options: argparse.Namespace, data: Path, parser: argparse.Argume
         ours_options=options.up_option,
         fills_page_cache=not (options.quick or options.leave_page_cache),
         client=options.client,
+        baseline=options.baseline,
     )
-    comparison.run(chosen)
+    comparison.run(chosen or paired.DEFAULT)
     return comparison.document(), pairs.table(comparison.lines)
 
 

@@ -10,7 +10,7 @@ import importlib.util
 import os
 import sys
 import time
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
@@ -20,16 +20,35 @@ from typing import Any
 from attrs import asdict, define, evolve, field, frozen
 
 from benchmarks.harness import flows, generator, java, kafka, kernel, peers, wire
-from benchmarks.harness.clusters import QuorateFailed
-from benchmarks.harness.pairs import CPU, IDLE, LATENCY, RATE, SECONDS, Figure, Figures, Line, Pair, alternate
+from benchmarks.harness.clusters import QuorateCluster, QuorateFailed
+from benchmarks.harness.pairs import (
+    CPU,
+    IDLE,
+    LATENCY,
+    RATE,
+    SECONDS,
+    TAIL_LATENCY,
+    Figure,
+    Figures,
+    Line,
+    Pair,
+    alternate,
+)
 from benchmarks.harness.report import log_progress, run_metadata
 from benchmarks.harness.stock_sends import CHINESE, REFERENCE, stock_sends
 from benchmarks.harness.variants import CLIENT_TLS, OURS, SIGNED, SYNC, TLS, VARIANTS, make_quorate
 
 DEFAULT = ("frames", "nats", "kafka", "consumer", "follower", "delayed", "levels", "transactions", "pop", "startup")
 COMPARISONS = (*DEFAULT, *VARIANTS)
+BASELINE = "baseline"
+"""The name of the comparison with another checkout."""
 _VARIANT_GOALS = {SIGNED: (0.85, None), CLIENT_TLS: (0.6, 0.4), TLS: (0.6, 0.4), SYNC: (0.6, None)}
 """The goals for the rates of sends and pulls, as ratios to the default configuration."""
+_SLOWDOWN_MAX = 0.02
+"""The share by which a load may be slower than on the baseline checkout."""
+_ROUNDS_PER_START = 10
+"""Two clusters of Quorate are replaced after this many rounds. That limits their disk usage, and averages out the
+differences between two starts of the same code."""
 _FLOWS = {
     "delayed": "a delayed message, delivery included",
     "levels": "a message with a delay level, delivery included",
@@ -52,6 +71,8 @@ _IDLE_ROUNDS = 3
 _STARTUP_ROUNDS = 5
 _KAFKA_BATCH_BYTES = 34 << 10
 _KAFKA_DEFAULT_FETCH_BYTES = 1 << 20
+_Goals = Mapping[str, Mapping[Figure, float | None]]
+"""The figures of each load, with their goals."""
 
 
 @frozen
@@ -66,6 +87,9 @@ class _Loads:
 
     def sends(self, **options: Any) -> Figures:
         return self._run(generator.run_sends, broker_name=self.target.broker_name, pids=self.target.pids, **options)
+
+    def batches(self, **options: Any) -> Figures:
+        return self.sends(batch=generator.BATCH_MESSAGES, window=generator.BATCH_FRAMES, **options)
 
     def latency(self, **options: Any) -> Figures:
         return self._run(generator.run_latency, broker_name=self.target.broker_name, **options)
@@ -90,6 +114,7 @@ class PairedRun:
     :param idle_seconds: length of each measurement of idle CPU
     :param data: directory for the clusters' data, which the caller deletes
     :param client: the stock client whose frames are compared with NATS; by default, the costliest of this run
+    :param baseline: the checkout for the comparison `BASELINE`
     """
 
     rounds: int
@@ -100,6 +125,7 @@ class PairedRun:
     ours_options: Sequence[str] = ()
     fills_page_cache: bool = True
     client: str | None = None
+    baseline: Path | None = None
     lines: list[Line] = field(factory=list)
     notes: list[str] = field(factory=list)
     load_before: float = field(factory=lambda: os.getloadavg()[0])
@@ -119,6 +145,7 @@ class PairedRun:
             **{name: partial(self._flow, name) for name in _FLOWS},
             "startup": self._startup,
             **{name: partial(self._variant, name) for name in VARIANTS},
+            BASELINE: self._baseline,
         }
         for name, step in steps.items():
             if name in chosen or (name == "kafka" and "consumer" in chosen):
@@ -144,7 +171,11 @@ class PairedRun:
 
     @contextmanager
     def _quorate(self, system: str = OURS) -> Iterator[_Loads]:
-        with make_quorate(system, self.data, self.ours_options) as cluster:
+        if system == BASELINE:
+            cluster = QuorateCluster(data=self.data, options=self.ours_options, checkout=self.baseline)
+        else:
+            cluster = make_quorate(system, self.data, self.ours_options)
+        with cluster:
             cluster.start()
             leader = cluster.make_topic(_TOPIC, flows.QUEUES)
             target = flows.Target(leader, _TOPIC, cluster.broker_pids, cluster.broker_name)
@@ -164,14 +195,22 @@ class PairedRun:
 
         :param writes: whether the loads write enough to need prefaulted memory
         """
+        self._add(title, self._alternate(subject, baseline, self.rounds, writes=writes), goals)
 
+    def _alternate(
+        self, subject: Callable[[], Figures], baseline: Callable[[], Figures], rounds: int, *, writes: bool
+    ) -> list[Pair]:
         def settled(load: Callable[[], Figures]) -> Figures:
             os.sync()  # Otherwise this load would pay for writing back the data of the previous one.
-            if writes and self.fills_page_cache:
-                kernel.prefault_page_cache(self.data, round((_RAMP_S + self.seconds) * _WRITTEN_PER_S))
+            if writes:
+                self._prefault()
             return load()
 
-        self._add(title, alternate(partial(settled, subject), partial(settled, baseline), self.rounds), goals)
+        return alternate(partial(settled, subject), partial(settled, baseline), rounds)
+
+    def _prefault(self) -> None:
+        if self.fills_page_cache:
+            kernel.prefault_page_cache(self.data, round((_RAMP_S + self.seconds) * _WRITTEN_PER_S))
 
     def _add(self, title: str, pairs: Sequence[Pair], goals: Mapping[Figure, float | None]) -> None:
         """Add a line for each figure in `goals`. Raises peers.LoadFailed if no round is usable."""
@@ -257,9 +296,8 @@ class PairedRun:
     def _kafka_brokers(self, topic: peers.PeerTopic) -> None:
         topic.create()
         with self._quorate() as ours:
-            batches = partial(ours.sends, batch=generator.BATCH_MESSAGES, window=generator.BATCH_FRAMES)
             theirs = partial(topic.load, "batches", _RAMP_S, self.seconds)
-            self._compare("batches of 32 / Kafka", batches, theirs, {RATE: 1.0, CPU: None})
+            self._compare("batches of 32 / Kafka", ours.batches, theirs, {RATE: 1.0, CPU: None})
             for what, limit in (("32 messages", _KAFKA_BATCH_BYTES), ("1 MiB", _KAFKA_DEFAULT_FETCH_BYTES)):
                 theirs = partial(topic.load, "reads", _RAMP_S, self.seconds, f"-fetch-bytes={limit}")
                 title = f"reads of 32 messages / Kafka's of {what}"
@@ -302,11 +340,38 @@ class PairedRun:
 
     def _variant(self, name: str) -> None:
         sends_goal, pulls_goal = _VARIANT_GOALS.get(name, (None, None))
-        title = f"{VARIANTS[name]} / default"
-        with self._quorate(name) as variant, self._quorate() as ours:
-            self._compare(f"sends, {title}", variant.sends, ours.sends, {RATE: sends_goal, CPU: None})
-            self._compare(f"one in flight, {title}", variant.latency, ours.latency, {LATENCY: None}, writes=False)
-            self._compare(f"pulls, {title}", variant.pulls, ours.pulls, {RATE: pulls_goal}, writes=False)
+        goals: _Goals = {
+            "sends": {RATE: sends_goal, CPU: None},
+            "one in flight": {LATENCY: None},
+            "pulls": {RATE: pulls_goal},
+        }
+        self._compare_clusters(f"{VARIANTS[name]} / default", name, OURS, goals)
+
+    def _baseline(self) -> None:
+        rate = {RATE: 1 - _SLOWDOWN_MAX, CPU: None}
+        latency = dict.fromkeys((LATENCY, TAIL_LATENCY), 1 + _SLOWDOWN_MAX)
+        goals: _Goals = {"sends": rate, "one in flight": latency, "pulls": rate, "batches": rate}
+        self._compare_clusters("this checkout / the baseline", OURS, BASELINE, goals)
+
+    def _compare_clusters(self, title: str, subject: str, baseline: str, goals: _Goals) -> None:
+        """Compare two clusters of Quorate under the loads that `goals` names, in that order."""
+        # The generator prefaults memory itself, because it first spends some time on signatures.
+        loads: dict[str, Callable[[_Loads], Figures]] = {
+            "sends": partial(_Loads.sends, prefault=self._prefault),
+            "batches": partial(_Loads.batches, prefault=self._prefault),
+            "one in flight": _Loads.latency,
+            "pulls": _Loads.pulls,
+        }
+        pairs = defaultdict[str, list[Pair]](list)
+        for done in range(0, self.rounds, _ROUNDS_PER_START):
+            with self._quorate(subject) as one, self._quorate(baseline) as other:
+                rounds = min(_ROUNDS_PER_START, self.rounds - done)
+                for what in goals:
+                    pairs[what] += self._alternate(
+                        partial(loads[what], one), partial(loads[what], other), rounds, writes=False
+                    )
+        for what, figures in goals.items():
+            self._add(f"{what}, {title}", pairs[what], figures)
 
 
 def _prepare_tools(chosen: Sequence[str]) -> None:

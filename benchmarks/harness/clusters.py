@@ -149,6 +149,11 @@ class Cluster(ABC):
         return leader
 
 
+def python_of(checkout: Path) -> Path:
+    """Return the interpreter that `uv sync` creates in a checkout."""
+    return checkout.absolute() / ".venv" / "bin" / "python"
+
+
 class QuorateFailed(Exception):
     """A ``quorate`` command failed or timed out."""
 
@@ -161,6 +166,7 @@ class QuorateCluster(Cluster):
     :param options: extra arguments for ``quorate up``
     :param keeps_data: keep the data directory after the cluster stops
     :param environment: extra environment variables for the cluster's processes
+    :param checkout: run the Quorate of this checkout, from its `.venv`, instead of this one
     """
 
     title = "Quorate"
@@ -175,7 +181,9 @@ class QuorateCluster(Cluster):
         *,
         keeps_data: bool = False,
         environment: Mapping[str, str] | None = None,
+        checkout: Path | None = None,
     ) -> None:
+        self._checkout = checkout
         self._ports: PortRange | None = None
         self._base = port_base
         self._parent = data
@@ -266,11 +274,12 @@ class QuorateCluster(Cluster):
         self._run("restart", name, parse=False)
 
     def _run(self, subcommand: str, *arguments: str, parse: bool = True) -> Any:
-        command = [sys.executable, "-m", "quorate", subcommand, *arguments, "--data", str(self._folder)]
+        python = sys.executable if self._checkout is None else str(python_of(self._checkout))
+        command = [python, "-m", "quorate", subcommand, *arguments, "--data", str(self._folder)]
         try:
             done = subprocess.run(
                 command,
-                cwd=REPOSITORY,
+                cwd=self._checkout or REPOSITORY,
                 env=self._environment,
                 capture_output=True,
                 text=True,

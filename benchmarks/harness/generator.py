@@ -36,7 +36,7 @@ import threading
 import time
 import tomllib
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from types import MappingProxyType
@@ -245,7 +245,7 @@ def run_sends(
     topics: Sequence[str] = (),
     rate: float = math.inf,
     security: Security = _OPEN,
-    prefault: Path | None = None,
+    prefault: Callable[[], None] | None = None,
     client: str | None = None,
 ) -> LoadResult:
     """Measure send throughput with ``window`` frames in flight on each connection.
@@ -257,7 +257,7 @@ def run_sends(
     :param seconds: length of the measurement interval
     :param rest: seconds to sleep after each pass over the sockets
     :param rate: limit on the average number of frames per second
-    :param prefault: if given, prefault the page cache through this directory right before the load
+    :param prefault: if given, called right before the load to prefault the page cache
     :param client: if given, send the recorded frames of this stock client
     :raises wire.WireError: a connection was closed
     """
@@ -269,7 +269,7 @@ def run_sends(
     if security.keys is not None:
         _sign_ahead(rings, warm + seconds)
     if prefault is not None:
-        kernel.prefault_page_cache(prefault, _PREFAULT_BYTES)
+        prefault()
     with contextlib.ExitStack() as opened:
         senders = {}
         for ring in rings:
@@ -565,7 +565,8 @@ def main() -> None:
                     rate=options.rate,
                     pids=pids,
                     security=security,
-                    prefault=options.prefault,
+                    prefault=options.prefault
+                    and partial(kernel.prefault_page_cache, options.prefault, _PREFAULT_BYTES),
                     client=options.client,
                 )
     except (wire.WireError, wire.Rejected, OSError) as error:

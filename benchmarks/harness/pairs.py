@@ -6,6 +6,7 @@ that directly follow each other see nearly the same speed, so their ratio is far
 
 from __future__ import annotations
 
+import math
 import statistics
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
@@ -34,6 +35,7 @@ class Figure:
 RATE = Figure("per_second", "messages/s", 0, more_is_better=True)
 CPU = Figure("broker_us_per_message", "us of CPU per message", 1)
 LATENCY = Figure("p50_ms", "ms at p50", 3)
+TAIL_LATENCY = Figure("p99_ms", "ms at p99", 3)
 IDLE = Figure("percent", "% of a core", 1)
 SECONDS = Figure("seconds", "s", 2)
 
@@ -88,6 +90,18 @@ class Line:
         return low, high
 
     @property
+    def interval(self) -> tuple[float, float] | None:
+        """A 90 % confidence interval for the median, or None if there are too few rounds.
+
+        Its bounds are the order statistics that the sign test gives, so it assumes no particular distribution.
+        """
+        scores = sorted(self.scores)
+        rounds, outside = len(scores), 0
+        while sum(math.comb(rounds, below) for below in range(outside + 1)) * 20 <= 2**rounds:
+            outside += 1
+        return (scores[outside - 1], scores[-outside]) if outside else None
+
+    @property
     def verdict(self) -> str:
         """Whether the median meets the goal. The verdict is marked as close if the quartiles disagree about it."""
         goal = self.goal
@@ -105,6 +119,7 @@ class Line:
             "unit": self.figure.unit,
             "median": self.median,
             "quartiles": self.quartiles,
+            "interval": self.interval,
             "goal": self.goal,
             "verdict": self.verdict,
             "subject": self.subject,
@@ -121,6 +136,7 @@ class Line:
             self._cell(self.baseline),
             f"{self.median:.2f} {unit}",
             "{:.2f} to {:.2f}".format(*self.quartiles),
+            "" if self.interval is None else "{:.2f} to {:.2f}".format(*self.interval),
             "" if self.goal is None else f"{bound} {self.goal:g} {unit}",
             self.verdict,
         ]
@@ -135,5 +151,5 @@ class Line:
 
 def table(lines: Sequence[Line]) -> str:
     """Format the lines as a Markdown table. ``*`` marks rates for which the generator used over half a core."""
-    heads = ["what", "measured", "baseline", "median of rounds", "quartiles", "goal", "verdict"]
+    heads = ["what", "measured", "baseline", "median of rounds", "quartiles", "90 % interval", "goal", "verdict"]
     return "\n".join(f"| {' | '.join(cells)} |" for cells in (heads, ["---"] * len(heads), *map(Line.cells, lines)))

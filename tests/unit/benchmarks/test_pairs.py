@@ -41,9 +41,14 @@ def test_verdict(figure, subject, verdict):
     assert line(figure, 2.0, subject, [10, 10, 10]).verdict == verdict
 
 
+@pytest.mark.parametrize(("rounds", "ranks"), [(4, None), (5, (1, 5)), (9, (2, 8)), (20, (6, 15)), (100, (42, 59))])
+def test_the_confidence_interval_has_the_ranks_of_the_sign_test(rounds, ranks):
+    assert line(SECONDS, None, range(rounds, 0, -1)).interval == ranks
+
+
 def test_the_table_shows_ratios_absolute_goals_and_a_busy_generator():
     lines = [line(RATE, None, [3000], [1000], generator_cpu=0.6), line(SECONDS, 2.0, [2.5])]
     assert table(lines).splitlines()[2:] == [
-        "| what, messages/s | 3,000* | 1,000* | 3.00 x | 3.00 to 3.00 |  |  |",
-        "| what, s | 2.50 |  | 2.50 s | 2.50 to 2.50 | <= 2 s | MISSED |",
+        "| what, messages/s | 3,000* | 1,000* | 3.00 x | 3.00 to 3.00 |  |  |  |",
+        "| what, s | 2.50 |  | 2.50 s | 2.50 to 2.50 |  | <= 2 s | MISSED |",
     ]
