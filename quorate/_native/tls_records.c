@@ -200,21 +200,21 @@ static PyObject *send_parts(RecordLayer *layer, PyObject *const *args, Py_ssize_
 
 /* ----------------------------------------------------------------------------------------------------- receiving */
 
-/* Return whether a `MemoryBIO` holds any bytes, or -1 on error. */
-static int has_pending(PyObject *memory)
+/* Return the number of bytes that a `MemoryBIO` holds, or -1 on error. */
+static Py_ssize_t count_pending(PyObject *memory)
 {
     PyObject *pending = PyObject_GetAttr(memory, name_pending);
-    int truth = pending ? PyObject_IsTrue(pending) : -1;
+    Py_ssize_t count = pending ? PyLong_AsSsize_t(pending) : -1;
     Py_XDECREF(pending);
-    return truth;
+    return count;
 }
 
-/* Decrypt OpenSSL's complete records, append them to the `size` bytes in `target`, and update `size`. Returns -1 on
-   error. */
-static int decrypt_pending(RecordLayer *layer, const Py_buffer *target, Py_ssize_t *size)
+/* Decrypt records until at most `left` bytes are pending, append them to the `size` bytes in `target`, and update
+   `size`. Returns -1 on error. */
+static int decrypt_pending(RecordLayer *layer, Py_ssize_t left, const Py_buffer *target, Py_ssize_t *size)
 {
-    int is_pending = 1;
-    while (is_pending > 0 && !layer->has_ended) {
+    Py_ssize_t pending = PY_SSIZE_T_MAX;
+    while (pending > left && !layer->has_ended) {
         Py_ssize_t room = target->len - *size;
         PyObject *args[] = {record_bytes_max, PyMemoryView_FromMemory((char *)target->buf + *size, room, PyBUF_WRITE)};
         PyObject *result = args[1] ? PyObject_Vectorcall(layer->decrypt, args, 2, NULL) : NULL;
@@ -229,9 +229,9 @@ static int decrypt_pending(RecordLayer *layer, const Py_buffer *target, Py_ssize
         }
         *size += Py_MIN(length, room);
         layer->has_ended = !length;
-        is_pending = has_pending(layer->incoming);
+        pending = count_pending(layer->incoming);
     }
-    return is_pending < 0 ? -1 : 0;
+    return pending < 0 ? -1 : 0;
 }
 
 static PyObject *receive_into(RecordLayer *layer, int descriptor, const Py_buffer *encrypted, const Py_buffer *decrypted)
@@ -241,14 +241,16 @@ static PyObject *receive_into(RecordLayer *layer, int descriptor, const Py_buffe
     Py_ssize_t length = layer->has_ended ? 0 : read(descriptor, encrypted->buf, encrypted->len), size = 0;
     if (length < 0)
         return would_block() ? Py_NewRef(Py_None) : PyErr_SetFromErrno(PyExc_OSError);
-    for (Py_ssize_t at = 0; at < length && !layer->has_ended; at += STEP_BYTES)
+    for (Py_ssize_t at = 0; at < length && !layer->has_ended; at += STEP_BYTES) {
+        /* An incomplete record would cost an exception, so a step leaves its last bytes to the next one. */
+        Py_ssize_t left = length - at > STEP_BYTES ? TLS_RECORD_BYTES_MAX : 0;
         if (pass_bytes(layer->put_incoming, (const uint8_t *)encrypted->buf + at, Py_MIN(length - at, STEP_BYTES))
-            || decrypt_pending(layer, decrypted, &size))
+            || decrypt_pending(layer, left, decrypted, &size))
             return NULL;
+    }
     if (!length || layer->has_ended)
         return PyLong_FromSsize_t(size);
-    int has_replies = has_pending(layer->outgoing);
-    if (has_replies > 0)
+    if (count_pending(layer->outgoing) > 0)
         Py_XDECREF(PyObject_CallNoArgs(layer->check_replies));
     return PyErr_Occurred() ? NULL : size ? PyLong_FromSsize_t(size) : Py_NewRef(Py_None);
 }
