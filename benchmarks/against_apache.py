@@ -443,10 +443,10 @@ class Comparison:
             )
             assert client.stdout is not None
             client.stdout.readline()
-            time.sleep(0.5)
+            time.sleep(0.5)  # so that the kill interrupts a steady load
             victim = cluster.kill_leader()
             killed_at = time.monotonic()
-            time.sleep(5.0)
+            time.sleep(5.0)  # the client keeps sending until `communicate` closes its input
             response, _ = client.communicate(timeout=30)
             after = [moment for moment in json.loads(response) if moment > killed_at]
             # A response already in flight may arrive just after the kill, so use the longest gap.

@@ -103,9 +103,9 @@ class Console:
     def usage(self, wait: Callable[[], None]) -> Usage:
         """Measure the processes while `wait` runs."""
         groups = [node.pid for node in self._brokers], self._namesrvs, [self.pid]
-        sent, began, before = self._packets(), time.monotonic(), [*map(_cpu_seconds, groups)]
+        sent, began, before = self._packets(), time.monotonic(), [*map(kernel.cpu_seconds, groups)]
         wait()
-        seconds, after = time.monotonic() - began, [*map(_cpu_seconds, groups)]
+        seconds, after = time.monotonic() - began, [*map(kernel.cpu_seconds, groups)]
         brokers, namesrv, own = (round(100 * (b - a) / seconds, 2) for a, b in zip(before, after, strict=True))
         return Usage(brokers, namesrv, own, sum(count - sent.get(key, 0) for key, count in self._packets().items()))
 
@@ -121,11 +121,6 @@ class Console:
 
 def _sockets(*arguments: str) -> str:
     return subprocess.run(["ss", "-tnpHO", *arguments], capture_output=True, text=True, check=True).stdout
-
-
-def _cpu_seconds(pids: list[int]) -> float:
-    """Read the processes' CPU clocks. /proc counts in steps of 10 ms, which is too coarse for a few idle seconds."""
-    return sum(time.clock_gettime(~pid << 3 | 2) for pid in pids)  # the id that clock_getcpuclockid(3) returns
 
 
 def send(connection: wire.Connection, topic: str, properties: str) -> str:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import shutil
 import subprocess
+import tempfile
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 
@@ -13,6 +14,7 @@ from attrs import define
 from benchmarks.harness import kernel
 from benchmarks.harness.clusters import REPOSITORY
 from chaos.live.apache import properties_text
+from quorate.runtime.system.ports import take_ports
 
 CACHE = REPOSITORY / ".cache"
 
@@ -86,6 +88,28 @@ def compiler_seconds(pids: Iterable[int]) -> float:
                 if "CompilerThre" in (thread / "comm").read_text():
                     total += int((thread / "schedstat").read_text().split()[0]) / 1e9
     return total
+
+
+class ServerGroup:
+    """The processes of a baseline cluster, with their ports and data. Leaving the context kills and deletes them.
+
+    :param name: prefix of the temporary data directory
+    :param data: parent of that directory
+    """
+
+    def __init__(self, name: str, data: Path | None) -> None:
+        self._ports = take_ports()
+        self._folder = Path(tempfile.mkdtemp(prefix=f"{name}-", dir=data))
+        self._servers: list[Server] = []
+
+    @property
+    def pids(self) -> list[int]:
+        return [pid for server in self._servers if (pid := server.pid) is not None]
+
+    def __exit__(self, *_exception: object) -> None:
+        kill(self._servers)
+        self._ports.release()
+        shutil.rmtree(self._folder, ignore_errors=True)
 
 
 def kill(servers: Iterable[Server]) -> None:

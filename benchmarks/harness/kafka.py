@@ -6,17 +6,13 @@ Maven downloads the jars (``kafka_server/pom.xml``) into ``.cache/`` once; later
 from __future__ import annotations
 
 import base64
-import shutil
 import signal
 import subprocess
-import tempfile
 import uuid
 from pathlib import Path
-from types import TracebackType
 from typing import Self
 
 from benchmarks.harness import java, kernel
-from quorate.runtime.system.ports import take_ports
 
 VERSION = "4.4.0"
 REPLICAS = 3
@@ -29,7 +25,7 @@ class KafkaFailed(Exception):
     """Formatting a Kafka node's data directory failed."""
 
 
-class KafkaCluster:
+class KafkaCluster(java.ServerGroup):
     """A three-node Kafka cluster with replication factor 3, ``min.insync.replicas=2`` and otherwise default settings.
 
     Leaving the context kills the processes and deletes the data.
@@ -38,18 +34,12 @@ class KafkaCluster:
     """
 
     def __init__(self, data: Path | None = None) -> None:
-        self._ports = take_ports()
-        self._folder = Path(tempfile.mkdtemp(prefix="kafka-", dir=data))
-        self._servers: list[java.Server] = []
+        super().__init__("kafka", data)
 
     @property
     def addresses(self) -> str:
         """The bootstrap servers, separated by commas."""
         return ",".join(self._address(k) for k in range(REPLICAS))
-
-    @property
-    def pids(self) -> list[int]:
-        return [pid for server in self._servers if (pid := server.pid) is not None]
 
     def __enter__(self) -> Self:
         """Start all processes without waiting for them to become ready.
@@ -83,13 +73,6 @@ class KafkaCluster:
         for server in self._servers:
             server.launch()
         return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, value: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        java.kill(self._servers)
-        self._ports.release()
-        shutil.rmtree(self._folder, ignore_errors=True)
 
     def freeze(self) -> None:
         """Suspend all processes with SIGSTOP, so that the cluster stays warm but uses no CPU."""

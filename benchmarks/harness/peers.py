@@ -8,18 +8,15 @@ from __future__ import annotations
 import json
 import shutil
 import subprocess
-import tempfile
 from collections.abc import Sequence
 from functools import cache
 from pathlib import Path
-from types import TracebackType
 from typing import Any, Self
 
 from attrs import frozen
 
 from benchmarks.harness import java, wire
 from benchmarks.harness.clusters import REPOSITORY
-from quorate.runtime.system.ports import take_ports
 
 _SOURCE = REPOSITORY / "benchmarks" / "peers"
 _SERVER_MODULE = "github.com/nats-io/nats-server/v2"
@@ -96,7 +93,7 @@ class PeerTopic:
         return run_generator(command, warm + seconds + 30)
 
 
-class NatsCluster:
+class NatsCluster(java.ServerGroup):
     """Three NATS servers with JetStream and default settings. Leaving the context kills them and deletes the data.
 
     :param data: parent of the temporary data directory
@@ -104,18 +101,12 @@ class NatsCluster:
 
     def __init__(self, data: Path | None = None) -> None:
         self._program = str(build() / "nats-server")
-        self._ports = take_ports()
-        self._folder = Path(tempfile.mkdtemp(prefix="nats-", dir=data))
-        self._servers: list[java.Server] = []
+        super().__init__("nats", data)
 
     @property
     def addresses(self) -> str:
         """The addresses for clients, separated by commas."""
         return ",".join(server.address for server in self._servers)
-
-    @property
-    def pids(self) -> list[int]:
-        return [pid for server in self._servers if (pid := server.pid) is not None]
 
     def __enter__(self) -> Self:
         """Start all processes without waiting for them to become ready."""
@@ -130,10 +121,3 @@ class NatsCluster:
             )
             self._servers[-1].launch()
         return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, value: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        java.kill(self._servers)
-        self._ports.release()
-        shutil.rmtree(self._folder, ignore_errors=True)

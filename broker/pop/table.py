@@ -78,8 +78,7 @@ def bits_of(start: int, offsets: Iterable[int]) -> int:
 
 def bit_of(key: BatchKey, offset: int) -> int:
     """Return the bit mask of a queue offset in the batch's bitmap, or 0 if the offset is outside the batch's range."""
-    distance = offset - key.start
-    return 1 << distance if 0 <= distance < SPAN_MAX else 0
+    return bits_of(key.start, (offset,))
 
 
 def _take(staged: dict[K, deque[int]], key: K, end: Callable[[deque[int]], int]) -> None:

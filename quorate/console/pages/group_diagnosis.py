@@ -156,7 +156,7 @@ def _stalls(group: GroupProgress, stalled: dict[QueueProgress, int]) -> Iterator
 def _slow(group: GroupProgress, stalled: dict[QueueProgress, int]) -> Iterator[Finding]:
     if max(member.connected_ms or 0 for member in group.members) < STALLED_MS:
         return
-    # A queue that stands still lowers the topic's rate too, and has a better explanation once it counts as stalled.
+    # A queue that is not consumed lowers the topic's rate too, and has a better explanation once it counts as stalled.
     halted = {q.topic for q in group.queues if q.lag and (q in stalled or (q.idle_ms or 0) >= BEHIND_MS)}
     slow = [
         (topic.topic, topic.produced_rate, topic.consumed_rate)
