@@ -18,7 +18,7 @@ from typing import Any
 
 from benchmarks import against_apache, losses, paired
 from benchmarks.harness import kernel, pairs
-from benchmarks.harness.clusters import python_of
+from benchmarks.harness.clusters import is_built
 from benchmarks.harness.java import ToolMissing
 from benchmarks.harness.report import print_comparison
 from benchmarks.harness.stock_sends import stock_sends
@@ -100,8 +100,8 @@ def _run_paired(options: argparse.Namespace, data: Path, parser: argparse.Argume
         parser.error("--paired does not take --systems; name the comparisons with --only, as in --only nats,signed")
     chosen: Sequence[str] = _chosen(options.only, paired.COMPARISONS, parser)
     if options.baseline is not None:
-        if not python_of(options.baseline).exists():
-            parser.error(f"{python_of(options.baseline)} does not exist; run `uv sync` in {options.baseline}")
+        if not is_built(options.baseline):
+            parser.error(f"{options.baseline} has no up-to-date C extension; run `uv sync` there")
         chosen = [*chosen, paired.BASELINE]
     _set_lengths(options, quick=(1, 0.3, 8.0), default=(9, 0.5, 150.0))
     comparison = paired.PairedRun(

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import importlib.util
 import os
+import signal
 import sys
 import time
 from collections import Counter, defaultdict
@@ -34,7 +35,7 @@ from benchmarks.harness.pairs import (
     Pair,
     alternate,
 )
-from benchmarks.harness.report import log_progress, run_metadata
+from benchmarks.harness.report import commit_of, log_progress, run_metadata
 from benchmarks.harness.stock_sends import CHINESE, REFERENCE, stock_sends
 from benchmarks.harness.variants import CLIENT_TLS, OURS, SIGNED, SYNC, TLS, VARIANTS, make_quorate
 
@@ -45,7 +46,7 @@ BASELINE = "baseline"
 _VARIANT_GOALS = {SIGNED: (0.85, None), CLIENT_TLS: (0.6, 0.4), TLS: (0.6, 0.4), SYNC: (0.6, None)}
 """The goals for the rates of sends and pulls, as ratios to the default configuration."""
 _SLOWDOWN_MAX = 0.02
-"""The share by which a load may be slower than on the baseline checkout."""
+"""The fraction by which a load may be slower than on the baseline checkout."""
 _ROUNDS_PER_START = 10
 """Two clusters of Quorate are replaced after this many rounds. That limits their disk usage, and averages out the
 differences between two starts of the same code."""
@@ -59,6 +60,8 @@ _FAILURES = (peers.LoadFailed, kafka.KafkaFailed, QuorateFailed, wire.WireError,
 _TOPIC = "load"
 _RAMP_S = 0.15
 """The time for which each load runs before it is measured, so that its connections are open and its windows full."""
+_HEAD_START_S = 0.05
+"""A suspended leader is resumed this long before its followers, so that they find a heartbeat and start no election."""
 _WRITTEN_PER_S = 700 << 20
 """An upper estimate of the bytes that three replicas write in a second."""
 _FLOW_MESSAGES_PER_S = 40_000
@@ -84,6 +87,23 @@ class _Loads:
     followers: list[str]
     security: generator.Security
     seconds: float
+    node_pids: list[int]
+    """The brokers and the name server, starting with the leader."""
+
+    def resumed(self, load: Callable[[_Loads], Figures]) -> Figures:
+        """Resume the suspended nodes, measure `load`, and suspend them again.
+
+        :raises QuorateFailed: the leader has changed, so a follower may have forwarded the load
+        """
+        kernel.signal_all(self.node_pids[:1], signal.SIGCONT)
+        time.sleep(_HEAD_START_S)
+        kernel.signal_all(self.node_pids[1:], signal.SIGCONT)
+        found = load(self)
+        route = wire.query_route(self.namesrv, self.target.topic)
+        if route is None or route.leader(self.target.broker_name) != self.target.address:
+            raise QuorateFailed(f"{self.target.address} is no longer the leader")
+        kernel.signal_all(self.node_pids, signal.SIGSTOP)
+        return found
 
     def sends(self, **options: Any) -> Figures:
         return self._run(generator.run_sends, broker_name=self.target.broker_name, pids=self.target.pids, **options)
@@ -160,6 +180,7 @@ class PairedRun:
         settings = {"rounds": self.rounds, "seconds": self.seconds, "warm_seconds": self.warm_seconds}
         return {
             **run_metadata(self.load_before),
+            "baseline_commit": None if self.baseline is None else commit_of(self.baseline),
             "settings": {**settings, "page_cache_filled": self.fills_page_cache},
             "lines": [line.document() for line in self.lines],
             "notes": self.notes,
@@ -180,7 +201,11 @@ class PairedRun:
             leader = cluster.make_topic(_TOPIC, flows.QUEUES)
             target = flows.Target(leader, _TOPIC, cluster.broker_pids, cluster.broker_name)
             followers = [node.address for node in cluster.brokers if node.address != leader]
-            yield _Loads(target, cluster.namesrv, followers, cluster.security, self.seconds)
+            pids = [node.pid for node in sorted(cluster.nodes, key=lambda node: node.address != leader)]
+            try:
+                yield _Loads(target, cluster.namesrv, followers, cluster.security, self.seconds, pids)
+            finally:
+                kernel.signal_all(pids, signal.SIGCONT)  # suspended nodes could not stop
 
     def _compare(
         self,
@@ -212,7 +237,13 @@ class PairedRun:
         if self.fills_page_cache:
             kernel.prefault_page_cache(self.data, round((_RAMP_S + self.seconds) * _WRITTEN_PER_S))
 
-    def _add(self, title: str, pairs: Sequence[Pair], goals: Mapping[Figure, float | None]) -> None:
+    def _add(
+        self,
+        title: str,
+        pairs: Sequence[Pair],
+        goals: Mapping[Figure, float | None],
+        rounds_per_start: int | None = None,
+    ) -> None:
         """Add a line for each figure in `goals`. Raises peers.LoadFailed if no round is usable."""
         usable = [pair for pair in pairs if all(found[figure.field] for found in pair for figure in goals)]
         if not usable:
@@ -226,7 +257,7 @@ class PairedRun:
             if late := sum(found.get("late_signatures", 0) for found in results):
                 self._note(f"{title}: the generator computed {late:,} signatures under load")
         for figure, goal in goals.items():
-            self.lines.append(Line(title, figure, goal, subject, baseline))
+            self.lines.append(Line(title, figure, goal, subject, baseline, rounds_per_start))
             log_progress("  " + " | ".join(self.lines[-1].cells()))
 
     def _frames(self) -> None:
@@ -354,7 +385,10 @@ class PairedRun:
         self._compare_clusters("this checkout / the baseline", OURS, BASELINE, goals)
 
     def _compare_clusters(self, title: str, subject: str, baseline: str, goals: _Goals) -> None:
-        """Compare two clusters of Quorate under the loads that `goals` names, in that order."""
+        """Compare two clusters of Quorate under the loads that `goals` names, in that order.
+
+        Each is suspended while the other is measured. Otherwise the one with less idle CPU usage would seem slower.
+        """
         # The generator prefaults memory itself, because it first spends some time on signatures.
         loads: dict[str, Callable[[_Loads], Figures]] = {
             "sends": partial(_Loads.sends, prefault=self._prefault),
@@ -363,15 +397,16 @@ class PairedRun:
             "pulls": _Loads.pulls,
         }
         pairs = defaultdict[str, list[Pair]](list)
-        for done in range(0, self.rounds, _ROUNDS_PER_START):
-            with self._quorate(subject) as one, self._quorate(baseline) as other:
-                rounds = min(_ROUNDS_PER_START, self.rounds - done)
-                for what in goals:
-                    pairs[what] += self._alternate(
-                        partial(loads[what], one), partial(loads[what], other), rounds, writes=False
-                    )
-        for what, figures in goals.items():
-            self._add(f"{what}, {title}", pairs[what], figures)
+        try:
+            for done in range(0, self.rounds, _ROUNDS_PER_START):
+                with self._quorate(subject) as one, self._quorate(baseline) as other:
+                    rounds = min(_ROUNDS_PER_START, self.rounds - done)
+                    for what in goals:
+                        both = partial(one.resumed, loads[what]), partial(other.resumed, loads[what])
+                        pairs[what].extend(self._alternate(*both, rounds, writes=False))
+        finally:  # a failure keeps the rounds before it
+            for what in filter(pairs.get, goals):
+                self._add(f"{what}, {title}", pairs[what], goals[what], _ROUNDS_PER_START)
 
 
 def _prepare_tools(chosen: Sequence[str]) -> None:

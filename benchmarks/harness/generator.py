@@ -408,6 +408,7 @@ def run_pull(
             puller = Puller(stream, topic, found[number::connections], PULL_MESSAGES, security.keys)
             pullers[connection.fileno()] = puller
             poll.register(connection, select.EPOLLIN)
+        for puller in pullers.values():
             puller.start()
         meter = Meter(pids or [])
         messages = 0

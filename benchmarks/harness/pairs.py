@@ -6,7 +6,6 @@ that directly follow each other see nearly the same speed, so their ratio is far
 
 from __future__ import annotations
 
-import math
 import statistics
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
@@ -61,6 +60,7 @@ class Line:
 
     :ivar goal: the bound for the ratio to the baseline or, without a baseline, for the figure itself
     :ivar baseline: one result for each result of the subject, or none
+    :ivar rounds_per_start: the number of rounds after which the clusters were replaced, if they were
     """
 
     title: str
@@ -68,6 +68,7 @@ class Line:
     goal: float | None
     subject: Sequence[Figures]
     baseline: Sequence[Figures] = ()
+    rounds_per_start: int | None = None
 
     @property
     def scores(self) -> list[float]:
@@ -90,16 +91,13 @@ class Line:
         return low, high
 
     @property
-    def interval(self) -> tuple[float, float] | None:
-        """A 90 % confidence interval for the median, or None if there are too few rounds.
-
-        Its bounds are the order statistics that the sign test gives, so it assumes no particular distribution.
-        """
-        scores = sorted(self.scores)
-        rounds, outside = len(scores), 0
-        while sum(math.comb(rounds, below) for below in range(outside + 1)) * 20 <= 2**rounds:
-            outside += 1
-        return (scores[outside - 1], scores[-outside]) if outside else None
+    def range_of_starts(self) -> tuple[float, float] | None:
+        """The lowest and the highest median of the rounds of one start, or None if the clusters were started once."""
+        scores, size = self.scores, self.rounds_per_start
+        if size is None or len(scores) <= size:
+            return None
+        medians = [statistics.median(scores[first : first + size]) for first in range(0, len(scores), size)]
+        return min(medians), max(medians)
 
     @property
     def verdict(self) -> str:
@@ -119,7 +117,7 @@ class Line:
             "unit": self.figure.unit,
             "median": self.median,
             "quartiles": self.quartiles,
-            "interval": self.interval,
+            "range_of_starts": self.range_of_starts,
             "goal": self.goal,
             "verdict": self.verdict,
             "subject": self.subject,
@@ -136,7 +134,7 @@ class Line:
             self._cell(self.baseline),
             f"{self.median:.2f} {unit}",
             "{:.2f} to {:.2f}".format(*self.quartiles),
-            "" if self.interval is None else "{:.2f} to {:.2f}".format(*self.interval),
+            "" if self.range_of_starts is None else "{:.2f} to {:.2f}".format(*self.range_of_starts),
             "" if self.goal is None else f"{bound} {self.goal:g} {unit}",
             self.verdict,
         ]
@@ -151,5 +149,5 @@ class Line:
 
 def table(lines: Sequence[Line]) -> str:
     """Format the lines as a Markdown table. ``*`` marks rates for which the generator used over half a core."""
-    heads = ["what", "measured", "baseline", "median of rounds", "quartiles", "90 % interval", "goal", "verdict"]
+    heads = ["what", "measured", "baseline", "median of rounds", "quartiles", "medians of starts", "goal", "verdict"]
     return "\n".join(f"| {' | '.join(cells)} |" for cells in (heads, ["---"] * len(heads), *map(Line.cells, lines)))

@@ -64,8 +64,11 @@ class Puller:
         self.errors: Counter[str] = Counter()
         self._keys = keys
         self._requests = [_templates(topic, number, queue, count, keys) for number, queue in enumerate(queues)]
-        # Each pass over a queue repeats the requests of the first, so the generator encodes and signs them only once.
+        # Each pass over a queue makes the same requests, so they are encoded and signed before the load starts.
         self._request_at = lru_cache(_CACHED_REQUESTS)(self._encode)
+        for number, queue in enumerate(queues):
+            for offset in range(queue.first, queue.end, count)[: _CACHED_REQUESTS // len(queues)]:
+                self._request_at(number, offset)
         self._buffer = bytearray(_BUFFER_BYTES)
         self._view = memoryview(self._buffer)
         self._fill = 0

@@ -20,12 +20,16 @@ def log_progress(text: str) -> None:
     print(f"{datetime.datetime.now():%H:%M:%S} {text}", file=sys.stderr, flush=True)
 
 
+def commit_of(checkout: Path) -> str:
+    command = ["git", "rev-parse", "--short", "HEAD"]
+    return subprocess.run(command, cwd=checkout, capture_output=True, text=True, check=False).stdout.strip()
+
+
 def run_metadata(load_before: float) -> dict[str, Any]:
     """Return the date, commit and machine description to record with a result."""
-    done = subprocess.run(["git", "rev-parse", "--short", "HEAD"], capture_output=True, text=True, check=False)
     return {
         "date": datetime.datetime.now(datetime.UTC).isoformat(timespec="seconds"),
-        "commit": done.stdout.strip(),
+        "commit": commit_of(Path()),
         "machine": {
             "cores": os.cpu_count(),
             "load_average_before": load_before,

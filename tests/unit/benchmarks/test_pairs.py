@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 
 import pytest
+from attrs import evolve
 
 from benchmarks.harness.pairs import CPU, RATE, SECONDS, Line, alternate, table
 
@@ -41,9 +42,10 @@ def test_verdict(figure, subject, verdict):
     assert line(figure, 2.0, subject, [10, 10, 10]).verdict == verdict
 
 
-@pytest.mark.parametrize(("rounds", "ranks"), [(4, None), (5, (1, 5)), (9, (2, 8)), (20, (6, 15)), (100, (42, 59))])
-def test_the_confidence_interval_has_the_ranks_of_the_sign_test(rounds, ranks):
-    assert line(SECONDS, None, range(rounds, 0, -1)).interval == ranks
+@pytest.mark.parametrize(("rounds_per_start", "expected"), [(None, None), (7, None), (3, (2, 9))])
+def test_each_start_of_the_clusters_has_its_own_median(rounds_per_start, expected):
+    found = evolve(line(SECONDS, None, [1, 2, 30, 4, 5, 6, 9]), rounds_per_start=rounds_per_start)
+    assert found.range_of_starts == expected
 
 
 def test_the_table_shows_ratios_absolute_goals_and_a_busy_generator():
