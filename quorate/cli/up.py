@@ -29,6 +29,10 @@ from quorate.runtime.system.processes import Daemon, absolute_path, detach, temp
 from quorate.runtime.system.signals import ending_signals
 
 MISSING_LOOK_S = 1.0
+_METRICS_DROPPED = (
+    "--port-base ignores the configured `metrics` addresses, so the nodes serve no metrics; "
+    "to keep them, omit the option and set the ports in the configuration file"
+)
 
 
 class View(Protocol):
@@ -108,6 +112,7 @@ def up(
             config = with_groups(config, groups)
         if namesrvs is not None:
             config = with_namesrvs(config, namesrvs)
+        drops_metrics = port_base is not None and any(node.metrics is not None for node in config.nodes())
         if port_base is not None:
             config = with_port_base(config, port_base)
         data = temporary_directory("quorate-up-") if ephemeral else absolute_path(data_path or config.cluster.data)
@@ -124,7 +129,7 @@ def up(
         if secure or is_secured(env.files, layout):
             config = with_generated_security(config, layout)
             generate_files(env, config, layout)
-        warnings = _warnings(env, config)
+        warnings = _warnings(env, config) + ((_METRICS_DROPPED,) if drops_metrics else ())
         _carry_over_control_plane(env, layout, config)
     except ConfigError as error:
         raise Failure(str(error), USAGE) from None

@@ -36,6 +36,19 @@ def test_misspelt_verb_is_met_with_the_nearest() -> None:
     assert "Did you mean 'status'?" in result.output
 
 
+@pytest.mark.parametrize("has_metrics", [False, True])
+def test_up_warns_if_the_port_base_drops_metrics_addresses(
+    has_metrics: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("quorate.cli.up._up_detached", lambda *_arguments: None)
+    config = tmp_path / "cluster.toml"
+    config.write_text(default_text() + 'metrics = "127.0.0.1:9100"\n' * has_metrics)
+    options = "--config", str(config), "--data", str(tmp_path / "data"), "--port-base", "20000", "--no-console"
+    result = invoke("up", "--detach", *options)
+    assert result.exit_code == 0
+    assert ("the nodes serve no metrics" in result.output) == has_metrics
+
+
 def test_version() -> None:
     document = json.loads(invoke("version", "--json").output)
     assert set(document) == {"quorate", "python", "trio"}
