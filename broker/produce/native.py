@@ -11,6 +11,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from broker.errors import UNEXPECTED
 from broker.service import Caller, Failure
 from broker.storage.dedup import KeyTable
 from dledger.errors import NotLeader, Overloaded, TooLarge
@@ -72,9 +73,14 @@ def native_sender(state: BrokerState, service: SendService, response_end: bytes 
             store_ms = next_store_ms()  # read anew, because a delay level counts from it
             generations = (dedup.current, dedup.previous) if dedup.enabled else (KeyTable(), KeyTable())
             allowed = (quotas.client_allowance(conn), quotas.topic_allowance) if quotas.are_set else None
-            at, taken, count, needed, reason, by_queue, usage, columns = take_sends(
-                frames, at, fixed, born_host, capacity, store_ms, *generations, grants, allowed
-            )
+            try:
+                at, taken, count, needed, reason, by_queue, usage, columns = take_sends(
+                    frames, at, fixed, born_host, capacity, store_ms, *generations, grants, allowed
+                )
+            except UNEXPECTED:
+                if not stored:
+                    raise
+                return at, stored, "special"  # otherwise the caller would store the earlier sends again
             if taken:
                 stored += taken
                 records, responses, opaques, hashes, positions, dedup_rows = columns

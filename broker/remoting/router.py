@@ -159,7 +159,7 @@ class Router:
         self._group.defer_iteration()
         try:
             return self._take(conn, frames, can_pause=True)
-        except RemoteProtocolError:  # the server will not call `on_read_done`
+        except RemoteProtocolError:  # the server may not call `on_read_done`
             self._group.iterate_now_if_idle()
             raise
 
@@ -174,8 +174,9 @@ class Router:
         self._group.defer_iteration()
         try:
             size, stored, _reason = take(data, 0, conn)
-        except UNEXPECTED:
-            return 0  # `on_frames` meets the same error and reports it
+        except UNEXPECTED as error:
+            self._broker.failures.note(_SEND_CODE, conn.peer_text, error)
+            return 0  # `on_frames` tries these sends again, and responds to them
         self._send_paths["immediate"] += stored
         return size
 

@@ -635,7 +635,7 @@ static int read_parsed(PyObject *tuple, Frame *frame)
     return 1;
 }
 
-/* Parse the send at `at`, which counts like `run->next`. Returns 0 if it needs Python's decoder. */
+/* Parse the send at `at`, an index or byte offset like `run->next`. Returns 0 if it needs Python's decoder. */
 static int read_request(const Run *run, Py_ssize_t at, Parsed *send, Scratch *scratch)
 {
     Frame frame;

@@ -103,7 +103,7 @@ static Py_ssize_t encrypt_step(RecordLayer *layer, Plaintext *text)
         PyBuffer_Release(&part);
         if (!is_joined)
             break;
-        text->offset = Py_MAX(0, -left);
+        text->offset = Py_MAX(0, -left); /* the initial offset may span several parts */
         text->index++;
     }
     return used && pass_bytes(layer->encrypt, joined, used) ? -1 : used;
@@ -242,7 +242,7 @@ static PyObject *receive_into(RecordLayer *layer, int descriptor, const Py_buffe
     if (length < 0)
         return would_block() ? Py_NewRef(Py_None) : PyErr_SetFromErrno(PyExc_OSError);
     for (Py_ssize_t at = 0; at < length && !layer->has_ended; at += STEP_BYTES) {
-        /* An incomplete record would cost an exception, so a step leaves its last bytes to the next one. */
+        /* Reading an incomplete record raises an exception, which is slow, so a step leaves its end to the next one. */
         Py_ssize_t left = length - at > STEP_BYTES ? TLS_RECORD_BYTES_MAX : 0;
         if (pass_bytes(layer->put_incoming, (const uint8_t *)encrypted->buf + at, Py_MIN(length - at, STEP_BYTES))
             || decrypt_pending(layer, left, decrypted, &size))

@@ -13,7 +13,10 @@ from quorate.remoting.time_slices import TimeSlices
 from quorate.runtime.env import Buffer, Clock
 
 AT_ONCE: Final = 1024
-"""Maximum frames passed to the handler before other tasks get to run. One read may contain thousands."""
+"""Maximum frames passed to the handler before other tasks get to run. One read may contain thousands.
+
+Frames that a `TakeUnparsed` function handles are not counted, because each takes only microseconds.
+"""
 UNPARSED_FROM_BYTES: Final = 8192
 """Reads of at least this size are offered to the server's `TakeUnparsed` function. Smaller ones are cheap to parse."""
 

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 import random
 from collections import Counter
-from itertools import accumulate
 from pathlib import Path
 from typing import Any, cast
 
@@ -194,7 +194,7 @@ def handle(node: Node, frames: list[Frame], path: str) -> int:
     take_native = node.send.take_native
     assert take_native is not None
     encoded = [encode_frames([frame]) for frame in frames]
-    data, starts = memoryview(b"".join(encoded)), [0, *accumulate(map(len, encoded))]
+    data, starts = memoryview(b"".join(encoded)), [0, *itertools.accumulate(map(len, encoded))]
     while at < len(frames):
         if path != "python":
             sends, places = (data, starts) if path == "unparsed" else (frames, range(len(starts)))
@@ -253,6 +253,29 @@ def test_both_store_and_answer_the_same(seed: int, tmp_path: Path) -> None:
         frames = frames[count:]
     outcomes = rng.choices(["stored", "waits", "cut", "unknown"], [4, 4, 1, 1], k=len(reads))
     assert compare(tmp_path, reads, outcomes, list(SETTINGS)[seed % len(SETTINGS)]) > 40
+
+
+@pytest.mark.parametrize("path", ["parsed", "unparsed"])
+def test_an_error_after_a_full_entry_does_not_store_that_entry_again(
+    path: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    calls = itertools.count()
+
+    class Failing:
+        @staticmethod
+        def take_sends(*args: Any) -> Any:
+            if next(calls) == 1:
+                raise OSError("the disk has failed")
+            return native.hot.take_sends(*args)
+
+    monkeypatch.setattr("broker.produce.native.hot", Failing)
+    node = new_node(tmp_path)
+    before = node.state.queues.max_offset("T", 0)
+    frames = [frame_of(RequestCode.SEND_MESSAGE_V2, n, send_fields("T", ""), bytes(100_000)) for n in range(20)]
+    assert handle(node, frames, path) == 20
+    node.settle()
+    assert next(calls) > 2
+    assert node.state.queues.max_offset("T", 0) == before + 20
 
 
 def test_an_incomplete_or_malformed_frame_ends_the_unparsed_sends(tmp_path: Path) -> None:
