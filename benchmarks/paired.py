@@ -99,6 +99,7 @@ class _Loads:
         time.sleep(_HEAD_START_S)
         kernel.signal_all(self.node_pids[1:], signal.SIGCONT)
         found = load(self)
+        os.sync()  # A leader that is suspended during a write would take its disk for stalled, and step down.
         route = wire.query_route(self.namesrv, self.target.topic)
         if route is None or route.leader(self.target.broker_name) != self.target.address:
             raise QuorateFailed(f"{self.target.address} is no longer the leader")
