@@ -20,7 +20,7 @@ from typing import Any
 import trio
 
 import quorate
-from benchmarks.harness.clusters import QuorateCluster, with_retention
+from benchmarks.harness.clusters import QuorateCluster, with_group_settings
 from benchmarks.harness.generator import run_sends
 from benchmarks.harness.report import common_parser, print_and_exit
 from benchmarks.harness.workload import (
@@ -113,7 +113,7 @@ def main() -> None:
     parser.add_argument("--rate", type=float, help="the load in sends per second, instead of --share")
     options = parser.parse_args()
     with (
-        with_retention(LOG_BYTES) as config,
+        with_group_settings(f"retention_bytes = {LOG_BYTES}") as config,
         QuorateCluster(data=options.folder, options=[config, "--no-restart"]) as cluster,
     ):
         cluster.start()

@@ -23,7 +23,7 @@ import trio
 from attrs import Factory, define
 
 import quorate
-from benchmarks.harness.clusters import QuorateCluster, with_retention
+from benchmarks.harness.clusters import QuorateCluster, with_group_settings
 from benchmarks.harness.kernel import anonymous_megabytes
 from benchmarks.harness.report import common_parser, percentile, print_and_exit
 from benchmarks.harness.workload import (
@@ -132,7 +132,10 @@ def main() -> None:
     parser.add_argument("--kills", type=int, default=5)
     parser.add_argument("--window", type=int, default=256, help="sends in flight on each of the 4 connections")
     options = parser.parse_args()
-    with with_retention(LOG_BYTES) as config, QuorateCluster(data=options.folder, options=[config]) as cluster:
+    with (
+        with_group_settings(f"retention_bytes = {LOG_BYTES}") as config,
+        QuorateCluster(data=options.folder, options=[config]) as cluster,
+    ):
         cluster.start()
         found = trio.run(_measure, ClusterDirectory(cluster.data), cluster.namesrv, options)
     found["missed"] = missed(found)

@@ -13,7 +13,7 @@ import sys
 import time
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -21,7 +21,7 @@ from typing import Any
 from attrs import asdict, define, evolve, field, frozen
 
 from benchmarks.harness import flows, generator, java, kafka, kernel, peers, wire
-from benchmarks.harness.clusters import QuorateCluster, QuorateFailed
+from benchmarks.harness.clusters import QuorateCluster, QuorateFailed, with_group_settings
 from benchmarks.harness.pairs import (
     CPU,
     IDLE,
@@ -60,8 +60,8 @@ _FAILURES = (peers.LoadFailed, kafka.KafkaFailed, QuorateFailed, wire.WireError,
 _TOPIC = "load"
 _RAMP_S = 0.15
 """The time for which each load runs before it is measured, so that its connections are open and its windows full."""
-_HEAD_START_S = 0.05
-"""A suspended leader is resumed this long before its followers, so that they find a heartbeat and start no election."""
+_SUSPENDABLE = "election_timeout_ms_min = 20000\nelection_timeout_ms_max = 30000"
+"""The settings with which a Raft group keeps its leader although it is suspended between measurements."""
 _WRITTEN_PER_S = 700 << 20
 """An upper estimate of the bytes that three replicas write in a second."""
 _FLOW_MESSAGES_PER_S = 40_000
@@ -88,16 +88,14 @@ class _Loads:
     security: generator.Security
     seconds: float
     node_pids: list[int]
-    """The brokers and the name server, starting with the leader."""
+    """The brokers and the name server."""
 
     def resumed(self, load: Callable[[_Loads], Figures]) -> Figures:
         """Resume the suspended nodes, measure `load`, and suspend them again.
 
         :raises QuorateFailed: the leader has changed, so a follower may have forwarded the load
         """
-        kernel.signal_all(self.node_pids[:1], signal.SIGCONT)
-        time.sleep(_HEAD_START_S)
-        kernel.signal_all(self.node_pids[1:], signal.SIGCONT)
+        kernel.signal_all(self.node_pids, signal.SIGCONT)
         found = load(self)
         os.sync()  # A leader that is suspended during a write would take its disk for stalled, and step down.
         route = wire.query_route(self.namesrv, self.target.topic)
@@ -124,6 +122,9 @@ class _Loads:
     def _run(self, run: Callable[..., Any], **options: Any) -> Figures:
         address, topic = self.target.address, self.target.topic
         return asdict(run(address, topic, warm=_RAMP_S, seconds=self.seconds, security=self.security, **options))
+
+
+_Start = Callable[[], AbstractContextManager[_Loads]]
 
 
 @define
@@ -191,18 +192,17 @@ class PairedRun:
         self.notes.append(text)
         log_progress(f"  note: {text}")
 
+    def _quorate(self, system: str = OURS) -> AbstractContextManager[_Loads]:
+        return self._started(make_quorate(system, self.data, self.ours_options))
+
     @contextmanager
-    def _quorate(self, system: str = OURS) -> Iterator[_Loads]:
-        if system == BASELINE:
-            cluster = QuorateCluster(data=self.data, options=self.ours_options, checkout=self.baseline)
-        else:
-            cluster = make_quorate(system, self.data, self.ours_options)
+    def _started(self, cluster: QuorateCluster) -> Iterator[_Loads]:
         with cluster:
             cluster.start()
             leader = cluster.make_topic(_TOPIC, flows.QUEUES)
             target = flows.Target(leader, _TOPIC, cluster.broker_pids, cluster.broker_name)
             followers = [node.address for node in cluster.brokers if node.address != leader]
-            pids = [node.pid for node in sorted(cluster.nodes, key=lambda node: node.address != leader)]
+            pids = [node.pid for node in cluster.nodes]
             try:
                 yield _Loads(target, cluster.namesrv, followers, cluster.security, self.seconds, pids)
             finally:
@@ -377,18 +377,28 @@ class PairedRun:
             "one in flight": {LATENCY: None},
             "pulls": {RATE: pulls_goal},
         }
-        self._compare_clusters(f"{VARIANTS[name]} / default", name, OURS, goals)
+        self._compare_clusters(f"{VARIANTS[name]} / default", partial(self._quorate, name), self._quorate, goals)
 
     def _baseline(self) -> None:
         rate = {RATE: 1 - _SLOWDOWN_MAX, CPU: None}
         latency = dict.fromkeys((LATENCY, TAIL_LATENCY), 1 + _SLOWDOWN_MAX)
         goals: _Goals = {"sends": rate, "one in flight": latency, "pulls": rate, "batches": rate}
-        self._compare_clusters("this checkout / the baseline", OURS, BASELINE, goals)
+        with with_group_settings(_SUSPENDABLE) as config:
 
-    def _compare_clusters(self, title: str, subject: str, baseline: str, goals: _Goals) -> None:
+            def start(checkout: Path | None) -> AbstractContextManager[_Loads]:
+                options = [*self.ours_options, config]
+                return self._started(QuorateCluster(data=self.data, options=options, checkout=checkout))
+
+            # Otherwise the checkout with less idle CPU usage would seem slower, because it disturbs the other less.
+            starts = partial(start, None), partial(start, self.baseline)
+            self._compare_clusters("this checkout / the baseline", *starts, goals, suspends=True)
+
+    def _compare_clusters(
+        self, title: str, subject: _Start, baseline: _Start, goals: _Goals, *, suspends: bool = False
+    ) -> None:
         """Compare two clusters of Quorate under the loads that `goals` names, in that order.
 
-        Each is suspended while the other is measured. Otherwise the one with less idle CPU usage would seem slower.
+        :param suspends: suspend each cluster while the other is measured
         """
         # The generator prefaults memory itself, because it first spends some time on signatures.
         loads: dict[str, Callable[[_Loads], Figures]] = {
@@ -400,11 +410,13 @@ class PairedRun:
         pairs = defaultdict[str, list[Pair]](list)
         try:
             for done in range(0, self.rounds, _ROUNDS_PER_START):
-                with self._quorate(subject) as one, self._quorate(baseline) as other:
+                with subject() as one, baseline() as other:
                     rounds = min(_ROUNDS_PER_START, self.rounds - done)
                     for what in goals:
-                        both = partial(one.resumed, loads[what]), partial(other.resumed, loads[what])
-                        pairs[what].extend(self._alternate(*both, rounds, writes=False))
+                        load = partial(_Loads.resumed, load=loads[what]) if suspends else loads[what]
+                        pairs[what].extend(
+                            self._alternate(partial(load, one), partial(load, other), rounds, writes=False)
+                        )
         finally:  # a failure keeps the rounds before it
             for what in filter(pairs.get, goals):
                 self._add(f"{what}, {title}", pairs[what], goals[what], _ROUNDS_PER_START)

@@ -301,11 +301,10 @@ class QuorateCluster(Cluster):
 
 
 @contextlib.contextmanager
-def with_retention(nbytes: int) -> Iterator[str]:
-    """Yield a ``--config`` option for `quorate up` that selects the default configuration with this
-    `retention_bytes`."""
+def with_group_settings(settings: str) -> Iterator[str]:
+    """Yield a ``--config`` option for `quorate up` that adds these lines of TOML to the default Raft group."""
     with tempfile.NamedTemporaryFile("w", suffix=".toml") as config:
         shipped = (REPOSITORY / "cluster.toml").read_text()
-        config.write(shipped.replace("[[group]]\n", f"[[group]]\nretention_bytes = {nbytes}\n"))
+        config.write(shipped.replace("[[group]]\n", f"[[group]]\n{settings}\n"))
         config.flush()
         yield f"--config={config.name}"
