@@ -68,6 +68,9 @@ class KeyDict(dict[int, int]):
         If a key collides with an existing one, probing finds a free key to use instead. `rows` is updated in place to
         hold the keys actually used.
         """
+        if len(rows) == 2 and rows[0] not in self:  # a single send
+            self[rows[0]] = rows[1]
+            return
         new = dict(zip(rows[::2], rows[1::2], strict=True))
         if 2 * len(new) == len(rows) and self.keys().isdisjoint(new):
             self.update(new)
