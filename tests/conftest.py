@@ -5,10 +5,13 @@ from __future__ import annotations
 import gc
 import os
 import sys
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, settings
+
+from quorate.runtime.boundaries import REPORT_VARIABLE
 
 # Property tests draw the same examples in every run, and none fails because the machine is slow.
 settings.register_profile("repeatable", derandomize=True, deadline=None, suppress_health_check=[HealthCheck.too_slow])
@@ -27,6 +30,25 @@ if os.environ.pop("PYTHONDONTWRITEBYTECODE", ""):
     kept = str(Path(__file__).parents[1] / ".cache" / "bytecode")
     sys.dont_write_bytecode, sys.pycache_prefix = False, kept
     os.environ["PYTHONPYCACHEPREFIX"] = kept
+
+
+@pytest.fixture(scope="session")
+def contained_report(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
+    """The file to which this process and its child processes report the exceptions that they contain."""
+    report = tmp_path_factory.mktemp("contained") / "report"
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv(REPORT_VARIABLE, str(report))
+        yield report
+
+
+@pytest.fixture(autouse=True)
+def no_contained_exception(contained_report: Path) -> Iterator[None]:
+    """Fail a test in which a failure boundary contained an exception. `observe_contained` marks the expected ones."""
+    yield
+    if contained_report.exists():
+        lines = contained_report.read_text()
+        contained_report.unlink()
+        pytest.fail(f"a failure boundary contained an exception:\n{lines}", pytrace=False)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

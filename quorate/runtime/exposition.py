@@ -12,6 +12,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 from prometheus_client.registry import Collector
 
 if TYPE_CHECKING:
+    from quorate.runtime.boundaries import Boundaries
     from quorate.runtime.tls import NodeSecurity
 
 SAMPLES_AT_ONCE: Final = 200
@@ -57,6 +58,12 @@ def by_label(values: Mapping[str, float]) -> list[Row]:
 def one_of(name: str, text: str, labels: Labels, label: str, values: Iterable[str], current: str) -> Metric:
     """Return a gauge that represents an enum: one series for each of `values`, set to 1 for `current` and else to 0."""
     return gauges(name, text, labels, [label], [((value.lower(),), value == current) for value in values])
+
+
+def contained_family(boundaries: Boundaries, labels: Labels) -> Metric:
+    """Return the counter of the exceptions that a process's failure boundaries have contained."""
+    text = "Unexpected exceptions since startup, by what they ended: a request, a connection or one run of a task."
+    return counters("quorate_contained_exceptions", text, labels, ["scope"], by_label(boundaries.contained))
 
 
 def tls_families(tls: NodeSecurity, labels: Labels) -> Iterator[Metric]:

@@ -24,6 +24,7 @@ ARROWS: dict[str, frozenset[str]] = {
     "broker": frozenset(
         {"dledger", "quorate._native", "quorate.access", "quorate.grpc", "quorate.remoting", "quorate.runtime"}
     ),
+    "quorate._limits": frozenset(),
     "quorate._native": frozenset(),
     "quorate": frozenset({"quorate.access", "quorate.remoting", "quorate.runtime"}),
     "quorate.testing_chaos": frozenset({"quorate.cluster", "quorate.runtime", "chaos"}),
@@ -57,6 +58,8 @@ def faults_of(module: Module) -> list[str]:
     for line, name in imports(module):
         package, layer = name.split(".")[0], layer_of(name)
         place = f"{module.path}:{line}: {module.name} imports {name}"
+        if layer == "quorate._limits":
+            continue  # a table of constants, which every layer may read
         if is_codec(module.name) or within(module.name, "dledger.core"):
             own = "quorate.remoting" if is_codec(module.name) else "dledger.core"
             if package == "trio":

@@ -15,6 +15,7 @@ PACKAGES = ("dledger", "broker", "namesrv", "chaos", "quorate")
 """The installed packages."""
 LAYERS = (
     *PACKAGES,
+    "quorate._limits",
     "quorate._native",
     "quorate.runtime",
     "quorate.remoting",

@@ -1,0 +1,161 @@
+"""Failure boundaries: they decide how much an unexpected exception may end in a broker, a name server or the console.
+
+| an exception in                                          | ends                                |
+|----------------------------------------------------------|-------------------------------------|
+| a request's handler, or the encoding of its response     | that request, with an error         |
+| reading, parsing or a handshake                          | that connection                     |
+| a non-essential background task                          | that run of the task                |
+| the log, the state machine or a change to pending state  | the process: these raise `FailStop` |
+
+A contained exception is still a bug. It is logged and counted, and it fails any test or simulation in which it occurs.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
+from types import TracebackType
+from typing import Any, Final, Protocol
+
+from quorate.runtime.env import Clock
+
+REQUEST: Final = "request"
+CONNECTION: Final = "connection"
+TASK: Final = "task"
+
+RESTART_DELAY_S: Final = 1.0
+"""The pause before a failed task restarts, so that a task that always fails does not use a whole core."""
+REPORT_VARIABLE: Final = "QUORATE_CONTAINED_REPORT"
+"""Names a file to which a process appends a line for each distinct contained exception. Test suites set it."""
+_TRACEBACKS_MAX: Final = 100
+_DESCRIPTION_CHARS_MAX: Final = 300
+
+_observers: list[Callable[[str], None]] = []
+
+
+class FailStop(Exception):
+    """The base class of errors after which a node might store or serve wrong data. No boundary contains them."""
+
+
+class ExceptionLog(Protocol):
+    def exception(self, event: str, **fields: Any) -> None: ...
+
+
+class Boundary:
+    """A context manager that contains any exception except `FailStop`. It has no state, so it can be reused."""
+
+    __slots__ = ("_boundaries", "_name", "_on_failure", "_peer", "_scope")
+
+    def __init__(
+        self, boundaries: Boundaries, scope: str, name: object, peer: str, on_failure: Callable[[str], object] | None
+    ) -> None:
+        self._boundaries = boundaries
+        self._scope = scope
+        self._name = name
+        self._peer = peer
+        self._on_failure = on_failure
+
+    def __enter__(self) -> None:
+        return None
+
+    def __exit__(self, _type: object, error: BaseException | None, _trace: TracebackType | None) -> bool:
+        if error is None or not isinstance(error, Exception):
+            return False
+        leaves = list(_leaves(error))
+        if any(isinstance(leaf, FailStop) for leaf in leaves):
+            return False
+        description = self._boundaries.record(self._scope, str(self._name), self._peer, leaves[0])
+        if self._on_failure is not None:
+            self._on_failure(description)
+        return True
+
+
+class Boundaries:
+    """Creates the failure boundaries of one node, and counts and logs the exceptions that they contain."""
+
+    def __init__(self, clock: Clock, log: ExceptionLog) -> None:
+        self._clock = clock
+        self._log = log
+        self._logged: set[tuple[str, str, str]] = set()
+        self.contained = dict.fromkeys((REQUEST, CONNECTION, TASK), 0)
+        """The number of contained exceptions since startup, by what they ended."""
+
+    @property
+    def count(self) -> int:
+        return sum(self.contained.values())
+
+    def request(self, name: object, peer: str = "-", respond: Callable[[str], object] | None = None) -> Boundary:
+        """Return the boundary of a request. After an exception, `respond` is called with a text for the client."""
+        return Boundary(self, REQUEST, name, peer, respond)
+
+    def connection(self, peer: str, close: Callable[[str], object] | None = None) -> Boundary:
+        """Return the boundary of a connection. After an exception, `close` is called with the reason."""
+        return Boundary(self, CONNECTION, "connection", peer, close)
+
+    def task(self, name: str) -> Boundary:
+        """Return the boundary of one run of a non-essential task."""
+        return Boundary(self, TASK, name, "-", None)
+
+    async def keep_running(self, name: str, task: Callable[..., Awaitable[object]], *arguments: object) -> None:
+        """Run a non-essential background task until it returns, and restart it after each exception."""
+        while True:
+            with self.task(name):
+                await task(*arguments)
+                return
+            await self._clock.sleep(RESTART_DELAY_S)
+
+    def record(self, scope: str, name: str, peer: str, error: BaseException) -> str:
+        """Count the exception being handled, and return its description. Repeats are not logged again."""
+        self.contained[scope] += 1
+        place = _place_of(error)
+        description = f"{type(error).__name__}: {str(error)[:_DESCRIPTION_CHARS_MAX]}, {place}"
+        key = (name, type(error).__name__, place)
+        if key not in self._logged and len(self._logged) < _TRACEBACKS_MAX:
+            self._logged.add(key)
+            self._log.exception(f"{scope} failed unexpectedly", name=name, peer=peer, place=place)
+            _report(f"{scope} {name}: {description}")
+        return description
+
+
+@contextmanager
+def observe_contained() -> Iterator[list[str]]:
+    """Collect the descriptions of the exceptions that this process contains while the block runs.
+
+    Only the innermost observer gets them, and they are not reported to the file that `REPORT_VARIABLE` names.
+    """
+    seen: list[str] = []
+    _observers.append(seen.append)
+    try:
+        yield seen
+    finally:
+        _observers.pop()
+
+
+def _report(line: str) -> None:
+    if _observers:
+        _observers[-1](line)
+    elif path := os.environ.get(REPORT_VARIABLE):
+        try:
+            with open(path, "a", encoding="utf-8") as file:
+                file.write(f"{line!a}\n")
+        except OSError:
+            return  # the log has the exception too
+
+
+def _leaves(error: BaseException) -> Iterator[BaseException]:
+    if isinstance(error, BaseExceptionGroup):
+        for member in error.exceptions:
+            yield from _leaves(member)
+    else:
+        yield error
+
+
+def _place_of(error: BaseException) -> str:
+    """Return "file:line" of the place where an exception was raised."""
+    trace = error.__traceback__
+    if trace is None:
+        return "unknown place"
+    while trace.tb_next is not None:
+        trace = trace.tb_next
+    return f"{trace.tb_frame.f_code.co_filename.rpartition('/')[2]}:{trace.tb_lineno}"
