@@ -11,6 +11,7 @@ from typing import Annotated, Any
 
 import msgspec
 
+from quorate._limits import HEADER_VALUES, REMARK_CHARS
 from quorate.remoting.codes import (
     FLAG_ONEWAY,
     FLAG_RESPONSE,
@@ -20,9 +21,10 @@ from quorate.remoting.codes import (
     SERIALIZE_JSON,
     SERIALIZE_ROCKETMQ,
     VERSION,
+    ResponseCode,
 )
 from quorate.remoting.errors import BodyError, RemoteProtocolError
-from quorate.remoting.fastjson import loads
+from quorate.remoting.fastjson import HEADER_BUDGET, loads
 from quorate.remoting.lenient import JAVA_INT, reader_of, text_of
 
 _LENGTHS = struct.Struct(">II")
@@ -30,6 +32,7 @@ _BINARY_HEAD = struct.Struct(">hBhiii")
 _KEY_LENGTH = struct.Struct(">h")
 _VALUE_LENGTH = struct.Struct(">i")
 _HEADER_LIMIT = 0xFFFFFF
+_TOO_MANY_FIELDS = f"the header has more fields than the limit of {HEADER_VALUES}"
 
 
 # Header numbers are Java ints. A larger number could not be echoed in the response.
@@ -192,6 +195,8 @@ def encode_response(
 
     `ext` holds the header fields. Their values are converted to strings: None is omitted, and booleans become `true`
     and `false`.
+
+    A response that exceeds the frame limit is replaced by a SYSTEM_ERROR response that says so.
     """
     if isinstance(request, Command):
         opaque = request.opaque
@@ -200,11 +205,17 @@ def encode_response(
     else:
         opaque = request
     fields = {key: text_of(value) for key, value in ext.items() if value is not None} if ext is not None else None
+    remark = remark and remark[:REMARK_CHARS]
     if serialize == SERIALIZE_ROCKETMQ:
         command = Command(code, opaque, FLAG_RESPONSE, version, "JAVA", remark, fields or {}, b"", SERIALIZE_ROCKETMQ)
-        return _frame(SERIALIZE_ROCKETMQ, _encode_binary_header(command), body)
-    header = _JsonHeader(code, FLAG_RESPONSE, opaque, version, fields, "JAVA", remark, "JSON")
-    return _frame(SERIALIZE_JSON, _encode_json(header), body)
+        header = _encode_binary_header(command)
+    else:
+        serialize = SERIALIZE_JSON
+        header = _encode_json(_JsonHeader(code, FLAG_RESPONSE, opaque, version, fields, "JAVA", remark, "JSON"))
+    if (total := 4 + len(header) + len(body)) > FRAME_LIMIT_BYTES:
+        remark = f"the response has {total} bytes, over the frame limit of {FRAME_LIMIT_BYTES}; ask for less at once"
+        return encode_response(opaque, ResponseCode.SYSTEM_ERROR, {}, remark=remark, serialize=serialize)
+    return _frame(serialize, header, body)
 
 
 def decode_header(serialize: int, header: bytes, body: bytes | memoryview = b"") -> Command:
@@ -221,6 +232,8 @@ def _decode_json_header(header: bytes, body: bytes | memoryview) -> Command:
         plain = _decode_plain(header)
     except (msgspec.DecodeError, RecursionError, UnicodeDecodeError):
         return _decode_loose_json_header(header, body)
+    if plain.extFields is not None and len(plain.extFields) > HEADER_VALUES:
+        raise RemoteProtocolError(_TOO_MANY_FIELDS)
     return Command(
         plain.code,
         plain.opaque,
@@ -236,7 +249,7 @@ def _decode_json_header(header: bytes, body: bytes | memoryview) -> Command:
 
 def _decode_loose_json_header(header: bytes, body: bytes | memoryview) -> Command:
     try:
-        loose: _LooseJsonHeader | None = reader_of(_LooseJsonHeader)(loads(header))
+        loose: _LooseJsonHeader | None = reader_of(_LooseJsonHeader)(loads(header, HEADER_BUDGET))
     except (BodyError, RecursionError) as error:
         raise RemoteProtocolError(f"JSON header cannot be read: {error}") from error
     if loose is None:
@@ -272,7 +285,11 @@ def _decode_binary_header(header: bytes, body: bytes | memoryview) -> Command:
         if block_length < 0 or position + block_length > end:
             raise RemoteProtocolError("fields run past the ROCKETMQ header")
         stop = position + block_length
+        count = 0
         while position < stop:
+            count += 1
+            if count > HEADER_VALUES:
+                raise RemoteProtocolError(_TOO_MANY_FIELDS)
             (key_length,) = _KEY_LENGTH.unpack_from(header, position)
             position += 2
             key_end = position + key_length

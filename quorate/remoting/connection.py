@@ -7,10 +7,11 @@ from typing import Any, Final, Protocol
 import trio
 from attrs import frozen
 
-from quorate.remoting.codes import FRAME_LIMIT_BYTES
+from quorate._limits import CONNECTIONS
+from quorate.remoting.codes import FLAG_RESPONSE, FRAME_LIMIT_BYTES
 from quorate.remoting.command import Command, encode_command
 from quorate.remoting.errors import ConnectionLost, RequestTimeout
-from quorate.remoting.frames import Frame, decode_frame
+from quorate.remoting.frames import Frame, decode_frame, peek_strict_head
 from quorate.remoting.outbox import (
     STORED_STEP_BYTES,
     Backlog,
@@ -38,6 +39,7 @@ class Log(Protocol):
     def debug(self, event: str, **fields: Any) -> None: ...
     def info(self, event: str, **fields: Any) -> None: ...
     def warning(self, event: str, **fields: Any) -> None: ...
+    def exception(self, event: str, **fields: Any) -> None: ...
 
 
 @frozen
@@ -66,7 +68,8 @@ class Limits:
     """
     read_bytes: int = 1_048_576
     idle_s: float = 120.0
-    connections: int = 10_000
+    connections: int = CONNECTIONS
+    """Above this number, a new connection evicts an unauthenticated one, or else the one that is idle the longest."""
     connections_per_address: int | None = None
     """Maximum connections from one IP address. With None, only `connections` applies."""
 
@@ -527,7 +530,7 @@ class Connection:
     def deliver_responses(self, frames: list[Frame]) -> list[Frame]:
         """Deliver the responses among `frames` to their waiters, and return the remaining frames (the requests).
 
-        Raises RemoteProtocolError on a malformed header.
+        Raises RemoteProtocolError if an awaited response has a malformed header.
         """
         others: list[Frame] = []
         for frame in frames:
@@ -535,11 +538,11 @@ class Connection:
             if frame[0] == 0 and b'"flag":0' in frame[1] and b'"flag":1' not in frame[1]:
                 others.append(frame)
                 continue
-            command = decode_frame(frame)
-            if not command.is_response:
+            head = peek_strict_head(frame)
+            if head is None or not head.flag & FLAG_RESPONSE:
                 others.append(frame)
-                continue
-            self.deliver(command)
+            elif head.opaque in self._waiters:
+                self.deliver(decode_frame(frame))
         return others
 
     def deliver(self, command: Command) -> None:

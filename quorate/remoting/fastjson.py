@@ -9,23 +9,41 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Mapping
-from typing import Any, Final
+from itertools import chain
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from quorate import _limits
 from quorate.remoting.errors import BodyError
 from quorate.remoting.message import MessageQueue
 
-_DEPTH_LIMIT: Final = 64
 _NUMBER: Final = re.compile(r"-?(?:0|[1-9][0-9]*)(\.[0-9]+)?([eE][+-]?[0-9]+)?")
-_STRING: Final = re.compile(r""""(?:[^"\\]|\\.)*"|'(?:[^'\\]|\\.)*'""", re.DOTALL)
-_TO_ESCAPE: Final = re.compile(r"""\\.|["\x00-\x1f]""", re.DOTALL)
+_STRING: Final = re.compile(r""""[^"\\]*(?:\\.[^"\\]*)*"|'[^'\\]*(?:\\.[^'\\]*)*'""", re.DOTALL)
+_ESCAPED_CONTROL: Final = re.compile(r"\\[\x00-\x1f]")
+_CONTROLS: Final = {code: f"\\u{code:04x}" for code in range(0x20)}
 _SPACE: Final = re.compile(r"(?:[ \t\r\n\f\ufeff]+|/\*.*?\*/|//[^\n]*)*", re.DOTALL)
+_SPACE_AND_COMMAS: Final = re.compile(r"(?:[, \t\r\n\f\ufeff]+|/\*.*?\*/|//[^\n]*)*", re.DOTALL)
 _BARE_WORD: Final = re.compile(r"[A-Za-z_$][A-Za-z0-9_$]*")
 
 _decode = msgspec.json.Decoder().decode
 _decode_text = msgspec.json.Decoder(str).decode
 _encode = msgspec.json.Encoder().encode
+
+
+class Budget(NamedTuple):
+    """The most that a server parses of one text. The lenient limits apply to text that is not strict JSON."""
+
+    values: int
+    depth: int
+    lenient_values: int
+    lenient_bytes: int
+
+
+HEADER_BUDGET: Final = Budget(_limits.HEADER_VALUES, _limits.HEADER_DEPTH, _limits.HEADER_VALUES, _limits.HEADER_BYTES)
+REQUEST_BUDGET: Final = Budget(
+    _limits.BODY_VALUES, _limits.JSON_DEPTH, _limits.LENIENT_BODY_VALUES, _limits.LENIENT_JSON_BYTES
+)
 
 
 class ObjectKey(Mapping[str, Any]):
@@ -35,7 +53,7 @@ class ObjectKey(Mapping[str, Any]):
 
     def __init__(self, members: Mapping[str, Any]) -> None:
         self._members = dict(members)
-        self._hash = hash(tuple(sorted((name, repr(value)) for name, value in self._members.items())))
+        self._hash = hash(frozenset((name, repr(value)) for name, value in self._members.items()))
 
     def __getitem__(self, name: str) -> Any:
         return self._members[name]
@@ -56,21 +74,30 @@ class ObjectKey(Mapping[str, Any]):
         return f"ObjectKey({self._members!r})"
 
 
-def loads(text: str | bytes | bytearray | memoryview) -> Any:
-    """Parse the JSON dialect of Java's fastjson. Raises BodyError.
+def loads(text: str | bytes | bytearray | memoryview, budget: Budget | None = None) -> Any:
+    """Parse the JSON dialect of Java's fastjson. Raises BodyError, also if the text exceeds `budget`.
 
     A map key that is an unquoted number becomes an int, and one that is a JSON object becomes an `ObjectKey`.
     """
-    try:
-        return _decode(text)
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
-        pass
+    if budget is None or not may_exceed(text, budget):
+        try:
+            value = _decode(text)
+        except (msgspec.DecodeError, UnicodeError, RecursionError):
+            pass
+        else:
+            if budget is not None:
+                _check_depth(value, budget.depth)
+            return value
+    elif len(text) > budget.lenient_bytes:
+        raise BodyError(f"JSON: more values than the limit of {budget.values}")
+    if budget is not None and len(text) > budget.lenient_bytes:
+        raise BodyError(f"JSON: text that is not strict JSON has a limit of {budget.lenient_bytes} bytes")
     if not isinstance(text, str):
         try:
             text = bytes(text).decode()
         except UnicodeDecodeError as error:
             raise BodyError(f"JSON text is not UTF-8: {error}") from error
-    reader = _Reader(text)
+    reader = _Reader(text, budget)
     value = reader.value(0)
     reader.skip_space()
     if reader.position != len(text):
@@ -78,20 +105,44 @@ def loads(text: str | bytes | bytearray | memoryview) -> Any:
     return value
 
 
+def may_exceed(text: str | bytes | bytearray | memoryview, budget: Budget) -> bool:
+    """Return whether `text` may hold more values than `budget` allows, without parsing it.
+
+    Every value but the first follows a comma or an opening bracket. Those inside strings are counted too.
+    """
+    if len(text) <= budget.values:
+        return False
+    data = text.encode(errors="replace") if isinstance(text, str) else bytes(text)
+    return sum(map(data.count, (b",", b"[", b"{"))) >= budget.values
+
+
+def _check_depth(value: Any, depth_max: int) -> None:
+    """Raise BodyError if a parsed value is nested more than `depth_max` levels deep."""
+    level = [value]
+    for _ in range(depth_max + 1):
+        nested = [each.values() if type(each) is dict else each for each in level if type(each) in (dict, list)]
+        if not (level := list(chain.from_iterable(nested))):
+            return
+    raise BodyError(f"JSON: nested more deeply than the limit of {depth_max}")
+
+
 class _Reader:
     """Recursive-descent parser for text that the strict JSON decoder rejected. Favours clarity over speed."""
 
-    __slots__ = ("position", "text")
+    __slots__ = ("_count", "_depth_max", "_values_max", "position", "text")
 
-    def __init__(self, text: str) -> None:
+    def __init__(self, text: str, budget: Budget | None) -> None:
         self.text = text
         self.position = 0
+        self._count = 0
+        self._values_max = len(text) + 1 if budget is None else budget.lenient_values
+        self._depth_max = _limits.JSON_DEPTH if budget is None else budget.depth
 
     def error(self, what: str) -> BodyError:
         return BodyError(f"JSON: {what} at {self.position}: {self.text[self.position : self.position + 20]!r}")
 
-    def skip_space(self) -> None:
-        match = _SPACE.match(self.text, self.position)
+    def skip_space(self, space: re.Pattern[str] = _SPACE) -> None:
+        match = space.match(self.text, self.position)
         if match:
             self.position = match.end()
 
@@ -101,13 +152,15 @@ class _Reader:
 
     def past_commas(self) -> str:
         """Skip any commas and return the next character."""
-        while self.peek() == ",":
-            self.position += 1
-        return self.peek()
+        self.skip_space(_SPACE_AND_COMMAS)
+        return self.text[self.position : self.position + 1]
 
     def value(self, depth: int) -> Any:
-        if depth > _DEPTH_LIMIT:
-            raise self.error("nested too deeply")
+        self._count += 1
+        if self._count > self._values_max:
+            raise self.error(f"more values than the limit of {self._values_max}")
+        if depth > self._depth_max:
+            raise self.error(f"nested more deeply than the limit of {self._depth_max}")
         first = self.peek()
         if first == "{":
             return self.object(depth)
@@ -125,7 +178,11 @@ class _Reader:
         match = _STRING.match(self.text, self.position)
         if not match:
             raise self.error("unterminated string")
-        text = _TO_ESCAPE.sub(_escaped, match.group()[1:-1])
+        # Once the escaped backslashes are gone, every backslash begins an escape sequence.
+        text = match.group()[1:-1].replace("\\\\", "\\u005c")
+        if _ESCAPED_CONTROL.search(text):
+            raise self.error("string cannot be read")
+        text = text.replace("\\'", "'").replace('\\"', '"').replace('"', '\\"').translate(_CONTROLS)
         try:
             value = _decode_text(f'"{text}"'.encode("utf-8", "surrogatepass"))
         except (msgspec.DecodeError, UnicodeDecodeError) as error:
@@ -171,9 +228,7 @@ class _Reader:
         if first in ('"', "'"):
             return self.string()
         if first == "{":
-            if depth > _DEPTH_LIMIT:
-                raise self.error("nested too deeply")
-            return ObjectKey(self.object(depth))
+            return ObjectKey(self.value(depth))
         word = _BARE_WORD.match(self.text, self.position)
         if word:
             self.position = word.end()
@@ -182,14 +237,6 @@ class _Reader:
         if isinstance(number, float):
             raise self.error("a key must be a string, an integer or an object")
         return number
-
-
-def _escaped(match: re.Match[str]) -> str:
-    """Convert an escape sequence, quote or control character of a fastjson string to strict JSON."""
-    piece = match.group()
-    if piece == "\\'":
-        return "'"
-    return piece if piece[0] == "\\" else '\\"' if piece == '"' else f"\\u{ord(piece):04x}"
 
 
 def dumps(value: Any, *, raw_keys: bool, ascii_only: bool = False) -> bytes:
@@ -218,7 +265,7 @@ def queue_object(queue: MessageQueue) -> dict[str, Any]:
 
 
 def _write(value: Any, raw_keys: bool, put: Any, depth: int) -> None:
-    if depth > _DEPTH_LIMIT:
+    if depth > _limits.JSON_DEPTH:
         raise BodyError("JSON: nested too deeply")
     if isinstance(value, Mapping):
         separator = "{"
@@ -261,6 +308,6 @@ def queue_of_key(key: object) -> MessageQueue:
     if isinstance(members, Mapping):
         try:
             return MessageQueue(str(members["topic"]), str(members["brokerName"]), int(members["queueId"]))
-        except (KeyError, ValueError, TypeError) as error:
+        except (KeyError, ValueError, TypeError, OverflowError) as error:
             raise BodyError(f"not a message queue: {key!r}") from error
     raise BodyError(f"not a message queue: {key!r}")

@@ -48,7 +48,7 @@ class FrameReader:
     The length prefix is validated before the rest of a frame is buffered, so an oversized frame is rejected early.
     """
 
-    __slots__ = ("_cut_frames", "_limit", "_needed", "_pending", "_ready", "_seen_frame")
+    __slots__ = ("_cut_frames", "_limit", "_needed", "_pending", "_ready", "_seen_frame", "header_limit")
 
     def __init__(self, limit_bytes: int = FRAME_LIMIT_BYTES, cut_frames: CutFrames | None = None) -> None:
         """Create a parser that rejects frames longer than `limit_bytes`.
@@ -56,6 +56,8 @@ class FrameReader:
         `cut_frames` is an optional faster function for parsing the complete frames at the start of a buffer.
         """
         self._limit = limit_bytes
+        self.header_limit = limit_bytes
+        """The longest header that is accepted. `cut_frames` stops at any header that a server might reject."""
         self._cut_frames = cut_frames
         self._pending = bytearray()
         self._needed = _PREFIX_BYTES
@@ -97,8 +99,8 @@ class FrameReader:
     def parse(self, data: Buffer) -> list[Frame]:
         """Consume `data` and return the frames that are now complete, in order. No reference to `data` is kept.
 
-        Raises RefusedFrame if a frame is too long, or too short for its declared header length. The error's `frames`
-        attribute holds the preceding valid frames. Do not use this FrameReader after an error.
+        Raises RefusedFrame if a frame or its header is too long, or if the header does not fit the frame. The error's
+        `frames` attribute holds the preceding valid frames. Do not use this FrameReader after an error.
         """
         if not self._pending:
             return self._parse_after([], data)
@@ -131,7 +133,7 @@ class FrameReader:
         while available - position >= _PREFIX_BYTES:
             total, mixed = _unpack_prefix(data, position)
             header_length = mixed & 0xFFFFFF
-            if total > limit or header_length + 4 > total:
+            if total > limit or header_length + 4 > total or header_length > self.header_limit:
                 raise self._error(bytes(data[position : position + 16]), total, header_length, frames)
             end = position + 4 + total
             if end > available:
@@ -164,6 +166,8 @@ class FrameReader:
             text = describe_protocol(start)
         elif total > self._limit:
             text = f"frame length {total} is over the limit of {self._limit}"
+        elif header_length + 4 <= total:
+            text = f"header length {header_length} is over the limit of {self.header_limit}"
         else:
             text = f"header length {header_length} does not fit a frame of {total} bytes"
         return RefusedFrame(text, frames)
@@ -198,13 +202,18 @@ class Head(msgspec.Struct, gc=False):
     flag: Int32 = 0
 
 
-_decode_head = msgspec.json.Decoder(Head).decode
+_decode_head = msgspec.json.Decoder(Head, strict=False).decode
 _BINARY_HEAD = struct.Struct(">5xii")
 
 
 def peek_head(frame: Frame) -> Head | Command:
     """Return a frame's request id and flags, usually without a full decode. Raises RemoteProtocolError if they cannot
     be read."""
+    return peek_strict_head(frame) or decode_frame(frame)
+
+
+def peek_strict_head(frame: Frame) -> Head | None:
+    """Like `peek_head`, but return None instead of running the slow parser of unusual headers."""
     try:
         if frame[0] == SERIALIZE_JSON:
             return _decode_head(frame[1])
@@ -212,7 +221,7 @@ def peek_head(frame: Frame) -> Head | Command:
             return Head(*_BINARY_HEAD.unpack_from(frame[1]))
     except (msgspec.DecodeError, RecursionError, UnicodeDecodeError, struct.error):
         pass
-    return decode_frame(frame)
+    return None
 
 
 class _CodeOnly(msgspec.Struct):

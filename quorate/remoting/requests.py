@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final, Protocol, TypeAlias
 
+from quorate._limits import HEADER_BYTES, UNAUTHENTICATED_HEADER_BYTES
 from quorate.remoting.connection import Connection, Log
 from quorate.remoting.errors import RemoteProtocolError
 from quorate.remoting.frames import Frame, FrameReader, RefusedFrame
@@ -40,8 +41,8 @@ class FrameHandler(Protocol):
     def on_frames(self, connection: Connection, frames: list[Frame]) -> list[Frame] | None:
         """Handle the requests from one socket read, in order. Write the responses with `connection.write`.
 
-        Return any requests that must be postponed. The server passes them to this method again after the client has
-        read its pending responses and other clients have been served.
+        Return any requests that must be postponed, including those that are left after `SOFT_LIMIT_S`. The server
+        passes them to this method again after the client has read its responses and other clients have been served.
 
         If this raises RemoteProtocolError, the server logs the error and closes the connection.
         """
@@ -90,6 +91,7 @@ class Requests:
         self.connection = connection
         self._partial = None if connection.is_authenticated else partial
         self._reader = reader
+        reader.header_limit = HEADER_BYTES if connection.is_authenticated else UNAUTHENTICATED_HEADER_BYTES
         self._handler = handler
         self._take_unparsed = None if take_unparsed is None else lambda data: take_unparsed(connection, data)
         self._slices = slices
@@ -118,7 +120,7 @@ class Requests:
         except RefusedFrame as error:
             self._error = error
             frames = error.frames
-        is_taken = bool(frames) and self._dispatch(frames)
+        is_taken = bool(frames) and self._dispatch(frames, may_hold_responses=self.connection.has_sent_request)
         if self._partial is not None:
             self._track_partial(self._partial, has_new_frame=bool(frames))
         return is_taken or is_offered
@@ -131,6 +133,7 @@ class Requests:
         if self.connection.is_authenticated:
             partial.release(self)
             self._partial = None
+            self._reader.header_limit = HEADER_BYTES
         elif self.has_partial_frame:
             partial.hold(self, self._reader.pending_bytes, self._clock.monotonic(), made_progress=has_new_frame)
         else:
@@ -142,11 +145,11 @@ class Requests:
             self._partial.release(self)
         self.connection.close(reason)
 
-    def _dispatch(self, frames: list[Frame]) -> bool:
+    def _dispatch(self, frames: list[Frame], *, may_hold_responses: bool = False) -> bool:
         connection = self.connection
         self._rest = []
         try:
-            if connection.has_sent_request:
+            if may_hold_responses:
                 frames = connection.deliver_responses(frames)
             if frames:
                 following = frames[AT_ONCE:]
