@@ -27,7 +27,7 @@ from quorate.runtime.env import Env
 from quorate.runtime.hosts import is_host
 from quorate.runtime.logs import configure_logging
 from quorate.runtime.real import real_env
-from quorate.runtime.system.listening import Listening, check_server_certificate, listen
+from quorate.runtime.system.listening import Listening, listen, server_context
 from quorate.runtime.system.processes import die_with_parent, is_orphan
 from quorate.runtime.system.signals import ending_signals
 
@@ -122,7 +122,7 @@ def _https_files(cert: str | None, key: str | None) -> tuple[str, str] | None:
     if cert is None or key is None:
         raise Failure("give both --https-cert and --https-key", USAGE)
     try:
-        check_server_certificate(cert, key)
+        server_context(cert, key)
     except OSError as error:
         raise Failure(
             f"cannot use {cert} and {key} as a PEM certificate and its key: {error.strerror}", USAGE

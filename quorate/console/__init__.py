@@ -7,7 +7,7 @@
     sessions.py   logins, CSRF tokens and the limit on login attempts
     app.py        the ASGI application: checks each request, and calls its page or action
     render.py     the template environment and its filters; templates/ui.html holds the components
-    server.py     serves the application over HTTP
+    server.py     serves the application over HTTP/1.1, with bounded pools of connections
 
 tests/support/console/ explains how to test a page, with and without a browser.
 """

@@ -8,8 +8,9 @@ from __future__ import annotations
 import hmac
 import json
 import re
+from collections import Counter
 from collections.abc import AsyncIterator, Sequence
-from contextlib import aclosing, asynccontextmanager
+from contextlib import aclosing, asynccontextmanager, suppress
 from functools import cache
 from hashlib import sha256
 from importlib.resources import files
@@ -25,6 +26,7 @@ from starlette.types import Message, Receive, Scope, Send
 
 from quorate.client import background_nursery
 from quorate.cluster.layout import ClusterError
+from quorate.console import limits
 from quorate.console.context import Console, Settings, log
 from quorate.console.page import (
     Area,
@@ -46,14 +48,14 @@ from quorate.console.sessions import Sessions
 from quorate.errors import AccessDenied, InvalidArgument, NoGroup, NoTopic, NoUser, QuorateError, RequestRefused
 from quorate.remoting.errors import BodyError
 from quorate.runtime.env import Env
+from quorate.runtime.exposition import contained_family, render
+from quorate.runtime.http import CONTENT_TYPE
+from quorate.runtime.slots import Slots
 
-FORM_BYTES_MAX: Final = 1 << 20
-FORM_FIELDS_MAX: Final = 2000
-FORM_WITHIN_S: Final = 10.0
 PAGE_WITHIN_S: Final = 15.0
 ACTION_WITHIN_S: Final = 120.0
-REQUESTS_MAX: Final = 256
-STREAMS_MAX: Final = 64
+STREAMS_PER_BROWSER_MAX: Final = 3
+"""A browser opens at most six connections to a server. Its further live pages poll, so that other pages still load."""
 SEND_WITHIN_S: Final = 30.0
 """A response is abandoned if the browser accepts none of it for this long."""
 RESULTS_MAX: Final = 256
@@ -125,22 +127,10 @@ class App:
         self._actions = {path: action for area in areas for path, action in area.actions.items()}
         self._results: dict[str, Done] = {}
         """The result of each browser's last action, until a page has shown it."""
-        self._requests = 0
-        self._streams: set[trio.CancelScope] = set()
-
-    def close_streams(self) -> None:
-        """End all event streams, which would otherwise delay the server's shutdown."""
-        for scope in self._streams:
-            scope.cancel()
+        self._streams = Slots(limits.CONSOLE_STREAMS)
+        self._streams_by_browser: Counter[str] = Counter()
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        if scope["type"] == "http":
-            await self._serve_guarded(scope, receive, send)
-        elif scope["type"] == "lifespan":
-            for _ in ("startup", "shutdown"):
-                await send({"type": f"{(await receive())['type']}.complete"})
-
-    async def _serve_guarded(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Serve one request, add the security headers to its response, and keep tracebacks out of it."""
         has_started = False
 
@@ -149,23 +139,19 @@ class App:
             if message["type"] == "http.response.start":
                 has_started, own = True, dict(message["headers"])
                 message["headers"] = [*message["headers"], *(each for each in SECURITY_HEADERS if each[0] not in own)]
-            with self._clock.move_on_after(SEND_WITHIN_S) as sending:
-                await send(message)
-            if sending.cancelled_caught:
-                raise ClientDisconnect
+            try:
+                with self._clock.fail_after(SEND_WITHIN_S):
+                    await send(message)
+            except (trio.TooSlowError, trio.BrokenResourceError):
+                raise ClientDisconnect from None
 
-        self._requests += 1
-        try:
+        with self.console.boundaries.request(scope["path"], scope["client"][0]), suppress(ClientDisconnect):
             await self._serve_request(Request(scope, receive), send_secured)
-        except ClientDisconnect:
-            pass
-        except Exception:
-            log.exception("a request failed", path=scope["path"])
-            if not has_started:
-                text = "The console failed to handle this request. Its log has the details."
+            return
+        if not has_started:
+            text = "The console failed to handle this request. Its log has the details."
+            with suppress(ClientDisconnect):
                 await PlainTextResponse(text, 500)(scope, receive, send_secured)
-        finally:
-            self._requests -= 1
 
     async def _serve_request(self, request: Request, send: Send) -> None:
         settings, path = self.console.settings, request.scope["path"]
@@ -176,10 +162,10 @@ class App:
         if host is None or (is_loopback is None and name not in settings.allowed_hosts):
             text = "The console does not serve this host name. Use its IP address, or start it with --allow-host NAME."
             response = PlainTextResponse(text, 421)
-        elif self._requests > REQUESTS_MAX:
-            response = PlainTextResponse("The console is busy. Try again in a moment.", 503)
         elif request.method not in ("GET", "HEAD", "POST"):
             response = PlainTextResponse("Use GET or POST.", 405, {"allow": "GET, HEAD, POST"})
+        elif path == "/metrics":
+            response = Response(render([contained_family(self.console.boundaries, {})]), media_type=CONTENT_TYPE)
         elif (static := path.removeprefix("/static/")) in STATIC_TYPES:
             response = Response(_static(static), 200, {"cache-control": "max-age=86400"}, STATIC_TYPES[static])
         else:
@@ -220,20 +206,16 @@ class App:
 
     async def _read_form(self, exchange: _Exchange) -> Fields:
         """Read a posted form, and check that it comes from one of the console's own pages. Raises Rejected."""
-        request, body = exchange.request, bytearray()
+        request = exchange.request
         if request.headers.get("sec-fetch-site", "same-origin") not in ("same-origin", "none"):
             raise Rejected("The form was sent by another site, so nothing was changed.", status=403)
-        too_large = Rejected(f"A form may have at most {FORM_BYTES_MAX >> 20} MiB. Go back and shorten it.", status=413)
-        with self._clock.fail_after(FORM_WITHIN_S):
-            async with aclosing(request.stream()) as chunks:
-                async for chunk in chunks:
-                    body += chunk
-                    if len(body) > FORM_BYTES_MAX:
-                        raise too_large
+        if len(body := await request.body()) > limits.CONSOLE_FORM_BYTES:
+            text = f"A form may have at most {limits.CONSOLE_FORM_BYTES >> 20} MiB. Go back and shorten it."
+            raise Rejected(text, status=413)
         try:
-            form = Fields(parse_qsl(body.decode(errors="replace"), True, max_num_fields=FORM_FIELDS_MAX))
+            form = Fields(parse_qsl(body.decode(errors="replace"), True, max_num_fields=limits.CONSOLE_FORM_FIELDS))
         except ValueError:
-            raise Rejected(f"A form may have at most {FORM_FIELDS_MAX:,} fields.", status=413) from None
+            raise Rejected(f"A form may have at most {limits.CONSOLE_FORM_FIELDS:,} fields.", status=413) from None
         if not hmac.compare_digest(form.get("_csrf", "").encode(), self.sessions.csrf_token(exchange.token).encode()):
             raise Rejected("The form has expired, so nothing was changed. Reload its page and try again.", status=403)
         return form
@@ -246,7 +228,7 @@ class App:
         with self._clock.fail_after(PAGE_WITHIN_S):
             is_open = asks_cluster and not await self.sessions.is_secured()
         is_action = asks_cluster and exchange.request.method == "POST"
-        session = None if is_open else await self.sessions.find(exchange.token, is_action=is_action)
+        session = None if is_open else await self.sessions.find(exchange.token, verifies=is_action)
         viewer = self.sessions.anonymous if session is None else session.viewer
         viewer.visited_at = self._clock.monotonic()
         is_owner = is_open and exchange.is_loopback
@@ -391,36 +373,45 @@ class App:
             raise NotFound("The console has no live page at this address.")
         if request.headers.get("sec-fetch-site", "same-origin") != "same-origin":
             raise Rejected("Only the console's own pages may open an event stream.", status=403)
-        if len(self._streams) >= STREAMS_MAX:
-            raise Rejected(f"The console already updates {STREAMS_MAX} pages. Close some of them.", status=503)
-        async with background_nursery() as nursery:
-            self._streams.add(nursery.cancel_scope)
-            try:
-                headers = [(b"content-type", b"text/event-stream"), (b"x-accel-buffering", b"no")]
-                await exchange.send({"type": "http.response.start", "status": 200, "headers": headers})
-                nursery.start_soon(_cancel_on_disconnect, request, nursery.cancel_scope)
-                await self._send_updates(exchange, target, page.every_s)
-            finally:
-                self._streams.remove(nursery.cancel_scope)
+        headers = [(b"content-type", b"text/event-stream"), (b"x-accel-buffering", b"no")]
+        await exchange.send({"type": "http.response.start", "status": 200, "headers": headers})
+        if self._streams_by_browser[exchange.token] >= STREAMS_PER_BROWSER_MAX:
+            await self._send_update(exchange, target, page.every_s, {})  # the browser reconnects for the next one
+        else:
+            await self._send_updates(exchange, target, page.every_s)
         await exchange.send({"type": "http.response.body"})
 
     async def _send_updates(self, exchange: _Exchange, target: str, every_s: float) -> None:
         memory: dict[str, Any] = {}
-        event = "page"
-        while event != "reload":
-            event, text = "reload", ""
-            try:
-                async with self._visit(exchange, target) as (visit, is_admitted):
-                    visit.is_update, visit.memory = True, memory
-                    if is_admitted:
-                        page, data = await self._load(visit)
-                        if not isinstance(data, Redirect | Download):
-                            event, text = "page", self._render(page.template, visit, data)
-            except* EXPECTED_ERRORS as errors:
-                event, text = "problem", str(_as_rejection(errors))
-            await _send_part(exchange, f"retry: 1000\nevent: {event}\ndata: {json.dumps(text)}\n\n".encode())
-            if event != "reload":
-                await self._clock.sleep(every_s)
+        self._streams_by_browser[exchange.token] += 1
+        try:
+            with self._streams.hold() as slot:
+                async with background_nursery() as nursery:
+                    nursery.start_soon(_cancel_on_disconnect, exchange.request, nursery.cancel_scope)
+                    while await self._send_update(exchange, target, every_s, memory):
+                        slot.refresh()
+                        await self._clock.sleep(every_s)
+        finally:
+            self._streams_by_browser -= Counter([exchange.token])  # this also drops a count of zero
+
+    async def _send_update(self, exchange: _Exchange, target: str, every_s: float, memory: dict[str, Any]) -> bool:
+        """Send one event, and return whether more may follow. A viewer who may no longer see the page reloads it."""
+        event, text = "reload", ""
+        try:
+            async with self._visit(exchange, target) as (visit, is_admitted):
+                visit.is_update, visit.memory = True, memory
+                if is_admitted:
+                    page, data = await self._load(visit)
+                    if not isinstance(data, Redirect | Download):
+                        event, text = "page", self._render(page.template, visit, data)
+        except* EXPECTED_ERRORS as errors:
+            if (rejection := _as_rejection(errors)).status != 403:
+                event, text = "problem", str(rejection)
+            else:
+                await self.sessions.find(exchange.token, verifies=True)  # if the key was revoked, this ends the session
+        retry_ms = round(max(1, every_s) * 1000)
+        await _send_part(exchange, f"retry: {retry_ms}\nevent: {event}\ndata: {json.dumps(text)}\n\n".encode())
+        return event != "reload"
 
 
 async def _cancel_on_disconnect(request: Request, scope: trio.CancelScope) -> None:

@@ -251,7 +251,7 @@ class ChaosRuns:
         except OSError as error:
             raise Rejected(f"Cannot start the run in {folder}: {error.strerror}.") from None
         self.latest = Run(offer, folder, seed, seconds or offer.seconds or 0.0, program)
-        self._console.start_soon(self._supervise, self.latest)
+        self._console.run_once("chaos run", self._supervise, self.latest)
         return self.latest
 
     def stop(self, name: str) -> bool:

@@ -11,6 +11,7 @@ from attrs import define, field, frozen
 from quorate.access.audit import AuditLog
 from quorate.cluster.config import ClusterConfig
 from quorate.cluster.layout import ClusterError, Layout, UpState, read_up_state
+from quorate.runtime.boundaries import Boundaries
 from quorate.runtime.env import Env
 from quorate.runtime.logs import get_logger
 from quorate.runtime.tls_config import ClientTls
@@ -62,8 +63,10 @@ class Console:
     _states: dict[Callable[[Console], Any], Any] = field(factory=dict, init=False)
     audit: AuditLog = field(init=False)
     """The changes that viewers have made, and those that were denied. It includes actions that reach no broker."""
+    boundaries: Boundaries = field(init=False)
 
     def __attrs_post_init__(self) -> None:
+        self.boundaries = Boundaries(self.env.clock, log)
         self.audit = AuditLog(self.env.clock, log)
 
     def state(self, create: Callable[[Console], T]) -> T:
@@ -73,17 +76,22 @@ class Console:
         found: T = self._states[create]
         return found
 
-    def start_soon(self, function: Callable[..., Awaitable[object]], *arguments: object) -> None:
-        """Run a task that outlives the request. It is cancelled when the console stops, and its errors are logged."""
+    def run_once(self, name: str, function: Callable[..., Awaitable[object]], *arguments: object) -> None:
+        """Run a task that outlives the request. An unexpected exception ends only that task."""
 
-        async def run_in_background() -> None:
-            try:
+        async def run() -> None:
+            with self.boundaries.task(name):
                 await function(*arguments)
-            except Exception:
-                log.exception("a background task failed")
 
-        self._nursery.start_soon(run_in_background)
+        self._nursery.start_soon(run)
+
+    def keep_running(self, name: str, function: Callable[[], Awaitable[object]]) -> None:
+        """Like `run_once`, but restart the task after an unexpected exception."""
+        self._nursery.start_soon(self.boundaries.keep_running, name, function)
 
     async def start(self, function: Callable[..., Awaitable[object]]) -> Any:
-        """Start a task that outlives the request, and return what it passes to `task_status.started`."""
+        """Start a task that outlives the request, and return what it passes to `task_status.started`.
+
+        From that call on, the task must run inside a boundary.
+        """
         return await self._nursery.start(function)

@@ -97,6 +97,7 @@ class DemoTraffic:
             async with self._viewer.connected() as self._client:
                 await self._send_and_check()
         finally:
+            self.stop("It stopped because of an error. The console's log has the details.")
             self.state = "stopped"
 
     async def _send_and_check(self) -> None:

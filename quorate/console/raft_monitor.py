@@ -95,7 +95,7 @@ class RaftMonitor:
         self._watched_until = self._env.clock.monotonic() + WATCHED_S
         if not self._is_polling:
             self._is_polling = True
-            self._console.start_soon(self._run)
+            self._console.keep_running("Raft monitor", self._run)
 
     async def watch(self) -> None:
         """Keep the monitor polling, and wait until its state is current.
@@ -119,16 +119,14 @@ class RaftMonitor:
         await self._observed.wait()
 
     async def _run(self) -> None:
-        try:
-            while self._is_watched:  # a page may ask again while the queries are being cancelled
-                async with self._viewer.connected() as client, trio.open_nursery() as nursery:
-                    try:
-                        await self._poll(client, nursery)
-                    finally:
-                        nursery.cancel_scope.cancel()
-                        self._interrupt()
-        finally:
-            self._is_polling = False
+        while self._is_watched:  # a page may ask again while the queries are being cancelled
+            async with self._viewer.connected() as client, trio.open_nursery() as nursery:
+                try:
+                    await self._poll(client, nursery)
+                finally:
+                    nursery.cancel_scope.cancel()
+                    self._interrupt()
+        self._is_polling = False
 
     def _interrupt(self) -> None:
         self._is_current = False

@@ -10,18 +10,18 @@ import trio
 from attrs import define
 
 from quorate.access.credentials import Credentials
+from quorate.console import limits
 from quorate.console.context import Console
 from quorate.console.page import Rejected
 from quorate.console.viewers import Viewer
 from quorate.errors import AccessDenied, QuorateError
 
-SESSIONS_MAX: Final = 1000
-SESSIONS_PER_USER_MAX: Final = 20
 SESSION_IDLE_S: Final = 3600.0
 SESSION_MAX_S: Final = 12 * 3600.0
 RECHECK_EVERY_S: Final = 5.0
 """While the console is in use, it asks the cluster this often whether keys are required and are still valid."""
 RECHECK_WITHIN_S: Final = 0.3
+"""How long a page waits for that check. The check of a key continues in the background."""
 ACTION_CHECK_WITHIN_S: Final = 2.0
 FAILED_LOGINS_MAX: Final = 5
 FAILED_LOGINS_WINDOW_S: Final = 60.0
@@ -88,31 +88,40 @@ class Sessions:
             except AccessDenied:
                 return True
 
-    async def find(self, token: str, *, is_action: bool) -> Session | None:
+    async def find(self, token: str, *, verifies: bool) -> Session | None:
         """Return the session of a cookie, or None if there is none, it has expired, or its key was revoked.
 
-        The key is verified again before each action. While no broker responds, a session keeps its rights, so that an
-        administrator can resume paused nodes.
+        With `verifies`, as before each action, the key is verified again now. While no broker responds, a session keeps
+        its rights, so that an administrator can resume paused nodes.
         """
         session, now = self._sessions.get(token), self._clock.monotonic()
         if session is None or self._has_expired(session):
             self.log_out(token)
             return None
         session.used_at = now
-        if is_action or now - session.checked_at >= RECHECK_EVERY_S:
+        if verifies or now - session.checked_at >= RECHECK_EVERY_S:
             session.checked_at = now
-            try:
-                async with session.viewer.connected() as client:
-                    with self._clock.fail_after(ACTION_CHECK_WITHIN_S if is_action else RECHECK_WITHIN_S):
-                        identity = await client.admin.access.identify()
-                session.is_super, self._is_secured = identity.is_super, identity.is_secured
-                if identity.user != session.viewer.credentials.access_key:
-                    self.log_out(token)
-            except AccessDenied:
-                self.log_out(token)
-            except (QuorateError, trio.TooSlowError):
-                pass
+            checked = trio.Event()
+            self._console.run_once("key check", self._check_key, token, session, checked)
+            with self._clock.move_on_after(ACTION_CHECK_WITHIN_S if verifies else RECHECK_WITHIN_S):
+                await checked.wait()
         return self._sessions.get(token)
+
+    async def _check_key(self, token: str, session: Session, checked: trio.Event) -> None:
+        """End the session if the cluster no longer accepts its key."""
+        try:
+            async with session.viewer.connected() as client:
+                with self._clock.fail_after(RECHECK_EVERY_S):
+                    identity = await client.admin.access.identify()
+            session.is_super, self._is_secured = identity.is_super, identity.is_secured
+            if identity.user != session.viewer.credentials.access_key:
+                self.log_out(token)
+        except AccessDenied:
+            self.log_out(token)
+        except (QuorateError, trio.TooSlowError):
+            pass
+        finally:
+            checked.set()
 
     async def log_in(self, access_key: str, secret_key: str, address: str) -> str:
         """Have the cluster verify a key, and return the token of a new session. Raises Rejected or QuorateError."""
@@ -151,7 +160,7 @@ class Sessions:
         """End expired sessions, and the least recently used one if the user or the console has too many."""
         sessions = self._sessions = {key: each for key, each in self._sessions.items() if not self._has_expired(each)}
         own = [token for token, session in sessions.items() if session.viewer.credentials.access_key == user]
-        for tokens, limit in ((own, SESSIONS_PER_USER_MAX), (sessions, SESSIONS_MAX)):
+        for tokens, limit in ((own, limits.CONSOLE_SESSIONS_PER_USER), (sessions, limits.CONSOLE_SESSIONS)):
             if len(tokens) >= limit:
                 del sessions[min(tokens, key=lambda token: sessions[token].used_at)]
 
@@ -163,9 +172,10 @@ class Sessions:
         ):
             del self._attempts[oldest]
         attempts = self._attempts.get(address) or _Attempts(now)
-        is_full = address not in self._attempts and len(self._attempts) >= LOGIN_ADDRESSES_MAX
-        if is_full or attempts.count >= FAILED_LOGINS_MAX:
+        if attempts.count >= FAILED_LOGINS_MAX:
             raise Rejected("Too many logins have failed. Try again in a minute.", status=429)
         self._attempts[address] = attempts
+        if len(self._attempts) > LOGIN_ADDRESSES_MAX:
+            del self._attempts[next(iter(self._attempts))]
         attempts.count += 1
         return attempts

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Hashable
-from contextlib import asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager
 from typing import Any, Final, TypeVar
 
 import trio
@@ -71,19 +71,27 @@ class Viewer:
         self._users += 1
         try:
             async with self._opening:
-                if self._client is None:
-                    self._client = await self._console.start(self._keep_open)
-            assert self._client is not None
-            yield self._client
+                client = self._client or await self._console.start(self._keep_open)
+            yield client
         finally:
             self._users -= 1
             self._used_at = self._console.env.clock.monotonic()
 
     async def _keep_open(self, task_status: trio.TaskStatus[Client]) -> None:
-        env = self._console.env
-        async with connect(self._console.settings.namesrv, env=env, credentials=self.credentials) as client:
-            task_status.started(client)
-            while self._users or env.clock.monotonic() < self._used_at + IDLE_S:
-                await env.clock.sleep(IDLE_S / 2)
-            self._client = None
-            self.clear_cache()
+        """Keep a client open while it is in use. If it fails unexpectedly, the next user opens another."""
+        console = self._console
+        with ExitStack() as stack:
+            async with connect(console.settings.namesrv, env=console.env, credentials=self.credentials) as client:
+                stack.enter_context(console.boundaries.task("cluster client"))  # earlier errors go to the caller
+                self._client = client
+                task_status.started(client)
+                try:
+                    await self._wait_until_idle()
+                finally:
+                    self._client = None
+                    self.clear_cache()
+
+    async def _wait_until_idle(self) -> None:
+        clock = self._console.env.clock
+        while self._users or clock.monotonic() < self._used_at + IDLE_S:
+            await clock.sleep(IDLE_S / 2)

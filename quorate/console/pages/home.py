@@ -170,7 +170,7 @@ async def start_traffic(visit: Visit) -> Done:
     if kept.traffic is not None and kept.traffic.state != "stopped":
         return Done("Demo traffic is already running.")
     kept.traffic = DemoTraffic(visit.env, visit.viewer, monitor)
-    visit.console.start_soon(kept.traffic.run)
+    visit.console.run_once("demo traffic", kept.traffic.run)
     return Done("Demo traffic has started. Now kill or pause the leader.")
 
 

@@ -86,6 +86,8 @@ function followEvents(address) {
     toggle.textContent = isPaused ? "Resume live updates" : "Pause live updates";
     if (isPaused || isLeaving || document.hidden) return;
     source = new EventSource(address);
+    let hasResponded = false;
+    for (const name of ["page", "problem"]) source.addEventListener(name, () => (hasResponded = true));
     source.addEventListener("page", (event) => {
       showProblem("");
       if (!showPage(JSON.parse(event.data))) {
@@ -99,7 +101,9 @@ function followEvents(address) {
       location.replace(new URL(address, location).searchParams.get("page"));
     });
     source.addEventListener("error", () => {
-      showProblem("The console does not respond. Reconnecting…");
+      // The console ends a stream if it has too many. That is a problem only if the next connection fails.
+      if (!hasResponded) showProblem("The console does not respond. Reconnecting…");
+      hasResponded = false;
       if (source.readyState === EventSource.CLOSED) setTimeout(connect, RECONNECT_MS);
     });
   }

@@ -5,9 +5,13 @@ from __future__ import annotations
 import os
 import socket
 import ssl
+from collections.abc import Awaitable, Callable
 from ipaddress import ip_address
 
+import trio
 from attrs import frozen
+
+_BACKLOG = 1024
 
 
 @frozen
@@ -35,11 +39,41 @@ class Listening:
 def listen(host: str, port: int) -> Listening:
     """Listen on an address. Port 0 selects a free port. Raises OSError."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    listening = socket.create_server((host, port), family=family)
+    listening = socket.create_server((host, port), family=family, backlog=_BACKLOG)
     address = listening.getsockname()
     return Listening(listening.detach(), address[0], address[1])
 
 
-def check_server_certificate(cert: str, key: str) -> None:
-    """Raise OSError unless the files hold a certificate and its unencrypted private key."""
-    ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).load_cert_chain(cert, key, password="")
+def server_context(cert: str, key: str) -> ssl.SSLContext:
+    """Return the TLS context of an HTTPS port. Raises OSError unless the files hold a certificate and its unencrypted
+    private key."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(cert, key, password="")
+    context.set_alpn_protocols(["http/1.1"])
+    context.options |= ssl.OP_NO_RENEGOTIATION
+    return context
+
+
+async def serve_connections(
+    fd: int,
+    https: tuple[str, str] | None,
+    serve: Callable[[trio.abc.Stream, tuple[str, int]], Awaitable[None]],
+    *,
+    task_status: trio.TaskStatus[object] = trio.TASK_STATUS_IGNORED,
+) -> None:
+    """Call `serve(stream, peer)` for each connection of a listening socket until cancelled, and then close the socket.
+
+    `https` holds the arguments of `server_context`. The handshake is part of a stream's first read.
+    """
+    context = None if https is None else server_context(*https)
+
+    async def serve_one(plain: trio.SocketStream) -> None:
+        try:
+            host, port, *_ = plain.socket.getpeername()
+        except OSError:
+            return  # the peer has already reset the connection
+        stream = plain if context is None else trio.SSLStream(plain, context, server_side=True, https_compatible=True)
+        await serve(stream, (host, port))
+
+    listener = trio.SocketListener(trio.socket.from_stdlib_socket(socket.socket(fileno=fd)))
+    await trio.serve_listeners(serve_one, [listener], task_status=task_status)

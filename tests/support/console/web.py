@@ -110,7 +110,7 @@ class Web:
     async def watch(self, url: str) -> AsyncIterator[trio.MemoryReceiveChannel[Reply]]:
         """Open the event stream of a live page. `await updates.receive()` returns its next rendering.
 
-        The header "event" of each reply is "page", "problem" or "reload".
+        The header "event" of each reply is "page", "problem" or "reload". The channel ends with the stream.
         """
         sender, updates = trio.open_memory_channel[Reply](0)
 
@@ -120,8 +120,12 @@ class Web:
                 fields = dict(line.split(": ", 1) for line in message["body"].decode().strip().split("\n"))
                 await sender.send(Reply(url, 200, fields, json.loads(fields["data"]).encode()))
 
+        async def stream() -> None:
+            with sender:
+                await self._call("GET", f"/events?{urlencode({'page': url})}", b"", {}, send)
+
         async with background_nursery() as nursery:
-            nursery.start_soon(self._call, "GET", f"/events?{urlencode({'page': url})}", b"", {}, send)
+            nursery.start_soon(stream)
             yield updates
 
     async def request(self, method: str, url: str, body: bytes = b"", headers: Mapping[str, str] = {}) -> Reply:

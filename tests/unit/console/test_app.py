@@ -12,7 +12,7 @@ import pytest
 import trio
 
 from quorate._admin.access import AccessAdmin, Identity
-from quorate.console import app, render
+from quorate.console import app, limits, render
 from quorate.console.page import Area, Data, Done, Download, NotFound, Visit
 from quorate.errors import Unavailable
 from tests.support.console.web import Web, console_of
@@ -141,8 +141,8 @@ async def test_a_form_needs_the_token_of_its_own_browser() -> None:
         assert (await other.request("POST", "/add", form)).status == 403
         assert "set-cookie" not in (await Web(web.app).request("POST", "/add", form)).headers
         assert (await web.request("POST", "/add", form, {"sec-fetch-site": "same-site"})).status == 403
-        assert (await web.request("POST", "/add", form + b"&b=" + b"x" * app.FORM_BYTES_MAX)).status == 413
-        assert (await web.request("POST", "/add", form + b"&b=" * app.FORM_FIELDS_MAX)).status == 413
+        assert (await web.request("POST", "/add", form + b"&b=" + b"x" * limits.CONSOLE_FORM_BYTES)).status == 413
+        assert (await web.request("POST", "/add", form + b"&b=" * limits.CONSOLE_FORM_FIELDS)).status == 413
         assert (await web.request("GET", f"/add?{form.decode()}")).status == 404
         assert notes.notes == []
         for target in ("//example.invalid", "/\\example.invalid", "https://example.invalid"):
@@ -178,13 +178,11 @@ async def test_errors_become_pages_without_tracebacks() -> None:
         for failure, status, text in (
             (NotFound(f"No {HOSTILE}."), 404, f"No {HOSTILE}."),
             (ExceptionGroup("", [Unavailable("n0 is down", maybe_done=False)]), 503, "n0 is down"),
-            (KeyError("internal"), 500, "Its log has the details."),
         ):
             notes.failure = failure
             shown = await web.get("/notes")
             assert shown.status == status
             assert text in shown.text
-            assert "internal" not in shown.text
         assert "error" in json.loads((await web.get("/nowhere?format=json")).body)
 
 
@@ -214,14 +212,30 @@ async def test_streams_share_queries_survive_errors_and_stop_with_the_browser() 
         assert web.app.sessions.anonymous._client is None
 
 
-async def test_the_number_of_streams_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(app, "STREAMS_MAX", 2)
+async def test_a_new_stream_evicts_the_stalest_one(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "CONSOLE_STREAMS", 2)
+    async with notes_console() as (web, _), web.watch("/notes") as first:
+        await first.receive()
+        async with web.watch("/notes") as stalled:
+            await stalled.receive()
+            for _ in range(3):
+                await first.receive()
+            async with web.watch("/notes") as third:
+                await third.receive()
+                assert [each async for each in stalled] == []
+                await first.receive()
+
+
+async def test_a_browser_with_many_live_pages_polls_for_the_rest() -> None:
     async with notes_console() as (web, _), AsyncExitStack() as stack:
-        for _ in range(2):
+        await web.get("/notes")
+        for _ in range(app.STREAMS_PER_BROWSER_MAX):
             await (await stack.enter_async_context(web.watch("/notes"))).receive()
-        assert (await web.get("/events?page=/notes")).status == 503
-        await trio.sleep(app.SEND_WITHIN_S + 5)  # neither browser reads, so both streams are dropped
-        await (await stack.enter_async_context(web.watch("/notes"))).receive()
+        async with web.watch("/notes") as polled:
+            assert [(each.headers["event"], each.headers["retry"]) async for each in polled] == [("page", "1000")]
+        await trio.sleep(app.SEND_WITHIN_S + 5)  # nothing reads the first streams, so they are dropped
+        async with web.watch("/notes") as streamed:
+            assert [(await streamed.receive()).headers["event"] for _ in range(2)] == ["page", "page"]
 
 
 async def test_a_download_is_an_attachment() -> None:

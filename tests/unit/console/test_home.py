@@ -177,7 +177,7 @@ async def traffic_on(folder: Path) -> AsyncIterator[tuple[DemoTraffic, RaftMonit
         monitor = RaftMonitor(console, viewer)
         await prepare_topic(mq)
         traffic = DemoTraffic(mq.env, viewer, monitor)
-        console.start_soon(traffic.run)
+        console.run_once("demo traffic", traffic.run)
         await wait_until(lambda: traffic.acknowledged > 4 * BATCH_MESSAGES and not traffic.unchecked)
         yield traffic, monitor, mq
 

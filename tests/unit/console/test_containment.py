@@ -1,0 +1,102 @@
+"""An exception in any page, action or background task of the console ends nothing else, and is counted."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+from typing import Any, NoReturn
+from unittest.mock import Mock
+
+import pytest
+import trio
+from attrs import evolve
+
+import quorate.console
+from chaos.live.doctor import Examination
+from quorate.console import chaos_runs, sessions
+from quorate.console.demo_traffic import DemoTraffic
+from quorate.console.page import Area
+from quorate.console.pages import all_areas
+from quorate.console.raft_monitor import RaftMonitor
+from quorate.console.viewers import Viewer
+from quorate.runtime.boundaries import observe_contained
+from tests.support.client.secured import secured_cluster
+from tests.support.client.whole_cluster import whole_cluster
+from tests.support.console.web import Web, console_of
+from tests.support.env import wait_until
+
+TASKS: dict[str, tuple[type, str]] = {
+    "Raft monitor": (RaftMonitor, "_poll"),
+    "cluster client": (Viewer, "_wait_until_idle"),
+    "key check": (sessions.Sessions, "_check_key"),
+    "demo traffic": (DemoTraffic, "_keep_checking"),
+    "chaos run": (chaos_runs.ChaosRuns, "_follow"),
+}
+"""A method that each background task calls."""
+
+
+async def fail(*_: object) -> NoReturn:
+    raise KeyError("injected")
+
+
+async def counter(web: Web, scope: str) -> float:
+    metrics = (await Web(web.app).get("/metrics")).html
+    return float(re.findall(f'quorate_contained_exceptions_total{{scope="{scope}"}} (.+)', metrics)[0])
+
+
+async def test_an_exception_in_any_page_or_action_ends_only_that_request(tmp_path: Path) -> None:
+    pages = {path: evolve(page, load=fail) for area in all_areas() for path, page in area.pages.items()}
+    actions = {path: evolve(action, run=fail) for area in all_areas() for path, action in area.actions.items()}
+    working = Area({"/working": next(area.pages["/about"] for area in all_areas() if "/about" in area.pages)})
+    requests = [(Web.get, path) for path in pages] + [(Web.post, path) for path in actions]
+    requests += [(Web.get, f"/events?page={path}") for path, page in pages.items() if page.every_s]
+    assert len(requests) > 40
+    async with (
+        whole_cluster(tmp_path) as (mq, namesrv, _),
+        console_of(mq.env, namesrv, [Area(pages, actions), working]) as web,
+    ):
+        for count, (request, path) in enumerate(requests, 1):
+            with observe_contained():
+                reply = await request(web, path)
+            assert path.startswith("/events") or (reply.status, "Its log has the details" in reply.text) == (500, True)
+            assert "injected" not in reply.html
+            assert await counter(web, "request") == count, path
+            assert (await Web(web.app).json("/working"))["is_super"]
+
+
+def test_the_list_of_background_tasks_is_complete() -> None:
+    source = "".join(path.read_text() for path in Path(quorate.console.__file__).parent.rglob("*.py"))
+    assert set(re.findall(r'\.(?:run_once|keep_running|task)\("(.+?)"', source)) == set(TASKS)
+
+
+@pytest.mark.parametrize("name", TASKS)
+async def test_an_exception_in_a_background_task_ends_only_that_run(
+    name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    owner, method = TASKS[name]
+
+    async def fail_once(*_: object) -> None:
+        monkeypatch.setattr(owner, method, original)
+        await trio.sleep(0.001)
+        await fail()
+
+    async def examine(*_: object) -> Examination:
+        return Examination(())
+
+    original: Any = getattr(owner, method)
+    monkeypatch.setattr(chaos_runs, "examine", examine)
+    monkeypatch.setattr(chaos_runs, "start_program", lambda *_: Mock(is_running=False, exit_code=0))
+    monkeypatch.setattr("quorate.console.pages.home._local_state", lambda *_: None)
+    async with (
+        secured_cluster(tmp_path) as (mq, namesrv, _),
+        console_of(mq.env, namesrv, chaos_out=str(tmp_path / "out")) as web,
+    ):
+        await web.log_in("admin", "admin-secret")
+        await trio.sleep(20 if name == "cluster client" else 0)  # so that the next request opens a client
+        monkeypatch.setattr(owner, method, fail_once)
+        with observe_contained() as contained:
+            await web.post("/cluster/traffic/start")
+            await web.post("/chaos/start", {"scenario": "calm"})
+            await wait_until(lambda: contained)
+        assert await counter(web, "task") == 1
+        assert (await web.json("/"))["raft_groups"]["total"] == 1
