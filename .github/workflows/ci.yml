@@ -26,7 +26,9 @@ jobs:
         uses: actions/upload-artifact@v4
         with:
           name: gate
-          path: .cache/ci
+          path: |
+            .cache/ci
+            .cache/fuzz/findings
           include-hidden-files: true
 
   parts:
@@ -67,4 +69,5 @@ jobs:
             .cache/ci
             .cache/reports
             .cache/chaos
+            .cache/fuzz/findings
           include-hidden-files: true

@@ -1,10 +1,13 @@
-"""Opens the recorded data directories of format 1."""
+"""Opens the recorded data directories of format 1, and the recorded peer connections."""
 
 from __future__ import annotations
 
 import json
+import lzma
 from pathlib import Path
 from typing import Any
+
+import cbor2
 
 from dledger.config import GroupConfig
 from dledger.group import RaftGroup
@@ -36,3 +39,15 @@ async def served(env: Env, folder: Path, recorded: dict[str, Any], machine: ToyM
         **settings,
     )
     return RaftGroup(env, config, machine, get_logger("toy"), listener=await env.net.listen("127.0.0.1", 0))
+
+
+def trace(version: int) -> tuple[bytes, list[tuple[bytes, bytes]]]:
+    """The secret, and for each connection what the dialling and the accepting side said."""
+    path = V1.parent / f"v{version}" / "trace.cbor"
+    content = cbor2.loads(
+        path.read_bytes() if version == 1 else lzma.decompress(path.with_suffix(".cbor.xz").read_bytes())
+    )
+    return content["secret"], [
+        (b"".join(data for side, data in parts if side == 0), b"".join(data for side, data in parts if side == 1))
+        for parts in content["connections"]
+    ]

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hashlib
 import hmac
-import lzma
 from collections import Counter
 from pathlib import Path
 from typing import Any
@@ -43,7 +42,7 @@ from dledger.transport.wire import (
 )
 from quorate.runtime.env import Stream
 from tests.support.dledger.peers import Recorder
-from tests.support.dledger.released import FOLDERS, V1, served, unpacked
+from tests.support.dledger.released import FOLDERS, served, trace, unpacked
 from tests.support.dledger.toy import ToyMachine, toy_cluster
 from tests.support.env import test_env, wait_until
 
@@ -94,18 +93,6 @@ async def test_folder_of_format_1_is_served(tmp_path: Path, name: str) -> None:
         assert hashlib.sha256(b"".join(records)).hexdigest() == recorded["applied_sha256"]
         assert group.statistics().last_index == recorded["entries"][-1][0]
         await group.stop_gracefully()
-
-
-def trace(version: int) -> tuple[bytes, list[tuple[bytes, bytes]]]:
-    """The secret, and for each connection what the dialling and the accepting side said."""
-    path = V1.parent / f"v{version}" / "trace.cbor"
-    content = cbor2.loads(
-        path.read_bytes() if version == 1 else lzma.decompress(path.with_suffix(".cbor.xz").read_bytes())
-    )
-    return content["secret"], [
-        (b"".join(data for side, data in parts if side == 0), b"".join(data for side, data in parts if side == 1))
-        for parts in content["connections"]
-    ]
 
 
 def said_again(received: Received, version: int) -> tuple[str, list[Buffer]]:

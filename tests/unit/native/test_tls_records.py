@@ -13,32 +13,11 @@ import pytest
 from quorate._native import hot
 from quorate.runtime import tls_records
 from quorate.runtime.net import TlsError
-from quorate.runtime.tls_records import RECORD_BYTES_MAX, record_layer
+from quorate.runtime.tls_records import RECORD_BYTES_MAX
 from tests.support.certificates import Certificates
+from tests.support.tls_ends import End, shake_hands
 
 SIZES = (0, 1, 100, 16_383, 16_384, 40_000, 65_535, 65_536, 65_537, 200_000)
-
-
-class End:
-    """One end of a TLS connection."""
-
-    def __init__(self, connected: socket.socket, context: ssl.SSLContext, host: str | None) -> None:
-        connected.setblocking(False)
-        self.socket, self.incoming, self.outgoing = connected, ssl.MemoryBIO(), ssl.MemoryBIO()
-        self.tls = context.wrap_bio(self.incoming, self.outgoing, server_side=host is None, server_hostname=host)
-        self.records = record_layer(self.tls, self.incoming, self.outgoing, "the peer")
-
-    def send(self, *parts) -> int:
-        return self.records.send(self.socket.fileno(), parts)
-
-    def receive(self, encrypted_max: int = 100_000) -> bytes | None:
-        encrypted, decrypted = (memoryview(bytearray(encrypted_max + more)) for more in (0, RECORD_BYTES_MAX))
-        size = self.records.receive(self.socket.fileno(), encrypted, decrypted)
-        return None if size is None else bytes(decrypted[:size])
-
-    def encrypted(self, data: bytes) -> bytes:
-        self.tls.write(data)
-        return self.outgoing.read()
 
 
 @pytest.fixture(params=[ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3], ids=lambda version: version.name)
@@ -58,10 +37,7 @@ def ends(request, contexts, monkeypatch) -> Iterator[tuple[End, End]]:
     one, other = socket.socketpair()
     with one, other:
         client, server = End(one, contexts[0], "127.0.0.1"), End(other, contexts[1], None)
-        for end, peer in [(client, server), (server, client)] * 3:
-            with suppress(ssl.SSLWantReadError):
-                end.tls.do_handshake()
-            peer.incoming.write(end.outgoing.read())
+        shake_hands(client, server)
         assert isinstance(client.records, tls_records.PythonRecordLayer) == (request.param == "python")
         yield client, server
 
