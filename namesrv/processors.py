@@ -7,7 +7,8 @@ is in flight at a time (docs/decisions/0003-pysyncobj-for-the-control-plane-only
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from functools import partial
 
 from namesrv.access import NamesrvAccess, Permission
 from namesrv.config import Settings
@@ -48,7 +49,15 @@ from quorate.remoting.command import Command, encode_response
 from quorate.remoting.connection import Connection
 from quorate.remoting.errors import BodyError, HeaderError
 from quorate.remoting.headers import optional, require
-from quorate.remoting.topic_versions import TOPICS_GONE, TOPICS_SINCE, TOPICS_VERSION
+from quorate.remoting.paging import AFTER, Page
+from quorate.remoting.topic_versions import (
+    TAKES_PARTS,
+    TOPICS_AFTER,
+    TOPICS_GONE,
+    TOPICS_SINCE,
+    TOPICS_UNTIL,
+    TOPICS_VERSION,
+)
 from quorate.runtime.health import CHECKS, verdicts_body
 from quorate.runtime.logs import Logger
 
@@ -209,6 +218,8 @@ class Processors:
             topics_version=ext.get(TOPICS_VERSION),
             topics_since=ext.get(TOPICS_SINCE),
             topics_gone=[name for name in ext.get(TOPICS_GONE, "").split(",") if name],
+            topics_after=ext.get(TOPICS_AFTER, ""),
+            topics_until=ext.get(TOPICS_UNTIL),
         )
         if registration.broker_id < 0:
             raise HeaderError(f"the custom field <brokerId> is out of range: {registration.broker_id}")
@@ -256,7 +267,7 @@ class Processors:
             self._now(),
         )
         body = encode_body(held_version) if held_version is not None else b""
-        return encode_response(request, ResponseCode.SUCCESS, {"changed": changed}, body)
+        return encode_response(request, ResponseCode.SUCCESS, {"changed": changed, TAKES_PARTS: True}, body)
 
     def _broker_heartbeat(self, request: Command, connection: Connection) -> bytes:
         ext = request.ext
@@ -302,15 +313,19 @@ class Processors:
         return encode_response(request, ResponseCode.SUCCESS, body=body)
 
     def _topic_list(
-        self, request: Command, enabled: bool, topics: Callable[[], list[str]], broker_address: str | None = None
+        self, request: Command, enabled: bool, topics: Callable[[], Iterable[str]], broker_address: str | None = None
     ) -> bytes:
         if not enabled:
             return encode_response(request, ResponseCode.SYSTEM_ERROR, remark="disable")
-        body = encode_body(TopicList(topic_list=topics(), broker_addr=broker_address))
-        return encode_response(request, ResponseCode.SUCCESS, body=body)
+        page = Page(request.ext.get(AFTER))
+        names = list(page.take(topics()))
+        page.count(sum(map(len, names)))
+        body = encode_body(TopicList(topic_list=names, broker_addr=broker_address))
+        return encode_response(request, ResponseCode.SUCCESS, page.fields, body)
 
     def _all_topics(self, request: Command, connection: Connection) -> bytes:
-        return self._topic_list(request, self.settings.enable_all_topic_list, self._routes.topics)
+        topics = partial(self._routes.topics_after, request.ext.get(AFTER, ""))
+        return self._topic_list(request, self.settings.enable_all_topic_list, topics)
 
     def _topics_of_cluster(self, request: Command, connection: Connection) -> bytes:
         cluster = require(request.ext, "cluster", str)

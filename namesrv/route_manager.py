@@ -4,7 +4,8 @@ Registration follows RocketMQ's rules, plus three for Raft groups:
 
 - A leader's registration is ignored if a higher term has been seen. Terms are compared only within one group UUID.
 - A Raft group is rejected if another live Raft group has the same broker name.
-- A registration may be incremental, carrying only the topics that changed since the previous one.
+- A registration may be incremental, carrying only the topics that changed since the previous one, or one part
+  of a large table.
 
 Apache's brokers send no term, UUID or increment, so only RocketMQ's rules apply to them. Times are monotonic seconds. A
 connection is any object, compared by identity.
@@ -12,14 +13,15 @@ connection is any object, compared by identity.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping
-from itertools import count
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from itertools import count, takewhile
 
 from attrs import define, field, frozen
 
 from quorate.remoting.bodies import BrokerData, BrokerMemberGroup, ClusterInfo, DataVersion, QueueData, TopicConfig
 from quorate.remoting.bodies import TopicRouteData as Route
 from quorate.remoting.codes import MASTER_ID, PERM_READ_WRITE, PERM_WRITE, TOPIC_UNIT, TOPIC_UNIT_SUBSCRIPTION
+from quorate.remoting.paging import SortedNames
 
 EXPIRY_S = 120.0
 _TERMS_KEPT = 1_000
@@ -54,6 +56,10 @@ class Registration:
     """Set if this registration is incremental: `topics` and `topics_gone` then list only the changes since this version
     of the broker's topic table."""
     topics_gone: Collection[str] = ()
+    topics_after: str = ""
+    """If the topic table comes in parts: the `topics_until` of the previous part."""
+    topics_until: str | None = None
+    """Set if another part follows: the name up to which `topics` is complete."""
 
     @property
     def is_leader(self) -> bool:
@@ -127,6 +133,8 @@ class _Group:
     """The version of the topic table that was last accepted from this group."""
     held_version: str = ""
     """The last accepted `Registration.topics_version`, or "" if the broker sent none."""
+    next_part: str | None = None
+    """The name after which the next part of the topic table must begin, if one is expected."""
     is_edited: bool = False
     """Whether an operator has edited this group's routes on this name server. If so, the broker must register all of
     its topics again."""
@@ -145,6 +153,7 @@ class RouteManager:
 
     def __init__(self) -> None:
         self._topics: dict[str, dict[str, QueueData]] = {}
+        self._names = SortedNames()
         self._groups: dict[str, _Group] = {}
         self._clusters: dict[str, dict[str, None]] = {}  # ordered sets of broker names
         self._live: dict[tuple[str, str], LiveBroker] = {}
@@ -240,11 +249,13 @@ class RouteManager:
         """Return a DeltaMismatch if a leader's incremental registration cannot be applied, and None otherwise.
 
         Such a registration lists only the topics that changed since a base version. This name server must have that
-        version.
+        version. Likewise, it must have the previous part of a table that comes in parts.
         """
+        group = self._groups.get(registration.broker_name)
+        if registration.topics_after and (group is None or group.next_part != registration.topics_after):
+            return DeltaMismatch("")
         if registration.topics_since is None or not registration.is_leader:
             return None
-        group = self._groups.get(registration.broker_name)
         if group is None or (group.is_edited and registration.topics_since == registration.topics_version):
             return DeltaMismatch("")
         is_next = group.held_version in (registration.topics_since, registration.topics_version)
@@ -271,12 +282,17 @@ class RouteManager:
     def _store_topics(self, registration: Registration, group: _Group, drop_missing: bool) -> None:
         name = registration.broker_name
         is_full = registration.topics_since is None
-        changed = group.topics_version != registration.data_version or group.is_edited or not is_full
+        after, until = registration.topics_after, registration.topics_until
+        is_whole = is_full and not after and until is None
+        changed = group.topics_version != registration.data_version or group.is_edited or not is_whole
         group.topics_version = registration.data_version
-        group.held_version = registration.topics_version or ""
-        group.is_edited = group.is_edited and not is_full
+        group.held_version = (registration.topics_version or "") if until is None else ""
+        group.next_part = until
+        group.is_edited = group.is_edited and not (is_full and not after)
         for topic, config in registration.topics.items():
-            queues = self._topics.setdefault(topic, {})
+            if (queues := self._topics.get(topic)) is None:
+                queues = self._topics[topic] = {}
+                self._names.add(topic)
             if changed or name not in queues:
                 perm = config.perm & ~PERM_WRITE if name in self._wiped else config.perm
                 queues[name] = QueueData(
@@ -287,7 +303,8 @@ class RouteManager:
                     topic_sys_flag=config.topic_sys_flag,
                 )
         if drop_missing and is_full:
-            self._drop_queues(name, (topic for topic in list(self._topics) if topic not in registration.topics))
+            covered = takewhile(lambda topic: until is None or topic <= until, self._names.after(after))
+            self._drop_queues(name, [topic for topic in covered if topic not in registration.topics])
         elif drop_missing:
             self._drop_queues(name, (topic for topic in registration.topics_gone if topic in self._topics))
 
@@ -335,11 +352,14 @@ class RouteManager:
                 del self._clusters[group.cluster]
 
     def _drop_queues(self, broker_name: str, topics: Iterable[str]) -> None:
+        count_before = len(self._topics)
         for topic in topics:
             queues = self._topics[topic]
             queues.pop(broker_name, None)
             if not queues:
                 del self._topics[topic]
+        if len(self._topics) < count_before:
+            self._names = SortedNames(filter(self._topics.__contains__, self._names.at()))
 
     # -------------------------------------------------------------------------------------------------------- liveness
 
@@ -454,12 +474,16 @@ class RouteManager:
         return BrokerMemberGroup(broker_addrs=addresses, broker_name=broker_name, cluster=cluster)
 
     def topics(self) -> list[str]:
-        return sorted(self._topics)
+        return self._names.at()
+
+    def topics_after(self, name: str) -> Iterator[str]:
+        """Yield the topics that follow `name`, sorted."""
+        return self._names.after(name)
 
     def topics_of_cluster(self, cluster: str) -> list[str]:
         """Return the topics that have queues on the brokers of `cluster`, sorted."""
         names = self._clusters.get(cluster, {})
-        return sorted(topic for topic, queues in self._topics.items() if any(name in names for name in queues))
+        return [topic for topic in self._names.at() if not names.keys().isdisjoint(self._topics[topic])]
 
     def system_topics(self) -> tuple[list[str], str | None]:
         """Return (system topics, address of one broker). The address is None if no broker is registered.
@@ -535,6 +559,7 @@ class RouteManager:
                 self._groups[name].is_edited = True
         if not queues:
             del self._topics[topic]
+            self._names.discard(topic)
 
 
 def _with_perm(queues: QueueData, perm: int) -> QueueData:

@@ -32,6 +32,19 @@ REMARK_CHARS: Final = 4096
 GRPC_METADATA_BYTES: Final = 1024 * 1024
 """A gRPC request, not counting the bodies of its messages."""
 
+# Listings
+
+PAGE_BYTES: Final = 1024 * 1024
+"""A page of a listing ends with the row that takes it to this size."""
+PAGE_ROWS: Final = 2_000
+"""The topics, groups, clients or queues that a node examines for one page."""
+LONG_RESPONSES: Final = 2
+"""The large responses that a broker builds at a time. Further requests wait."""
+REGISTRATION_TOPICS: Final = 1_000
+"""The topics in one registration of a broker with Quorate's name servers. More topics are sent in parts."""
+TOPIC_CONSUMERS: Final = 10_000
+"""The consumer groups that one report on topics describes. Further groups are only counted."""
+
 # Pools. A newcomer evicts the stalest holder.
 
 CONNECTIONS: Final = 10_000
@@ -42,3 +55,24 @@ TLS_HANDSHAKES: Final = 512
 """The TLS handshakes in progress on one kind of port."""
 PEER_HANDSHAKES: Final = 64
 """The connections to a broker's Raft port that have not yet proved the cluster secret."""
+
+# The console
+
+CONSOLE_HEADER_BYTES: Final = 64 * 1024
+"""The request line and headers of a request to the console."""
+CONSOLE_FORM_BYTES: Final = 1024 * 1024
+"""A form that is posted to the console."""
+CONSOLE_FORM_FIELDS: Final = 2000
+"""The fields of such a form."""
+CONSOLE_WAITING_CONNECTIONS: Final = 256
+"""The console's connections that are idle, or have not yet sent a whole request."""
+CONSOLE_UPLOADS: Final = 32
+"""The forms of more than 16 KiB that the console is receiving."""
+CONSOLE_REQUESTS: Final = 256
+"""The requests that the console is serving."""
+CONSOLE_STREAMS: Final = 64
+"""The event streams of the console's live pages."""
+CONSOLE_SESSIONS: Final = 1000
+"""The console's logins."""
+CONSOLE_SESSIONS_PER_USER: Final = 20
+"""The console's logins with one access key."""

@@ -8,10 +8,12 @@ work as before. The flag is replicated (`TopicTable.is_draining`), so it survive
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from itertools import repeat
 from typing import TYPE_CHECKING, Final
 
-from broker.consume.lag import consumed_topics, queue_lags
+from broker.consume.lag import QUEUES_PER_STEP, consumed_topics, topic_lag
+from broker.pop.retry_topics import possible_owners
 from broker.service import Done, ErrorCode, Failure
 from broker.state.topics import CHECK_MAX_TIME_TOPIC, HALF_TOPIC, TIMER_TOPIC, is_forbidden_to_send, is_system_topic
 from broker.storage.records import UNIT
@@ -23,6 +25,7 @@ from quorate.remoting.message_types import FIFO, topic_type
 if TYPE_CHECKING:
     from broker.consume.clients import ClientTable
     from broker.state.machine import BrokerState
+    from quorate.remoting.paging import Page
 
 DRAIN_SINCE: Final = 4
 """The first peer protocol version whose nodes know the `drain` operation."""
@@ -55,36 +58,33 @@ class GroupDrain:
         if sample != self._sample:
             self._sample, self._quiet_since = sample, self._clock.monotonic()
 
-    def count(self, status: DrainStatus) -> Iterator[None]:
-        """Fill in `status`. This generator pauses often, so that other tasks can run.
+    def count(self, status: DrainStatus, page: Page, add: Callable[[DrainTopic], None]) -> Iterator[None]:
+        """Pass the topics of `page` to `add`, and fill in `status`. Only the last page counts the scheduled messages.
 
+        This generator pauses often, so that other tasks can run.
         A message can move on between two pauses, for example when it becomes due, and so escape the count. That stores
         a message, which is why the quiet time is read last.
         """
         state = self._state
-        yield from self._count_topics(status)
-        yield from self._count_scheduled(status)
+        yield from self._count_topics(page, add)
+        if page.next is None:
+            yield from self._count_scheduled(status)
         status.transactions = state.transactions.count_open(state.queues.max_offset(HALF_TOPIC, 0))
         self.sample()
         status.draining = state.topics.is_draining
         status.quiet_ms = int(1000 * (self._clock.monotonic() - self._quiet_since))
 
-    def _count_topics(self, status: DrainStatus) -> Iterator[None]:
-        state, clients = self._state, self._clients
-        readers: dict[str, list[str]] = defaultdict(list)
-        ordered: set[str] = set()
-        with_offsets = state.offsets.topics_by_group()
-        for group in sorted({*with_offsets, *(connected.name for connected in clients.consumer_groups())}):
-            topics = with_offsets.get(group, [])
-            consumed = {*topics, *consumed_topics(state, clients, group, topics)}
-            settings = state.groups.get(group)
-            if (settings is not None and settings.consume_message_orderly) or state.locks.is_ordered(group):
-                ordered |= consumed
-            for name in consumed:
-                readers[name].append(group)
+    def _count_topics(self, page: Page, add: Callable[[DrainTopic], None]) -> Iterator[None]:
+        state = self._state
+        subscribers: dict[str, list[str]] = defaultdict(list)
+        for connected in list(self._clients.consumer_groups()):
+            for name in connected.subscriptions:
+                subscribers[name].append(connected.name)
             yield
+        locking = state.locks.ordered_groups()
         replies = f"{state.config.cluster}_REPLY_TOPIC"
-        for name, config in state.topics.all().items():
+        for name, config in state.topics.configs(page.take(state.topics.names.after(page.after))):
+            yield
             if name == replies or (is_forbidden_to_send(name) and name != CHECK_MAX_TIME_TOPIC):
                 continue
             is_internal = is_system_topic(name, state.config) or name.startswith((RETRY_TOPIC_PREFIX, DLQ_TOPIC_PREFIX))
@@ -92,24 +92,38 @@ class GroupDrain:
                 name=name,
                 internal=is_internal,
                 writable=config.has_writable_queue,
-                ordered=config.order or topic_type(config.attributes) == FIFO or name in ordered,
+                ordered=config.order or topic_type(config.attributes) == FIFO,
             )
-            for queue_id in state.queues.queues_of(name):
+            queue_ids = state.queues.queues_of(name)
+            for queue_id in queue_ids:
                 topic.messages += state.queues.max_offset(name, queue_id) - state.queues.min_offset(name, queue_id)
                 yield
-            for group in readers[name] if topic.messages else ():
-                yield from self._count_lag(topic, group)
-            if topic.messages or not is_internal:
-                status.topics.append(topic)
-            yield
+            if is_internal and not topic.messages:
+                continue
+            for group in sorted({*state.offsets.groups_of(name), *subscribers[name], *self._retry_readers(name)}):
+                settings = state.groups.get(group)
+                topic.ordered |= group in locking or (settings is not None and settings.consume_message_orderly)
+                if topic.messages:
+                    self._count_lag(topic, group, queue_ids)
+                page.count(0, rows=1)
+                yield from repeat(None, 1 + len(queue_ids) // QUEUES_PER_STEP)
+            add(topic)
 
-    def _count_lag(self, topic: DrainTopic, group: str) -> Iterator[None]:
-        for queue in queue_lags(self._state, self._clients, group, topic.name):
-            if queue.lag is None:
-                topic.broadcast_groups.append(group)
-                return
-            topic.lag[group] = topic.lag.get(group, 0) + queue.lag
-            yield
+    def _retry_readers(self, name: str) -> Iterator[str]:
+        """Yield the consumer groups whose retries the topic `name` holds, even if they have no offset in it."""
+        state = self._state
+        for group in possible_owners(name):
+            topics = state.offsets.topics_of(group)
+            is_active = topics or self._clients.consumer_group(group) is not None
+            if is_active and name in consumed_topics(state, self._clients, group, topics):
+                yield group
+
+    def _count_lag(self, topic: DrainTopic, group: str, queue_ids: list[int]) -> None:
+        connected = self._clients.consumer_group(group)
+        if connected is not None and connected.message_model == "BROADCASTING":
+            topic.broadcast_groups.append(group)
+        else:
+            topic.lag[group] = topic_lag(self._state, group, topic.name, queue_ids)
 
     def _count_scheduled(self, status: DrainStatus) -> Iterator[None]:
         """Count the delayed messages and retries that are not delivered yet, and find when the last one is due."""

@@ -7,7 +7,8 @@ group's UUID (as `raftGroup`), and the group address if there is one.
 
 A full registration lists every topic, and takes about 0.1 s with thousands of topics. It is avoided where possible:
 
-- Quorate's name servers get only the changed topics (`quorate.remoting.topic_versions`).
+- Quorate's name servers get only the changed topics (`quorate.remoting.topic_versions`). If they need
+  all topics of a large table, they get them in parts.
 - Apache's name servers get a full registration after a change, and otherwise a QUERY_DATA_VERSION as a heartbeat.
 
 If the nodes share a cluster secret, the broker uses it to authenticate on each connection (`quorate.access.nodes`).
@@ -15,13 +16,15 @@ If the nodes share a cluster secret, the broker uses it to authenticate on each 
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from itertools import islice
 from typing import TYPE_CHECKING, Final
 
 import trio
 from attrs import define, evolve, field, frozen
 
 from broker.state.topics import TopicChanges
+from quorate._limits import FRAME_BYTES, REGISTRATION_TOPICS, UNAUTHENTICATED_HEADER_BYTES
 from quorate.access.config import AccessMode
 from quorate.remoting.bodies import (
     GROUP_ADDRESS,
@@ -42,7 +45,15 @@ from quorate.remoting.codes import MASTER_ID, VERSION, RequestCode, ResponseCode
 from quorate.remoting.command import Command
 from quorate.remoting.errors import ConnectFailed, RemotingError, ResponseError
 from quorate.remoting.pool import Client
-from quorate.remoting.topic_versions import TOPICS_GONE, TOPICS_SINCE, TOPICS_VERSION, version_text
+from quorate.remoting.topic_versions import (
+    TAKES_PARTS,
+    TOPICS_AFTER,
+    TOPICS_GONE,
+    TOPICS_SINCE,
+    TOPICS_UNTIL,
+    TOPICS_VERSION,
+    version_text,
+)
 
 if TYPE_CHECKING:
     from broker.context import BrokerContext
@@ -59,13 +70,17 @@ DEBOUNCE_S: Final = 0.002
 ROUTE_WAIT_S: Final = 1.0
 """Maximum time that the response to a topic creation waits for the name servers to learn the route."""
 ROUTE_WAITS_MAX: Final = 10_000
-CHANGES_MAX: Final = 1_000
-"""If more topics than this have changed, the broker sends all topics instead of only the changes."""
+GONE_CHARS_MAX: Final = UNAUTHENTICATED_HEADER_BYTES // 2
+"""If the names of the deleted topics are longer than this, they do not fit a header, and all topics are sent."""
 VERSION_QUERIES_MAX: Final = 9
 """How many heartbeats (QUERY_DATA_VERSION) in a row may replace a full registration with an Apache name server.
 
 The occasional full registration restores any routes that an operator has removed from that name server.
 """
+
+
+class _RoleChanged(Exception):
+    """The node's role has changed between two requests of one registration, which must then begin again."""
 
 
 @define(eq=False)
@@ -251,6 +266,8 @@ class Registration:
             if await self._is_unchanged(address, broker_id):
                 return True
             response = await self._send_registration(address, broker_id)
+        except _RoleChanged:
+            return False
         except RemotingError as error:
             if self.registered_as.pop(address, None) is not None:
                 broker.log.warning("name server lost", namesrv=address, reason=str(error))
@@ -321,12 +338,14 @@ class Registration:
             version,
         ):
             return False
-        ext = self._identity(broker_id)
-        body = encode_body(version)
-        command = Command(code=RequestCode.QUERY_DATA_VERSION, opaque=0, version=VERSION, ext=ext, body=body)
-        response = await self._client.invoke(address, command, REGISTER_TIMEOUT_S)
+        response = await self._query_version(address, broker_id)
         self._known[address] = evolve(known, version_queries=known.version_queries + 1)
         return response.code == ResponseCode.SUCCESS and response.ext.get("changed", "").lower() == "false"
+
+    async def _query_version(self, address: str, broker_id: int) -> Command:
+        ext, body = self._identity(broker_id), encode_body(self._data_version())
+        command = Command(code=RequestCode.QUERY_DATA_VERSION, opaque=0, version=VERSION, ext=ext, body=body)
+        return await self._client.invoke(address, command, REGISTER_TIMEOUT_S)
 
     async def _send_registration(self, address: str, broker_id: int) -> Command:
         """Register with one name server. Raises RemotingError.
@@ -334,15 +353,12 @@ class Registration:
         If the name server has reported which version of the topic table it holds, only the changes are sent.
         """
         known = self._known_by(address)
-        command = self.registration(broker_id, known.topics)
-        response = await self._client.invoke(address, command, REGISTER_TIMEOUT_S)
-        if response.code != ResponseCode.SUCCESS and TOPICS_SINCE in command.ext:
+        response = await self._send_changes(address, broker_id, known.topics)
+        if response is not None and response.code != ResponseCode.SUCCESS:
             # The name server may hold an earlier leader's version. Try the changes since that, then all topics.
-            command = self.registration(broker_id, response.ext.get(TOPICS_VERSION))
-            response = await self._client.invoke(address, command, REGISTER_TIMEOUT_S)
-            if response.code != ResponseCode.SUCCESS and TOPICS_SINCE in command.ext:
-                command = self.registration(broker_id, None)
-                response = await self._client.invoke(address, command, REGISTER_TIMEOUT_S)
+            response = await self._send_changes(address, broker_id, response.ext.get(TOPICS_VERSION))
+        if response is None or response.code != ResponseCode.SUCCESS:
+            response = await self._send_all(address, broker_id)
         connection = self._client.connection(address)
         if response.code != ResponseCode.SUCCESS or TOPICS_VERSION in response.ext:
             self._known[address] = _NamesrvView(connection, response.ext.get(TOPICS_VERSION))
@@ -352,6 +368,52 @@ class Registration:
             version = self._data_version()
             self._known[address] = _NamesrvView(connection, None, broker_id, version, response.ext, version_queries)
         return response
+
+    async def _send_changes(self, address: str, broker_id: int, held: str | None) -> Command | None:
+        """Send the changes since version `held` of the topic table. Return None if they are unknown or too many."""
+        if held is None:
+            return None
+        # A name server takes topics only from the leader.
+        changed = self._changes.since(held) if broker_id == MASTER_ID else set()
+        if changed is None or len(changed) > REGISTRATION_TOPICS:
+            return None
+        gone = ",".join(sorted(name for name in changed if self._broker.state.topics.get(name) is None))
+        if len(gone) > GONE_CHARS_MAX:
+            return None
+        return await self._send(address, broker_id, sorted(changed), {TOPICS_SINCE: held, TOPICS_GONE: gone})
+
+    async def _send_all(self, address: str, broker_id: int) -> Command:
+        """Send all topics, in parts if they are many and the name server takes parts."""
+        topics = self._broker.state.topics
+        is_large = len(topics.committed) > REGISTRATION_TOPICS
+        if not is_large or TAKES_PARTS not in (await self._query_version(address, broker_id)).ext:
+            return await self._send(address, broker_id, topics.names.at(), {})
+        if broker_id != MASTER_ID:
+            return await self._send(address, broker_id, (), {})
+        # The parts carry the version at which they began, so that the next registration repeats later changes.
+        fields = {TOPICS_VERSION: version_text(topics.data_version), TOPICS_AFTER: ""}
+        while True:
+            remaining = topics.names.after(fields[TOPICS_AFTER])
+            names = list(islice(remaining, REGISTRATION_TOPICS))
+            if next(remaining, None) is None:
+                return await self._send(address, broker_id, names, fields)
+            response = await self._send(address, broker_id, names, {**fields, TOPICS_UNTIL: names[-1]})
+            if response.code != ResponseCode.SUCCESS or TOPICS_VERSION not in response.ext:
+                return response  # rejected, or ignored because a newer leader has registered
+            fields[TOPICS_AFTER] = names[-1]
+
+    async def _send(self, address: str, broker_id: int, names: Iterable[str], fields: dict[str, str]) -> Command:
+        """Send one REGISTER_BROKER request. Raises _RoleChanged if `broker_id` is no longer this node's."""
+        if self._stopping or broker_id != self._broker_id():
+            raise _RoleChanged
+        command = self._registration(broker_id, names, fields)
+        if len(command.body) > FRAME_BYTES - UNAUTHENTICATED_HEADER_BYTES:
+            remark = (
+                f"the topics exceed the frame limit of {FRAME_BYTES} bytes, and this name server cannot take them in "
+                "parts; use a Quorate name server of release 0.4.0 or later"
+            )
+            return Command(code=ResponseCode.SYSTEM_ERROR, opaque=0, remark=remark)
+        return await self._client.invoke(address, command, REGISTER_TIMEOUT_S)
 
     def _term(self) -> int:
         """Return the current Raft term. While the node repairs or replaces its log, return the last known term."""
@@ -370,33 +432,12 @@ class Registration:
             "brokerId": str(broker_id),
         }
 
-    def _changed_since(self, held: str | None, broker_id: int) -> set[str] | None:
-        """Return the names of the topics to send to a name server, or None to send all topics.
-
-        `held` is the version of the topic table that the name server already has.
-        """
-        if held is None:
-            return None
-        if broker_id != MASTER_ID:
-            return set()  # a name server takes topics only from the leader
-        changed = self._changes.since(held)
-        return changed if changed is not None and len(changed) <= CHANGES_MAX else None
-
-    def registration(self, broker_id: int, held: str | None) -> Command:
-        """Build a REGISTER_BROKER request.
-
-        `held` is the version of the topic table that the name server already has, or None to send all topics.
-        """
+    def _registration(self, broker_id: int, names: Iterable[str], fields: dict[str, str]) -> Command:
+        """Build a REGISTER_BROKER request with those of the topics `names` that exist, and further header `fields`."""
         broker = self._broker
         config = broker.config
         topics = broker.state.topics
-        changed = self._changed_since(held, broker_id)
-        if changed is None:
-            configs, gone = topics.all(), []
-        else:
-            configs = {name: topics.committed[name] for name in sorted(changed) if name in topics.committed}
-            gone = sorted(changed - configs.keys())
-        configs = topics.as_routed(configs)
+        configs = topics.as_routed(dict(topics.configs(names)))
         wrapper = TopicConfigSerializeWrapper(topic_config_table=configs, data_version=self._data_version())
         body = encode_register_broker(RegisterBrokerBody(topic_config_serialize_wrapper=wrapper))
         peer_host, peer_port = config.group.peers[config.node_id]
@@ -409,12 +450,10 @@ class Registration:
             "raftTerm": str(self._term()),
             "raftGroup": broker.group.group_uuid,
             TOPICS_VERSION: version_text(topics.data_version),
+            **fields,
         }
         if config.group_address is not None:
             ext[GROUP_ADDRESS] = config.group_address
-        if changed is not None and held is not None:
-            ext[TOPICS_SINCE] = held
-            ext[TOPICS_GONE] = ",".join(gone)
         return Command(code=RequestCode.REGISTER_BROKER, opaque=0, version=VERSION, ext=ext, body=body)
 
     async def unregister(self) -> None:

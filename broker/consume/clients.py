@@ -95,6 +95,13 @@ class ConsumerGroup:
         """Return the distinct client ids, in order of arrival."""
         return list(dict.fromkeys(member.client_id for member in self.members.values()))
 
+    def oldest_members(self) -> dict[str, Member]:
+        """Return each client's oldest membership, in order of arrival. With a group address, a client may have two."""
+        members: dict[str, Member] = {}
+        for member in self.members.values():
+            members.setdefault(member.client_id, member)
+        return members
+
     def rebalancing_ids(self) -> list[str]:
         """Return the ids of the clients that divide the queues among themselves, which gRPC clients never do."""
         return list(dict.fromkeys(member.client_id for member in self.members.values() if not member.is_grpc))
@@ -165,6 +172,9 @@ class ClientTable:
 
     def producers(self, group: str) -> list[Member]:
         return list(self._producers.get(group, {}).values())
+
+    def producer_group_names(self) -> list[str]:
+        return list(self._producers)
 
     def producer_groups(self) -> dict[str, list[Member]]:
         return {name: list(members.values()) for name, members in self._producers.items()}

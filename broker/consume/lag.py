@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Iterator
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from broker.pop.retry_topics import retry_topics_of
 from broker.pop.table import QueueKey, bit_of
@@ -16,6 +16,9 @@ from broker.state.topics import retry_topic
 if TYPE_CHECKING:
     from broker.consume.clients import ClientTable
     from broker.state.machine import BrokerState
+
+QUEUES_PER_STEP: Final = 8
+"""With `topic_lag`, this many queues take as long as one queue that is examined in detail."""
 
 
 class QueueLag(NamedTuple):

@@ -6,8 +6,10 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from itertools import repeat
 from typing import TYPE_CHECKING, Final
 
-from broker.consume.clients import ConsumerGroup
-from broker.consume.lag import QueueLag, consumed_topics, queue_lags, topic_lag
+import msgspec
+
+from broker.consume.clients import ConsumerGroup, Member
+from broker.consume.lag import QUEUES_PER_STEP, QueueLag, consumed_topics, queue_lags, topic_lag
 from broker.consume.subscriptions import ALL, Subscription
 from broker.monitoring.ages import MessageAges
 from broker.monitoring.stats import TOPIC_PUT_NUMS
@@ -16,78 +18,81 @@ from quorate.remoting.group_reports import GroupReport, LagQuery, MemberReport, 
 
 if TYPE_CHECKING:
     from broker.context import BrokerContext
+    from quorate.remoting.paging import Page
 
-COLD_READS_S: Final = 0.3
-"""How long one request may spend reading the store times of old messages from the disk."""
-QUEUES_PER_STEP: Final = 8
-"""Summing the lag of this many queues counts as one step, like examining one queue in detail."""
+_MEMBER: Final = "m:"
+_TOPIC: Final = "t:"
+"""The details of a group are paged by its members' ids and then by its topics, each with one of these prefixes."""
 
 
 class GroupReporter:
-    """The state of one request. Exhaust `add_lags` or `add_details`, optionally call `read_cold`, and then `finish`.
+    """Builds one page. Exhaust `add_lags` or `add_details`, optionally call `ages.read_cold`, and then `finish`.
 
-    The generators pause often, so that other tasks can run. Groups and topics may change meanwhile.
+    The generators pause often, so that other tasks can run. Groups and topics may change meanwhile. They raise
+    ListingTooLarge at the frame limit.
     """
 
-    def __init__(self, broker: BrokerContext) -> None:
+    def __init__(self, broker: BrokerContext, page: Page) -> None:
+        self.page = page
         self._broker = broker
         self._state = broker.state
         self._history = broker.offset_history
         self._monotonic = broker.env.clock.monotonic
         self._reports: list[GroupReport] = []
-        self._ages = MessageAges(broker)
+        self.ages = MessageAges(broker)
         self._oldest: list[tuple[TopicReport | QueueReport, int | None]] = []
         """The log position of the oldest unfinished message of each report that gets an age."""
 
     def add_lags(self, query: LagQuery) -> Iterator[None]:
         """Add a report without members and queues for each group that `query` selects."""
-        groups = dict.fromkeys(self._state.groups.committed if query.groups is None else query.groups)
-        with_offsets = self._state.offsets.topics_by_group(groups)
+        page, offsets = self.page, self._state.offsets
+        groups = self._state.groups.names.after(page.after) if query.groups is None else sorted(set(query.groups))
         only = None if query.topics is None else frozenset(query.topics)
-        for group in groups:
+        for group in page.take(groups):
             yield
             if self._state.groups.get(group) is None and group not in query.assumed:
                 continue
             report = self._group_report(group)
-            topics = self._topics_of(group, with_offsets.get(group, ()), query.assumed.get(group, ()))
+            topics = self._topics_of(group, offsets.topics_of(group), query.assumed.get(group, ()))
             for part in self._add_topics(report, [topic for topic in topics if only is None or topic in only]):
                 queue_ids = self._state.queues.queues_of(part.topic)
                 if query.with_ages:
                     yield from self._examine_queues(group, part, with_queues=False)
                 elif not report.is_broadcast:
                     part.lag = topic_lag(self._state, group, part.topic, queue_ids)
+                page.count(0, rows=len(queue_ids) // QUEUES_PER_STEP)
                 yield from repeat(None, 1 + len(queue_ids) // QUEUES_PER_STEP)
             if only is None or report.topics:
+                page.count(len(msgspec.json.encode(report)))
                 self._reports.append(report)
 
     def add_details(self, group: str, assumed: Collection[str]) -> Iterator[None]:
         """Add the full report of one group, which counts as a consumer of the `assumed` topics too."""
-        report = self._group_report(group)
+        page, report = self.page, self._group_report(group)
         self._reports.append(report)
         connected = self._broker.clients.consumer_group(group)
-        if connected is not None:
-            report.members = _members_of(connected, self._monotonic())
-        for part in self._add_topics(report, self._topics_of(group, self._state.offsets.topics_of(group), assumed)):
+        members = {} if connected is None else connected.oldest_members()
+        for key in page.take(_MEMBER + client_id for client_id in sorted(members)):
+            assert connected is not None
+            member = _member_report(connected, members[key.removeprefix(_MEMBER)], self._monotonic())
+            page.count(len(msgspec.json.encode(member)))
+            report.members.append(member)
+            yield from repeat(None, 1 + len(member.subscriptions) // QUEUES_PER_STEP)
+        topics = self._topics_of(group, self._state.offsets.topics_of(group), assumed)
+        on_page = (key.removeprefix(_TOPIC) for key in page.take(_TOPIC + topic for topic in topics))
+        for part in self._add_topics(report, on_page):
             part.is_pop = (
                 any(each.is_pop for each in self._history.of_topic(group, part.topic).values())
                 or self._state.tables.request_modes.get(part.topic, group) is not None
                 or (connected is not None and connected.consume_type == "CONSUME_POP")
             )
             yield from self._examine_queues(group, part, with_queues=True)
-
-    @property
-    def has_cold(self) -> bool:
-        """Whether some ages are unknown until `read_cold` has run."""
-        return self._ages.has_cold
-
-    async def read_cold(self) -> None:
-        """Read the store times that are not in the page cache, for a limited time."""
-        await self._ages.read_cold(COLD_READS_S)
+            page.count(len(msgspec.json.encode(part)), rows=len(part.queues))
 
     def finish(self) -> list[GroupReport]:
         """Fill in the ages, and return the reports."""
         for report, position in self._oldest:
-            report.age_ms = self._ages.age_ms(position)
+            report.age_ms = self.ages.age_ms(position)
         return self._reports
 
     def _group_report(self, group: str) -> GroupReport:
@@ -128,7 +133,7 @@ class GroupReporter:
             return None
         return self._history.window_s(self._monotonic(), min(member.joined for member in connected.members.values()))
 
-    def _add_topics(self, report: GroupReport, topics: list[str]) -> Iterator[TopicReport]:
+    def _add_topics(self, report: GroupReport, topics: Iterable[str]) -> Iterator[TopicReport]:
         """Add each topic with its rates to `report`, and yield it so that the caller can fill in the lag."""
         now, window_s, stats = self._monotonic(), self._window_s(report.group), self._broker.stats
         has_rates = self._history.window_s(now) is not None
@@ -152,12 +157,12 @@ class GroupReporter:
         for queue in queue_lags(self._state, self._broker.clients, group, topic):
             report.lag = None if report.lag is None or queue.lag is None else report.lag + queue.lag
             first = min(queue.resume_offset, first_in_flight.get(queue.queue_id, queue.resume_offset))
-            positions.append(self._ages.position(topic, queue.queue_id, first) if queue.lag else None)
+            positions.append(self.ages.position(topic, queue.queue_id, first) if queue.lag else None)
             if with_queues:
                 report.queues.append(self._queue_report(group, topic, queue, first, window_s))
-                self._oldest.append((report.queues[-1], self._ages.oldest_of(positions[-1:])))
+                self._oldest.append((report.queues[-1], self.ages.oldest_of(positions[-1:])))
             yield
-        self._oldest.append((report, self._ages.oldest_of(positions)))
+        self._oldest.append((report, self.ages.oldest_of(positions)))
 
     def _queue_report(self, group: str, topic: str, queue: QueueLag, first: int, window_s: float | None) -> QueueReport:
         """Return the report of one queue, without its age. `first` is the offset of its first unfinished message."""
@@ -176,21 +181,16 @@ class GroupReporter:
         )
 
 
-def _members_of(group: ConsumerGroup, now: float) -> list[MemberReport]:
-    # With a group address, a client has two connections to one of the nodes. The older one is reported.
-    members = {member.client_id: member for member in reversed(group.members.values())}
-    return [
-        MemberReport(
-            client_id=client_id,
-            address=member.conn.peer_text,
-            language=member.language,
-            version=member.version,
-            is_grpc=member.is_grpc,
-            connected_ms=int(1000 * (now - member.joined)),
-            subscriptions=_filters_of(group, client_id),
-        )
-        for client_id, member in sorted(members.items())
-    ]
+def _member_report(group: ConsumerGroup, member: Member, now: float) -> MemberReport:
+    return MemberReport(
+        client_id=member.client_id,
+        address=member.conn.peer_text,
+        language=member.language,
+        version=member.version,
+        is_grpc=member.is_grpc,
+        connected_ms=int(1000 * (now - member.joined)),
+        subscriptions=_filters_of(group, member.client_id),
+    )
 
 
 def _filters_of(group: ConsumerGroup, client_id: str) -> dict[str, str]:

@@ -10,7 +10,7 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections import Counter
 from collections.abc import Iterator
-from heapq import nlargest
+from heapq import heappop, heappush
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from attrs import define
@@ -121,29 +121,38 @@ class MessageMetrics:
         self._oldest_message = self._ages.oldest_of(positions)
 
     def _measure_backlogs(self) -> Iterator[int]:
-        broker = self._broker
-        groups = self._state.offsets.topics_by_group() if broker.group.is_ready_leader else {}
-        for connected in broker.clients.consumer_groups():
-            groups.setdefault(connected.name, [])
-        backlogs, messages, ready = [], 0, 0
-        for group, with_offsets in groups.items():
-            topics = consumed_topics(broker.state, broker.clients, group, with_offsets)
+        """Find the largest backlogs, and the sum of the others."""
+        broker, state = self._broker, self._state
+        if not broker.group.is_ready_leader:
+            return
+        largest: list[tuple[int, str, str, int]] = []
+        other = None
+        for group in self._consumer_groups():
+            topics = consumed_topics(state, broker.clients, group, state.offsets.topics_of(group))
             yield len(topics) or 1
             for topic in topics:
                 if not broker.group.is_ready_leader:
                     return
                 queues = list(self._queue_backlogs(group, topic))
                 if queues:
-                    backlog = _Backlog(group, topic, sum(q.messages for q in queues), sum(q.ready for q in queues))
-                    backlogs.append(backlog)
-                    messages, ready = messages + backlog.messages, ready + backlog.ready
+                    heappush(largest, (sum(q.messages for q in queues), group, topic, sum(q.ready for q in queues)))
+                if len(largest) > SERIES_MAX:
+                    messages, _group, _topic, ready = heappop(largest)
+                    other = other or _Backlog(OVERFLOW, OVERFLOW, 0, 0)
+                    other.messages, other.ready = other.messages + messages, other.ready + ready
                 yield len(queues)
-        self._backlogs = named = nlargest(SERIES_MAX, backlogs, lambda each: (each.messages, each.group, each.topic))
-        if len(named) < len(backlogs):
-            messages -= sum(backlog.messages for backlog in named)
-            self._other_backlog = _Backlog(
-                OVERFLOW, OVERFLOW, messages, ready - sum(backlog.ready for backlog in named)
-            )
+        largest.sort(reverse=True)
+        self._backlogs = [_Backlog(group, topic, messages, ready) for messages, group, topic, ready in largest]
+        self._other_backlog = other
+
+    def _consumer_groups(self) -> Iterator[str]:
+        """Yield each consumer group that has offsets or members."""
+        remaining = dict.fromkeys(connected.name for connected in self._broker.clients.consumer_groups())
+        for group in self._state.offsets.groups.after():
+            if group in remaining or self._state.offsets.topics_of(group):
+                remaining.pop(group, None)
+                yield group
+        yield from remaining
 
     def _queue_backlogs(self, group: str, topic: str) -> Iterator[_QueueBacklog]:
         """Yield the group's backlog in each queue of the topic. A broadcasting group has none that is known."""

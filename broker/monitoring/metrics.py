@@ -104,7 +104,7 @@ def _storage_families(broker: BrokerContext, labels: Labels) -> Iterator[Metric]
     yield gauge("rocketmq_storage_size_bytes", "Used bytes of the file system that holds the log.", labels, used)
     behind = max(0, group.end_position - group.committed_position)
     yield gauge("rocketmq_storage_dispatch_behind_bytes", "Bytes of the log not yet committed here.", labels, behind)
-    yield gauge("rocketmq_topic_number", "Number of topics.", labels, sum(1 for _ in state.topics.all()))
+    yield gauge("rocketmq_topic_number", "Number of topics.", labels, len(state.topics.committed))
     groups = len(state.groups.committed) if group.is_ready_leader else None
     yield gauge("rocketmq_consumer_group_number", "Number of consumer groups, as leader.", labels, groups)
     text = "The broker's permission: 4 to read, 2 to write, 6 for both."

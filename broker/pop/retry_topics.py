@@ -56,6 +56,13 @@ def split_names(name: str) -> list[tuple[str, str]]:
     return [(rest[:at], rest[at + 1 :]) for at, character in enumerate(rest) if character == "_"]
 
 
+def possible_owners(name: str) -> set[str]:
+    """Return the names of all consumer groups of which `name` could be a retry topic, for POP or pull consumers."""
+    if not name.startswith(RETRY_TOPIC_PREFIX):
+        return set()
+    return {name.removeprefix(RETRY_TOPIC_PREFIX).partition("+")[0], *(group for group, _topic in split_names(name))}
+
+
 def pop_readers_of(state: BrokerState, name: str) -> list[str]:
     """Return the consumer groups that use the topic `name` for POP retries.
 

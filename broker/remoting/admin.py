@@ -5,14 +5,15 @@ Requests that change a replicated table are routed to the leader, which responds
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from itertools import repeat, starmap
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
 from broker.cluster.topics import ages_in
 from broker.monitoring.runtime_info import runtime_info
-from broker.remoting.incremental import respond_in_steps
+from broker.remoting.incremental import Listing, LongResponses
 from broker.remoting.responses import Client, failure_response, respond_when_logged
 from broker.service import Failure
 from broker.state.deletions import delete_group, delete_topic
@@ -55,11 +56,13 @@ from quorate.remoting.command import Command, encode_response
 from quorate.remoting.headers import optional, require
 from quorate.remoting.message import MessageQueue, java_hash
 from quorate.remoting.names import validate_group, validate_topic
+from quorate.remoting.paging import AFTER
 
 if TYPE_CHECKING:
     from broker.consume.clients import ConsumerGroup, Member
     from broker.consume.subscriptions import Subscription
     from broker.context import BrokerContext
+    from broker.state.table import ConfigTable
 
 QUEUES_PER_TOPIC_MAX: Final = 65_535
 CHANGES_PER_REQUEST_MAX: Final = 10_000
@@ -68,7 +71,8 @@ IN_SYNC_LAG_BYTES: Final = 256 * 1024 * 1024
 
 
 class AdminProcessor:
-    def __init__(self, broker: BrokerContext) -> None:
+    def __init__(self, broker: BrokerContext, long: LongResponses) -> None:
+        self._long = long
         self._broker = broker
         self._state = broker.state
         self._queues = broker.state.queues
@@ -101,6 +105,36 @@ class AdminProcessor:
     @staticmethod
     def _reject(request: Command, code: int, remark: str) -> bytes:
         return encode_response(request, code, remark=remark)
+
+    def _list_names(self, request: Command, conn: Client, body: Any, member: str, names: Iterable[str]) -> bytes | None:
+        """Respond with `body`, whose list `member` gets the ascending `names`."""
+        listing = Listing(request, body, member)
+        return self._long.respond_with(request, conn, listing, map(listing.append, listing.take(names)))
+
+    def _list_configs(
+        self, request: Command, conn: Client, table: ConfigTable[Any], listing: Listing, kind: str
+    ) -> bytes | None:
+        """Respond with the configurations in `table`, whose `kind` is "Topic" or "Group".
+
+        Besides Quorate's pages, this serves the numbered pages of RocketMQ 5.5, whose clients start again if the
+        table's version changes. The header field `name` selects a single configuration.
+        """
+        ext, fields = request.ext, {}
+        count = optional(ext, f"max{kind}Num", int, 0, bits=32)
+        if "name" in ext:
+            names: Iterable[str] = [ext["name"]]
+        elif count > 0:
+            start = max(0, optional(ext, f"{kind.lower()}Seq", int, 0, bits=32))
+            total = fields[f"total{kind}Num"] = len(table.committed)
+            # The Java client does not ask for a last page that would have only one row.
+            names = table.names.at(start, total if start + count == total - 1 else start + count)
+        else:
+            names = listing.take(table.names.after(listing.after))
+
+        def encode() -> bytes:
+            return encode_response(request, ResponseCode.SUCCESS, fields or listing.fields, listing.rows.encode())
+
+        return self._long.respond(request, conn, starmap(listing.put, table.configs(names)), encode)
 
     # ---------------------------------------------------------------------------------------------------------- topics
 
@@ -222,10 +256,10 @@ class AdminProcessor:
         delete_topic(self._state, name, respond_when_logged(self._state, request, conn))
         return None
 
-    def all_topic_configs(self, request: Command, conn: Client) -> bytes:
+    def all_topic_configs(self, request: Command, conn: Client) -> bytes | None:
         topics = self._state.topics
-        body = TopicConfigSerializeWrapper(topic_config_table=topics.all(), data_version=topics.data_version)
-        return encode_response(request, ResponseCode.SUCCESS, body=encode_body(body))
+        listing = Listing(request, TopicConfigSerializeWrapper(data_version=topics.data_version), "topicConfigTable")
+        return self._list_configs(request, conn, topics, listing, "Topic")
 
     def topic_config(self, request: Command, conn: Client) -> bytes:
         name = require(request.ext, "topic", str)
@@ -242,24 +276,26 @@ class AdminProcessor:
         if config is None:
             return self._reject(request, ResponseCode.TOPIC_NOT_EXIST, f"topic[{name}] not exist")
         body = TopicStatsTable(topic_put_tps=self._broker.stats.minute_rate("TOPIC_PUT_NUMS", name))
-        return respond_in_steps(self._broker, request, conn, body, self._add_queues(body, config))
+        listing = Listing(request, body, "offsetTable")
+        return self._long.respond_with(request, conn, listing, self._add_queues(listing, config))
 
-    def _add_queues(self, body: TopicStatsTable, config: TopicConfig) -> Iterator[None]:
+    def _add_queues(self, listing: Listing, config: TopicConfig) -> Iterator[None]:
         name = config.topic_name
         for queue_id in range(max(config.read_queue_nums, config.write_queue_nums)):
             high = self._queues.max_offset(name, queue_id)
             last_ms = store_time_at(self._queues, name, queue_id, high - 1) if high else 0
             queue = MessageQueue(topic=name, broker_name=self._broker.config.broker_name, queue_id=queue_id)
-            body.offset_table[queue] = TopicOffset(
+            offsets = TopicOffset(
                 min_offset=self._queues.min_offset(name, queue_id),
                 max_offset=high,
                 last_update_timestamp=max(0, last_ms),
             )
+            listing.put(queue, offsets)
             yield
 
     def system_topics(self, request: Command, conn: Client) -> bytes:
         config = self._broker.config
-        names = [name for name in self._state.topics.names() if is_system_topic(name, config)]
+        names = [name for name in self._state.topics.names.at() if is_system_topic(name, config)]
         names += [
             name
             for name in ("TRANS_CHECK_MAX_TIME_TOPIC", "RMQ_SYS_TRACE_TOPIC", "CHECKPOINT_TOPIC")
@@ -270,12 +306,11 @@ class AdminProcessor:
             names.append(reply_topic)
         return encode_response(request, ResponseCode.SUCCESS, body=encode_body(TopicList(topic_list=names)))
 
-    def who_consumes(self, request: Command, conn: Client) -> bytes:
+    def who_consumes(self, request: Command, conn: Client) -> bytes | None:
         """Handle QUERY_TOPIC_CONSUME_BY_WHO: list the groups that subscribe to the topic or have offsets in it."""
         name = require(request.ext, "topic", str)
-        groups = dict.fromkeys(self._broker.clients.groups_of_topic(name))
-        groups.update(dict.fromkeys(self._state.offsets.groups_of(name)))
-        return encode_response(request, ResponseCode.SUCCESS, body=encode_body(GroupList(group_list=list(groups))))
+        groups = {*self._broker.clients.groups_of_topic(name), *self._state.offsets.groups_of(name)}
+        return self._list_names(request, conn, GroupList(), "groupList", sorted(groups))
 
     # ---------------------------------------------------------------------------------------------------------- groups
 
@@ -322,10 +357,8 @@ class AdminProcessor:
 
     def all_group_configs(self, request: Command, conn: Client) -> bytes | None:
         groups = self._state.groups
-        body = SubscriptionGroupWrapper(
-            subscription_group_table=groups.all(), data_version=groups.data_version, forbidden_table={}
-        )
-        return respond_in_steps(self._broker, request, conn, body, (None for _ in body.subscription_group_table))
+        body = SubscriptionGroupWrapper(data_version=groups.data_version, forbidden_table={})
+        return self._list_configs(request, conn, groups, Listing(request, body, "subscriptionGroupTable"), "Group")
 
     def group_config(self, request: Command, conn: Client) -> bytes:
         name = require(request.ext, "group", str)
@@ -335,48 +368,46 @@ class AdminProcessor:
             return self._reject(request, ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST, remark)
         return encode_response(request, ResponseCode.SUCCESS, body=encode_body(config))
 
-    def consumer_connections(self, request: Command, conn: Client) -> bytes:
+    def consumer_connections(self, request: Command, conn: Client) -> bytes | None:
         """Handle GET_CONSUMER_CONNECTION_LIST: list a consumer group's connected clients and subscriptions."""
         name = require(request.ext, "consumerGroup", str)
         group = self._broker.clients.consumer_group(name)
         if group is None:
             remark = f"the consumer group[{name}] not online"
             return self._reject(request, ResponseCode.CONSUMER_NOT_ONLINE, remark)
-        return encode_response(request, ResponseCode.SUCCESS, body=encode_body(_connection_body(group)))
+        listing = Listing(request, _connection_body(group), "connectionSet")
+        members = group.oldest_members()
+        # Without paging, the members stay in the order of their arrival.
+        ids = listing.take(sorted(members)) if AFTER in request.ext else members
+        steps = (listing.append(_connection_info(members[client_id])) for client_id in ids)
+        return self._long.respond_with(request, conn, listing, steps)
 
-    def producer_connections(self, request: Command, conn: Client) -> bytes:
+    def producer_connections(self, request: Command, conn: Client) -> bytes | None:
         """Handle GET_PRODUCER_CONNECTION_LIST: list a producer group's connected clients."""
         name = require(request.ext, "producerGroup", str)
         members = self._broker.clients.producers(name)
         if not members:
             return self._reject(request, ResponseCode.SYSTEM_ERROR, f"the producer group[{name}] not exist")
-        body = ProducerConnection(connection_set=[_connection_info(member) for member in members])
-        return encode_response(request, ResponseCode.SUCCESS, body=encode_body(body))
+        listing = Listing(request, ProducerConnection(), "connectionSet")
+        return self._long.respond_with(request, conn, listing, map(listing.append, map(_connection_info, members)))
 
-    def all_producers(self, request: Command, conn: Client) -> bytes:
+    def all_producers(self, request: Command, conn: Client) -> bytes | None:
         """Handle GET_ALL_PRODUCER_INFO: list the connected clients of all producer groups."""
-        body = ProducerTableInfo(
-            data={
-                name: [
-                    ProducerInfo(
-                        client_id=member.client_id,
-                        remote_ip=member.conn.peer_text,
-                        language=member.language,
-                        version=member.version,
-                        last_update_timestamp=member.last_seen_ms,
-                    )
-                    for member in members
-                ]
-                for name, members in self._broker.clients.producer_groups().items()
-            }
-        )
-        return encode_response(request, ResponseCode.SUCCESS, body=encode_body(body))
+        listing, clients = Listing(request, ProducerTableInfo(), "data"), self._broker.clients
 
-    def topics_of_group(self, request: Command, conn: Client) -> bytes:
+        def steps() -> Iterator[None]:
+            for name in clients.producer_group_names():
+                if members := clients.producers(name):
+                    listing.put(name, [_producer_info(member) for member in members])
+                yield from repeat(None, len(members))
+
+        return self._long.respond_with(request, conn, listing, steps())
+
+    def topics_of_group(self, request: Command, conn: Client) -> bytes | None:
         """Handle QUERY_TOPICS_BY_CONSUMER: list the topics in which the group has offsets."""
         name = require(request.ext, "group", str)
-        body = TopicList(topic_list=self._state.offsets.topics_of(name), broker_addr=self._broker.address)
-        return encode_response(request, ResponseCode.SUCCESS, body=encode_body(body))
+        body = TopicList(broker_addr=self._broker.address)
+        return self._list_names(request, conn, body, "topicList", self._state.offsets.topics_of(name))
 
     def subscription_of_group(self, request: Command, conn: Client) -> bytes:
         """Handle QUERY_SUBSCRIPTION_BY_CONSUMER: return a connected group's subscription to one topic."""
@@ -535,6 +566,16 @@ def _connection_info(member: Member) -> ConnectionInfo:
     )
 
 
+def _producer_info(member: Member) -> ProducerInfo:
+    return ProducerInfo(
+        client_id=member.client_id,
+        remote_ip=member.conn.peer_text,
+        language=member.language,
+        version=member.version,
+        last_update_timestamp=member.last_seen_ms,
+    )
+
+
 def _subscription_data(subscription: Subscription) -> SubscriptionData:
     return SubscriptionData(
         topic=subscription.topic,
@@ -548,10 +589,8 @@ def _subscription_data(subscription: Subscription) -> SubscriptionData:
 
 
 def _connection_body(group: ConsumerGroup) -> ConsumerConnection:
-    # With a group address, a client has two connections to one of the members. The older one is listed.
-    members = {member.client_id: member for member in reversed(group.members.values())}
+    """Return the body of GET_CONSUMER_CONNECTION_LIST without its connections."""
     return ConsumerConnection(
-        connection_set=[_connection_info(members[client_id]) for client_id in group.client_ids()],
         subscription_table={
             topic: _subscription_data(subscription) for topic, subscription in group.subscriptions.items()
         },

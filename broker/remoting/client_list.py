@@ -10,11 +10,11 @@ from collections.abc import Iterator
 from heapq import nsmallest
 from typing import TYPE_CHECKING, Final
 
-from broker.remoting.incremental import respond_in_steps
+from broker.remoting.incremental import LongResponses
 from broker.remoting.responses import Client
-from quorate.remoting.bodies import ClientList, ConnectedClient
-from quorate.remoting.codes import version_name
-from quorate.remoting.command import Command
+from quorate.remoting.bodies import ClientList, ConnectedClient, encode_body
+from quorate.remoting.codes import ResponseCode, version_name
+from quorate.remoting.command import Command, encode_response
 from quorate.remoting.headers import optional
 
 if TYPE_CHECKING:
@@ -26,7 +26,7 @@ GROUPS_NAMED: Final = 20
 """The maximum number of producer groups, and of consumer groups, that the response names for one client."""
 
 
-def list_clients(broker: BrokerContext, request: Command, conn: Client) -> bytes | None:
+def list_clients(broker: BrokerContext, long: LongResponses, request: Command, conn: Client) -> bytes | None:
     """Respond with the first matching clients in the order of their ids. Only an administrator sees their users."""
     contains = optional(request.ext, "contains", str, "").casefold()
     after = optional(request.ext, "after", str, "")
@@ -50,7 +50,10 @@ def list_clients(broker: BrokerContext, request: Command, conn: Client) -> bytes
         body.clients = [clients[name] for name in nsmallest(limit, matching)]
         body.has_more = len(matching) > len(body.clients)
 
-    return respond_in_steps(broker, request, conn, body, steps())
+    def encode() -> bytes:
+        return encode_response(request, ResponseCode.SUCCESS, body=encode_body(body))
+
+    return long.respond(request, conn, steps(), encode)
 
 
 def _memberships(table: ClientTable) -> Iterator[tuple[str, bool, Member]]:

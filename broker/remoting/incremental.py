@@ -6,52 +6,125 @@ the Raft group would then elect another leader.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
 import trio
 
 from broker.remoting.responses import Client, start_job
+from quorate._limits import LONG_RESPONSES
 from quorate.remoting.bodies import encode_body
 from quorate.remoting.codes import ResponseCode
 from quorate.remoting.command import Command, encode_response
+from quorate.remoting.paging import AFTER, ListingTooLarge, Page
 
 if TYPE_CHECKING:
     from broker.context import BrokerContext
+    from broker.monitoring.ages import MessageAges
 
 STEPS_AT_ONCE: Final = 500
 """Number of queues or groups to process before yielding to other tasks."""
+COLD_READS_S: Final = 0.3
+"""How long one request may spend reading the store times of old messages from the disk."""
 
 
-def respond_in_steps(
-    broker: BrokerContext, request: Command, conn: Client, body: Any, steps: Iterator[None]
-) -> bytes | None:
-    """Build a response incrementally. Each iteration of the generator `steps` adds a part to `body`.
+class Rows:
+    """A JSON `body` in which one list or map, with the JSON name `member`, may have any number of rows.
 
-    If the generator finishes within a few iterations, return the response. Otherwise return None: a background job then
-    finishes the body and sends the response.
+    Each row is encoded when it is added, so it takes no more memory than its bytes. The member itself must stay empty.
+    The other members of `body` may change until `encode` is called.
     """
-    if take_steps(steps):
-        return encode_response(request, ResponseCode.SUCCESS, body=encode_body(body))
-    if start_job(broker.jobs, _finish, request, conn, broker, body, steps):
-        return None
-    return encode_response(request, ResponseCode.SYSTEM_BUSY, remark="[OVERLOAD]too many queries are running")
+
+    def __init__(self, body: Any, member: str) -> None:
+        self._body = body
+        self._member = f'"{member}":'.encode()
+        self._encoded = bytearray()
+
+    def __bool__(self) -> bool:
+        return bool(self._encoded)
+
+    def append(self, item: Any) -> int:
+        """Add an item to the list, and return its size."""
+        return self._add(encode_body(item))
+
+    def put(self, key: Any, value: Any) -> int:
+        """Add an entry to the map, and return its size."""
+        if isinstance(key, str):
+            return self._add(b"%b:%b" % (encode_body(key), encode_body(value)))
+        return self._add(encode_body({key: value})[1:-1])
+
+    def _add(self, row: bytes) -> int:
+        self._encoded += b"," + row if self._encoded else row
+        return len(row) + 1
+
+    def encode(self) -> bytes:
+        frame = encode_body(self._body)
+        inside = frame.index(self._member) + len(self._member) + 1
+        return b"".join((frame[:inside], self._encoded, frame[inside:]))
 
 
-async def _finish(request: Command, _conn: Client, broker: BrokerContext, body: Any, steps: Iterator[None]) -> bytes:
-    await take_all_steps(steps)
-    encoded = await broker.env.run_in_thread(encode_body, body)
-    return encode_response(request, ResponseCode.SUCCESS, body=encoded)
+class Listing(Page):
+    """The page that `request` asks for, with its `Rows`. Adding a row raises ListingTooLarge at the frame limit."""
+
+    def __init__(self, request: Command, body: Any, member: str) -> None:
+        super().__init__(request.ext.get(AFTER))
+        self.rows = Rows(body, member)
+
+    def append(self, item: Any) -> None:
+        self.count(self.rows.append(item))
+
+    def put(self, key: Any, value: Any) -> None:
+        self.count(self.rows.put(key, value))
 
 
-def take_steps(steps: Iterator[None]) -> bool:
+class LongResponses:
+    """Finishes the responses that take many steps in background jobs, only a few at a time to bound their memory."""
+
+    def __init__(self, broker: BrokerContext) -> None:
+        self._broker = broker
+        self._builders = trio.CapacityLimiter(LONG_RESPONSES)
+
+    def respond_with(self, request: Command, conn: Client, listing: Listing, steps: Iterator[None]) -> bytes | None:
+        """Respond with `listing`, to which the generator `steps` adds the rows."""
+
+        def encode() -> bytes:
+            return encode_response(request, ResponseCode.SUCCESS, listing.fields, listing.rows.encode())
+
+        return self.respond(request, conn, steps, encode)
+
+    def respond(
+        self,
+        request: Command,
+        conn: Client,
+        steps: Iterator[None],
+        encode: Callable[[], bytes],
+        ages: MessageAges | None = None,
+    ) -> bytes | None:
+        """Exhaust the generator `steps`, and respond with the frame that `encode` then returns.
+
+        If the generator finishes within a few iterations, return the response. Otherwise return None: a background job
+        then sends it. The job also reads those store times of `ages` that are not in the page cache.
+        """
+
+        async def finish(_request: Command, _conn: Client) -> bytes:
+            try:
+                async with self._builders:
+                    while not _take_steps(steps):
+                        await trio.lowlevel.checkpoint()
+                    if ages is not None:
+                        await ages.read_cold(COLD_READS_S)
+                    return encode()
+            except ListingTooLarge as error:
+                return encode_response(request, ResponseCode.SYSTEM_ERROR, remark=str(error))
+
+        if _take_steps(steps) and not (ages is not None and ages.has_cold):
+            return encode()
+        if start_job(self._broker.jobs, finish, request, conn):
+            return None
+        return encode_response(request, ResponseCode.SYSTEM_BUSY, remark="[OVERLOAD]too many queries are running")
+
+
+def _take_steps(steps: Iterator[None]) -> bool:
     """Advance the generator `steps` by as many iterations as may run without a pause. Return whether it has ended."""
     return sum(1 for _ in islice(steps, STEPS_AT_ONCE)) < STEPS_AT_ONCE
-
-
-async def take_all_steps(steps: Iterator[None]) -> None:
-    """Exhaust the generator `steps`, letting other tasks run in between."""
-    await trio.lowlevel.checkpoint()
-    while not take_steps(steps):
-        await trio.lowlevel.checkpoint()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import starmap
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -10,17 +11,15 @@ import msgspec
 from broker.consume.groups import group_not_found
 from broker.consume.lag import consumed_topics, message_state, queue_lags
 from broker.consume.offsets import Reset, ResetRequest
-from broker.jobs import TOO_MANY_READS
 from broker.monitoring.group_reports import GroupReporter
 from broker.monitoring.stats import GROUP_GET_NUMS
 from broker.remoting.client_calls import push
-from broker.remoting.incremental import respond_in_steps, take_all_steps, take_steps
+from broker.remoting.incremental import Listing, LongResponses, Rows
 from broker.remoting.responses import (
     Client,
     failure_response,
     respond_when_done,
     respond_with,
-    start_job,
 )
 from broker.storage.store_times import earliest_store_time, store_time_at
 from quorate.remoting.bodies import (
@@ -42,13 +41,15 @@ from quorate.remoting.errors import BodyError
 from quorate.remoting.group_reports import LagQuery
 from quorate.remoting.headers import optional, require
 from quorate.remoting.message import MessageQueue
+from quorate.remoting.paging import AFTER, Page
 
 if TYPE_CHECKING:
     from broker.context import BrokerContext
 
 
 class ProgressProcessor:
-    def __init__(self, broker: BrokerContext) -> None:
+    def __init__(self, broker: BrokerContext, long: LongResponses) -> None:
+        self._long = long
         self._broker = broker
         self._state = broker.state
         self._queues = broker.state.queues
@@ -66,28 +67,28 @@ class ProgressProcessor:
         group = require(ext, "consumerGroup", str)
         topics = [name for name in [ext.get("topic"), *(ext.get("topicList") or "").split(";")] if name]
         body = ConsumeStats()
+        listing = Listing(request, body, "offsetTable")
+        with_offsets = self._state.offsets.topics_of(group)
         if optional(ext, "withLag", bool, False):
-            topics = topics or consumed_topics(
-                self._state, self._broker.clients, group, self._state.offsets.topics_of(group)
-            )
+            topics = sorted(set(topics)) or consumed_topics(self._state, self._broker.clients, group, with_offsets)
             message = optional(ext, "queueId", int, -1), optional(ext, "messageOffset", int, -1)
-            return respond_in_steps(self._broker, request, conn, body, self._add_lags(body, group, topics, message))
-        steps = (
-            step
-            for topic in topics or self._state.offsets.topics_of(group)
-            for step in self._add_topic(body, group, topic)
-        )
-        return respond_in_steps(self._broker, request, conn, body, steps)
+            return self._long.respond_with(request, conn, listing, self._add_lags(listing, group, topics, message))
 
-    def _add_lags(self, body: ConsumeStats, group: str, topics: list[str], message: tuple[int, int]) -> Iterator[None]:
-        """Add a group's offsets and lag to `body`. This generator pauses after each queue, so other tasks can run.
+        def steps() -> Iterator[None]:
+            for topic in listing.take(sorted(set(topics)) or with_offsets):
+                yield from starmap(listing.put, self._offsets_in(body, group, topic))
+
+        return self._long.respond_with(request, conn, listing, steps())
+
+    def _add_lags(self, listing: Listing, group: str, topics: list[str], message: tuple[int, int]) -> Iterator[None]:
+        """Add a group's offsets and lag to `listing`. This generator pauses after each queue, so other tasks can run.
 
         `message` is the queue id and offset of a message whose state is added too.
         """
-        for topic in topics:
+        for topic in listing.take(topics):
             first_in_flight = self._state.tables.pop.first_in_flight(group, topic)
             for queue_id, resume_offset, lag in queue_lags(self._state, self._broker.clients, group, topic):
-                body.offset_table[self._queue(topic, queue_id)] = OffsetWrapper(
+                offsets = OffsetWrapper(
                     broker_offset=self._queues.max_offset(topic, queue_id),
                     consumer_offset=self._consumed(group, topic, queue_id, first_in_flight),
                     resume_offset=resume_offset,
@@ -96,6 +97,7 @@ class ProgressProcessor:
                     if queue_id == message[0]
                     else None,
                 )
+                listing.put(self._queue(topic, queue_id), offsets)
                 yield
 
     def _consumed(self, group: str, topic: str, queue_id: int, first_in_flight: dict[int, int]) -> int:
@@ -103,9 +105,8 @@ class ProgressProcessor:
         offset = self._state.offsets.query(group, topic, queue_id) or 0
         return min(offset, first_in_flight.get(queue_id, offset))
 
-    def _add_topic(self, body: ConsumeStats, group: str, topic: str) -> Iterator[None]:
-        """Add a group's offsets in `topic` to `body`. This generator pauses after each queue, so other tasks can
-        run."""
+    def _offsets_in(self, body: ConsumeStats, group: str, topic: str) -> Iterator[tuple[MessageQueue, OffsetWrapper]]:
+        """Yield a group's offsets in each queue of `topic`, and add its consumption rate to `body`."""
         config = self._state.topics.get(topic)
         if config is None:
             return
@@ -118,38 +119,42 @@ class ProgressProcessor:
             consumed = self._consumed(group, topic, queue_id, first_in_flight)
             last_ms = store_time_at(self._queues, topic, queue_id, consumed - 1) if consumed else 0
             pulled = max(handed_out, self._broker.offsets.pulled.get((group, topic, queue_id), 0))
-            body.offset_table[self._queue(topic, queue_id)] = OffsetWrapper(
+            offsets = OffsetWrapper(
                 broker_offset=self._queues.max_offset(topic, queue_id),
                 consumer_offset=consumed,
                 last_timestamp=max(0, last_ms),
                 pull_offset=max(pulled, consumed),
             )
-            yield
+            yield self._queue(topic, queue_id), offsets
         body.consume_tps += self._broker.stats.minute_rate(GROUP_GET_NUMS, f"{topic}@{group}")
 
     def broker_consume_stats(self, request: Command, conn: Client) -> bytes | None:
         """Handle GET_BROKER_CONSUME_STATS: the statistics of every group that has offsets, one entry per topic."""
         body = ConsumeStatsList(broker_addr=self._broker.address)
-        steps = self._add_groups(body, only_ordered=optional(request.ext, "isOrder", bool, False))
-        return respond_in_steps(self._broker, request, conn, body, steps)
+        listing = Listing(request, body, "consumeStatsList")
+        steps = self._add_groups(listing, body, only_ordered=optional(request.ext, "isOrder", bool, False))
+        return self._long.respond_with(request, conn, listing, steps)
 
-    def _add_groups(self, body: ConsumeStatsList, *, only_ordered: bool) -> Iterator[None]:
-        """Add all groups' statistics to `body`. This generator pauses after each queue, so other tasks can run."""
-        for group, topics in self._state.offsets.topics_by_group().items():
-            rows: list[ConsumeStats] = []
-            for topic in topics:
-                config = self._state.topics.get(topic)
-                if config is None or (only_ordered and not config.order):
+    def _add_groups(self, listing: Listing, body: ConsumeStatsList, *, only_ordered: bool) -> Iterator[None]:
+        """Add all groups' statistics. This generator pauses after each queue, so other tasks can run."""
+        offsets = self._state.offsets
+        for group in listing.take(offsets.groups.after(listing.after)):
+            topics, rows = offsets.topics_of(group), []
+            for topic, config in self._state.topics.configs(topics):
+                if only_ordered and not config.order:
                     continue
                 stats = ConsumeStats()
-                yield from self._add_topic(stats, group, topic)
-                if not stats.offset_table:
-                    continue
-                for wrapper in stats.offset_table.values():
+                table = Rows(stats, "offsetTable")
+                for queue, wrapper in self._offsets_in(stats, group, topic):
+                    listing.count(table.put(queue, wrapper))
                     body.total_diff += wrapper.broker_offset - wrapper.consumer_offset
                     body.total_inflight_diff += (wrapper.pull_offset or 0) - wrapper.consumer_offset
-                rows.append(stats)
-            body.consume_stats_list.append({group: rows})
+                    yield
+                if table:
+                    rows.append(msgspec.Raw(table.encode()))
+            if topics:
+                listing.rows.append({group: rows})
+            yield
 
     def group_lags(self, request: Command, conn: Client) -> bytes | None:
         """Handle GROUP_LAGS: return the totals of many consumer groups in each of their topics."""
@@ -157,7 +162,7 @@ class ProgressProcessor:
             query = msgspec.json.decode(request.body or b"{}", type=LagQuery)
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
             raise BodyError(f"the body is not a valid query: {error}") from error
-        reporter = GroupReporter(self._broker)
+        reporter = GroupReporter(self._broker, Page(request.ext.get(AFTER)))
         return self._report(request, conn, reporter, reporter.add_lags(query))
 
     def group_details(self, request: Command, conn: Client) -> bytes | None:
@@ -169,25 +174,17 @@ class ProgressProcessor:
         assumed = [name for name in (request.ext.get("topicList") or "").split(";") if name]
         if self._state.groups.get(group) is None and not assumed:
             return failure_response(request, group_not_found(group))
-        reporter = GroupReporter(self._broker)
+        reporter = GroupReporter(self._broker, Page(request.ext.get(AFTER)))
         return self._report(request, conn, reporter, reporter.add_details(group, assumed))
 
     def _report(self, request: Command, conn: Client, reporter: GroupReporter, steps: Iterator[None]) -> bytes | None:
-        """Respond with the reports that `steps` builds, in a background job if that is long or needs the disk."""
+        """Respond with the reports that `steps` builds."""
 
         def encode() -> bytes:
-            return encode_response(request, ResponseCode.SUCCESS, body=msgspec.json.encode(reporter.finish()))
+            body = msgspec.json.encode(reporter.finish())
+            return encode_response(request, ResponseCode.SUCCESS, reporter.page.fields, body)
 
-        async def finish(_request: Command, _conn: Client) -> bytes:
-            await take_all_steps(steps)
-            await reporter.read_cold()
-            return encode()
-
-        if take_steps(steps) and not reporter.has_cold:
-            return encode()
-        return (
-            None if start_job(self._broker.jobs, finish, request, conn) else failure_response(request, TOO_MANY_READS)
-        )
+        return self._long.respond(request, conn, steps, encode, reporter.ages)
 
     def consume_time_span(self, request: Command, conn: Client) -> bytes | None:
         """Handle QUERY_CONSUME_TIME_SPAN.
@@ -200,10 +197,10 @@ class ProgressProcessor:
         config = self._state.topics.get(topic)
         if config is None:
             return encode_response(request, ResponseCode.TOPIC_NOT_EXIST, remark=f"topic[{topic}] not exist")
-        body = QueryConsumeTimeSpanBody()
-        return respond_in_steps(self._broker, request, conn, body, self._add_time_spans(body, group, config))
+        listing = Listing(request, QueryConsumeTimeSpanBody(), "consumeTimeSpanSet")
+        return self._long.respond_with(request, conn, listing, self._add_time_spans(listing, group, config))
 
-    def _add_time_spans(self, body: QueryConsumeTimeSpanBody, group: str, config: TopicConfig) -> Iterator[None]:
+    def _add_time_spans(self, listing: Listing, group: str, config: TopicConfig) -> Iterator[None]:
         topic = config.topic_name
         now_ms = self._clock.wall_ms()
         for queue_id in range(config.write_queue_nums):
@@ -212,7 +209,7 @@ class ProgressProcessor:
             consumed = self._state.offsets.query(group, topic, queue_id) or 0
             first_ms = earliest_store_time(self._queues, topic, queue_id)
             waiting_ms = store_time_at(self._queues, topic, queue_id, max(low, consumed)) if consumed < high else now_ms
-            body.consume_time_span_set.append(
+            listing.append(
                 QueueTimeSpan(
                     message_queue=self._queue(topic, queue_id),
                     min_time_stamp=first_ms,
@@ -227,8 +224,14 @@ class ProgressProcessor:
 
     def all_consumer_offsets(self, request: Command, conn: Client) -> bytes | None:
         """Handle GET_ALL_CONSUMER_OFFSET. The body has the format of RocketMQ's consumerOffset.json."""
-        body = ConsumerOffsetTable(offset_table=self._state.offsets.all(), data_version=DataVersion())
-        return respond_in_steps(self._broker, request, conn, body, (None for _ in body.offset_table))
+        listing = Listing(request, ConsumerOffsetTable(data_version=DataVersion()), "offsetTable")
+        offsets = self._state.offsets
+        steps = (
+            listing.put(f"{topic}@{group}", offsets.of_topic(group, topic))
+            for group in listing.take(offsets.groups.after(listing.after))
+            for topic in offsets.topics_of(group)
+        )
+        return self._long.respond_with(request, conn, listing, steps)
 
     def all_delay_offsets(self, request: Command, conn: Client) -> bytes:
         """Handle GET_ALL_DELAY_OFFSET. The body has the format of RocketMQ's delayOffset.json."""

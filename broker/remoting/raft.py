@@ -24,7 +24,7 @@ from zlib import crc32
 import attrs
 import msgspec
 
-from broker.remoting.incremental import respond_in_steps
+from broker.remoting.incremental import Listing, LongResponses
 from broker.remoting.responses import Client, respond_when_logged, start_job
 from broker.service import Failure
 from dledger.core.membership import AddLearner, Change, Promote, Remove
@@ -90,7 +90,8 @@ class BackupChunkBody(msgspec.Struct):
 class RaftProcessor:
     """Handles the RAFT_* admin requests for this node's Raft group."""
 
-    def __init__(self, broker: BrokerContext) -> None:
+    def __init__(self, broker: BrokerContext, long: LongResponses) -> None:
+        self._long = long
         self._broker = broker
         self._group = broker.group
         self._clock = broker.env.clock
@@ -211,7 +212,9 @@ class RaftProcessor:
     def drain_status(self, request: Command, conn: Client) -> bytes | None:
         """Handle RAFT_DRAIN_STATUS: count the unfinished messages of the Raft group."""
         status = DrainStatus()
-        return respond_in_steps(self._broker, request, conn, status, self._broker.group_drain.count(status))
+        listing = Listing(request, status, "topics")
+        steps = self._broker.group_drain.count(status, listing, listing.append)
+        return self._long.respond_with(request, conn, listing, steps)
 
     # ---------------------------------------------------------------------------------------------------------- backup
 

@@ -21,6 +21,7 @@ from broker.remoting.client_calls import ClientCallProcessor
 from broker.remoting.client_list import list_clients
 from broker.remoting.consumer import ConsumerProcessor
 from broker.remoting.grpc_calls import serve_grpc_call
+from broker.remoting.incremental import LongResponses
 from broker.remoting.pop import PopProcessor
 from broker.remoting.progress import ProgressProcessor
 from broker.remoting.query import QueryProcessor
@@ -158,6 +159,7 @@ CHANGES: Final = Effect.CHANGES
 
 def routes_of(broker: BrokerContext, send: SendProcessor, pull: PullProcessor) -> Routes:
     """Build the dispatch table, which maps each supported request code to its handler."""
+    long = LongResponses(broker)
     return {
         **_messages(send, pull, SendBackProcessor(broker.state, broker.send_backs)),
         **_transactions(TransactionProcessor(broker)),
@@ -166,13 +168,15 @@ def routes_of(broker: BrokerContext, send: SendProcessor, pull: PullProcessor) -
         **_lookups(QueryProcessor(broker)),
         **_pops(PopProcessor(broker), PopAckProcessor(broker)),
         **_clients(ConsumerProcessor(broker), AssignmentProcessor(broker), ClientCallProcessor(broker)),
-        **_administration(AdminProcessor(broker)),
+        **_administration(AdminProcessor(broker, long)),
         **_topic_reports(TopicReportProcessor(broker)),
-        **_progress(ProgressProcessor(broker)),
-        **_raft(RaftProcessor(broker)),
+        **_progress(ProgressProcessor(broker, long)),
+        **_raft(RaftProcessor(broker, long)),
         **_users(UserProcessor(broker)),
         **_node_proofs(broker.node_proofs),
-        RequestCode.LIST_CLIENTS: Route(partial(list_clients, broker), ANY, ASSUMED, NO_LOG, READS, needs.GET_CLUSTER),
+        RequestCode.LIST_CLIENTS: Route(
+            partial(list_clients, broker, long), ANY, ASSUMED, NO_LOG, READS, needs.GET_CLUSTER
+        ),
         # The gRPC front forwards the call to the leader itself, and checks the rights of the client that made it.
         RequestCode.GRPC_CALL: Route(partial(serve_grpc_call, broker), ANY, ASSUMED, NO_LOG, CHANGES, needs.NODE),
     }

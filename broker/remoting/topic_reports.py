@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from heapq import nlargest
+from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -26,6 +27,7 @@ from broker.remoting.incremental import STEPS_AT_ONCE
 from broker.remoting.responses import Client, failure_response, start_job
 from broker.storage.queue_state import QueueState
 from broker.storage.records import STORE_TIMESTAMP_END, UNIT, UNIT_BYTES, store_timestamp_of
+from quorate._limits import TOPIC_CONSUMERS
 from quorate.access.control import Principal
 from quorate.access.model import Action, Kind
 from quorate.remoting.bodies import TopicConfig
@@ -58,6 +60,7 @@ class _Work:
 
     def __init__(self) -> None:
         self.lags_left = LAGS_MAX
+        self.consumers_left = TOPIC_CONSUMERS
         self._steps = 0
 
     async def step(self, steps: int = 1) -> None:
@@ -109,15 +112,23 @@ class TopicReportProcessor:
         return encode_response(request, ResponseCode.SUCCESS, body=msgspec.json.encode(reports))
 
     async def _reports(self, names: list[str]) -> list[TopicReport]:
-        groups = self._state.offsets.groups_by_topic(names)
-        for connected in self._broker.clients.consumer_groups():
-            for name in connected.subscriptions.keys() & groups.keys():
-                groups[name].add(connected.name)
         work, reports = _Work(), []
-        for name, its_groups in groups.items():
-            if (config := self._state.topics.get(name)) is not None:
-                consumers = [await self._consumer(config, each, work) for each in sorted(its_groups)]
-                reports.append(self._report(config, await self._ranges(config, work), consumers))
+        groups: dict[str, dict[str, None]] = {name: {} for name in names}
+        for connected in list(self._broker.clients.consumer_groups()):
+            for name in connected.subscriptions.keys() & groups.keys():
+                groups[name][connected.name] = None
+            await work.step()
+        for name, config in self._state.topics.configs(groups):
+            its_groups = groups[name]  # those with members come first, in case not all can be described
+            its_groups.update(dict.fromkeys(self._state.offsets.groups_of(name)))
+            described = sorted(islice(its_groups, work.consumers_left))
+            work.consumers_left -= len(described)
+            consumers = [await self._consumer(config, each, work) for each in described]
+            report = self._report(config, await self._ranges(config, work), consumers)
+            if len(consumers) < len(its_groups):
+                report.figures.consumer_groups = len(its_groups)
+                report.figures.out_rate = report.figures.max_lag = None
+            reports.append(report)
         return reports
 
     def _report(self, config: TopicConfig, queues: list[QueueRange], consumers: list[TopicConsumer]) -> TopicReport:

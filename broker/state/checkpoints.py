@@ -10,7 +10,10 @@ from the retained log at startup.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Iterator
+from io import BytesIO
+from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
 import cbor2
@@ -43,6 +46,9 @@ checkpoint, and loses its tables if the start of its log has already been delete
 MAP: Final = 0xA0
 ARRAY: Final = 0x80
 ROWS_PER_PART: Final = 500
+LAZY_ROWS_PER_PART: Final = 32
+_LAZY_PATHS: Final = (("topics", "configs"), ("groups", "configs"), ("offsets",))
+"""The lists that are restored row by row. Decoded at once, they would take several times the memory of their tables."""
 BYTES_AT_ONCE: Final = 16 * 1024
 """Number of checkpoint bytes that are encoded before other tasks get to run."""
 SOON_INTERVAL_S: Final = 1.0
@@ -66,16 +72,15 @@ async def encode_in_parts(tables: dict[str, Any]) -> bytes:
 
     A background thread would not help, because cbor2 would block the event loop until it had finished.
     """
-    parts: list[bytes] = []
+    blob = BytesIO()  # unlike joining a list, this never holds the bytes twice
     nbytes = 0
     for part in parts_of({"version": TABLES_VERSION, **tables}):
-        parts.append(part)
-        nbytes += len(part)
+        nbytes += blob.write(part)
         if nbytes >= BYTES_AT_ONCE:
             nbytes = 0
             await trio.lowlevel.checkpoint()
     await trio.lowlevel.checkpoint()
-    return b"".join(parts)
+    return blob.getvalue()
 
 
 def parts_of(value: Any) -> Iterator[bytes]:
@@ -85,13 +90,10 @@ def parts_of(value: Any) -> Iterator[bytes]:
         for key, content in value.items():
             yield cbor2.dumps(key)
             yield from parts_of(content)
-    elif isinstance(value, LazyRows):
-        yield _head(ARRAY, value.length)
-        yield from map(cbor2.dumps, value.rows)
-    elif isinstance(value, list):
-        yield _head(ARRAY, len(value))
-        for start in range(0, len(value), ROWS_PER_PART):
-            rows = value[start : start + ROWS_PER_PART]
+    elif isinstance(value, LazyRows | list):
+        yield _head(ARRAY, value.length if isinstance(value, LazyRows) else len(value))
+        remaining = iter(value)
+        while rows := list(islice(remaining, LAZY_ROWS_PER_PART if isinstance(value, LazyRows) else ROWS_PER_PART)):
             yield cbor2.dumps(rows)[len(_head(ARRAY, len(rows))) :]
     else:
         yield cbor2.dumps(value)
@@ -105,11 +107,36 @@ def _head(kind: int, count: int) -> bytes:
     return bytes((kind | 24 + size,)) + count.to_bytes(1 << size)
 
 
+def _decode(blob: bytes, stream: BytesIO, path: tuple[Any, ...]) -> Any:
+    """Decode the value at the position of `stream`, which reads `blob`. `path` holds the keys that lead to it."""
+    start = stream.tell()
+    first = blob[start]
+    kind, count = first & 0xE0, first & 0x1F
+    is_on_path = any(path == lazy[: len(path)] for lazy in _LAZY_PATHS)
+    if not is_on_path or kind != (ARRAY if path in _LAZY_PATHS else MAP) or count > 27:
+        return cbor2.load(stream)
+    stream.seek(start + 1)
+    count = count if count < 24 else int.from_bytes(stream.read(1 << count - 24))
+    if kind == MAP:
+        return {(key := cbor2.load(stream)): _decode(blob, stream, (*path, key)) for _ in range(count)}
+    if count <= ROWS_PER_PART:
+        return list(_rows(stream, count))
+    again = BytesIO(blob)
+    again.seek(stream.tell())
+    deque(_rows(stream, count), maxlen=0)  # checks the rows, and finds their end
+    return LazyRows(count, _rows(again, count))
+
+
+def _rows(stream: BytesIO, count: int) -> Iterator[Any]:
+    decoder = cbor2.CBORDecoder(stream)
+    return (decoder.decode() for _ in range(count))
+
+
 def decode_checkpoint(blob: bytes) -> dict[str, Any]:
-    """Decode a checkpoint blob and check its version. Raises CheckpointUnusable."""
+    """Decode a checkpoint blob and check its version. Large tables become `LazyRows`. Raises CheckpointUnusable."""
     try:
-        tables = cbor2.loads(blob)
-    except (cbor2.CBORDecodeError, ValueError, EOFError) as error:
+        tables = _decode(blob, BytesIO(blob), ())
+    except (cbor2.CBORDecodeError, ValueError, EOFError, IndexError, TypeError) as error:
         raise CheckpointUnusable(f"checkpoint cannot be read: {error}") from error
     if not isinstance(tables, dict) or tables.get("version") != TABLES_VERSION:
         raise CheckpointUnusable("checkpoint has an unsupported version")

@@ -19,7 +19,8 @@ if TYPE_CHECKING:
 
 def delete_topic(state: BrokerState, name: str, done: Done) -> None:
     """Propose the deletion of a topic, along with the retry topics that POP consumers use for it."""
-    topics = [name, *(topic for topic in _topic_names(state) if topic.endswith(f"+{name}"))]
+    suffix = f"+{name}"
+    topics = [name, *(topic for topic in _topics_starting(state, RETRY_TOPIC_PREFIX) if topic.endswith(suffix))]
     topics += _own_v1_topics(state, ((group, name) for group in state.offsets.groups_of(name)))
     group = name.removeprefix(RETRY_TOPIC_PREFIX)
     if group != name and state.groups.get_pending(group) is None:
@@ -37,13 +38,13 @@ def delete_group(state: BrokerState, name: str, done: Done, *, clean: bool) -> N
     _propose(state, [("group_del", name, clean)], topics, done)
 
 
-def _topic_names(state: BrokerState) -> list[str]:
-    return [*state.topics.committed, *state.topics.pending_keys()]
+def _topics_starting(state: BrokerState, prefix: str) -> list[str]:
+    pending = (name for name in state.topics.pending_keys() if name.startswith(prefix))
+    return [*state.topics.names.starting_with(prefix), *pending]
 
 
 def _pop_retry_topics(state: BrokerState, group: str) -> list[str]:
-    prefix = pop_retry_topic(group, "", RETRY_V2)
-    v2 = [topic for topic in _topic_names(state) if topic.startswith(prefix)]
+    v2 = _topics_starting(state, pop_retry_topic(group, "", RETRY_V2))
     return v2 + _own_v1_topics(state, ((group, topic) for topic in state.offsets.topics_of(group)))
 
 
@@ -53,7 +54,7 @@ def _own_v1_topics(state: BrokerState, consumed: Iterable[tuple[str, str]]) -> l
     That scheme can give different groups the same retry topic. Such shared topics are left out.
     """
     names = ((group, pop_retry_topic(group, topic, RETRY)) for group, topic in consumed)
-    return [name for group, name in names if not is_shared(state, group, name)]
+    return [name for group, name in names if state.topics.get_pending(name) and not is_shared(state, group, name)]
 
 
 def _propose(state: BrokerState, ops: list[tuple[Any, ...]], topics: list[str], done: Done) -> None:

@@ -121,10 +121,10 @@ class QueueLocks:
         key = (group, queue.topic, queue.queue_id)
         return self._owners.get(key) == client_id and self._leases.get(key, 0.0) > self._monotonic()
 
-    def is_ordered(self, group: str) -> bool:
-        """Return whether any member of the consumer group holds an unexpired queue lock. Valid only on the leader."""
+    def ordered_groups(self) -> set[str]:
+        """Return the consumer groups in which a member holds an unexpired queue lock. Valid only on the leader."""
         now = self._monotonic()
-        return any(key[0] == group and self._leases.get(key, 0.0) > now for key in self._owners.committed)
+        return {key[0] for key in self._owners.committed if self._leases.get(key, 0.0) > now}
 
     def holder(self, group: str, queue: MessageQueue) -> str | None:
         """Return the id of the client that owns a queue's lock in the committed state, even if the lock has expired."""

@@ -10,10 +10,13 @@ consumers may still use the old offsets after the topic is recreated.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, Final
 
+import msgspec
+
 from broker.state.table import InvariantBroken, LazyRows, Operation
+from quorate.remoting.paging import SortedNames
 
 OffsetRow = list[Any]
 """An offset update as stored in the log: [group, topic, queue id, offset]."""
@@ -28,6 +31,11 @@ FORMER_MAX: Final = 10_000
 
 If a deletion exceeds this limit, the pairs of all earlier deletions are forgotten.
 """
+_NO_TOPICS: Final[Mapping[str, dict[int, int]]] = {}
+
+
+def _has_any(queues: dict[int, int]) -> bool:
+    return max(queues.values(), default=BEGUN) >= 0
 
 
 def _offsets_in(queues: dict[int, int]) -> dict[int, int]:
@@ -83,10 +91,15 @@ class FormerOffsets:
 class OffsetTable:
     """Replicated consumer offsets by (group, topic) and queue. The last write wins, as in RocketMQ."""
 
-    __slots__ = ("_committed", "_delta", "_in_flight", "former", "on_buffered", "on_moved")
+    __slots__ = ("_committed", "_delta", "_in_flight", "_readers", "former", "groups", "on_buffered", "on_moved")
 
     def __init__(self) -> None:
-        self._committed: dict[tuple[str, str], dict[int, int]] = {}
+        self._committed: dict[str, dict[str, dict[int, int]]] = {}
+        """The offsets by group, topic and queue id. No dict in it is empty."""
+        self._readers: dict[str, list[str]] = {}
+        """The groups that have a row for each topic."""
+        self.groups = SortedNames()
+        """The groups that have a row."""
         self.former = FormerOffsets()
         self._delta: dict[tuple[str, str, int], int] = {}
         self._in_flight: dict[tuple[str, str, int], int] = {}
@@ -103,7 +116,7 @@ class OffsetTable:
 
     def query(self, group: str, topic: str, queue_id: int) -> int | None:
         """Return the group's committed offset in a queue, or None if it has none."""
-        queues = self._committed.get((group, topic))
+        queues = self._committed.get(group, _NO_TOPICS).get(topic)
         offset = queues.get(queue_id, BEGUN) if queues is not None else BEGUN
         return offset if offset >= 0 else None
 
@@ -113,7 +126,7 @@ class OffsetTable:
         A group has started if it has an offset. If the topic was deleted and created again, asking for a starting
         offset also counts (see `begin`).
         """
-        return queue_id in self._committed.get((group, topic), ())
+        return queue_id in self._committed.get(group, _NO_TOPICS).get(topic, ())
 
     @property
     def has_former(self) -> bool:
@@ -144,44 +157,17 @@ class OffsetTable:
         return offset if offset >= 0 else None
 
     def topics_of(self, group: str) -> list[str]:
-        return sorted(key[1] for key in self._committed if key[0] == group and self._has_any(key))
+        """Return the topics in which a consumer group has offsets, sorted."""
+        return sorted(topic for topic, queues in self._committed.get(group, _NO_TOPICS).items() if _has_any(queues))
 
-    def groups_of(self, topic: str) -> list[str]:
-        return sorted(key[0] for key in self._committed if key[1] == topic and self._has_any(key))
-
-    def groups_by_topic(self, topics: list[str]) -> dict[str, set[str]]:
-        """Return the consumer groups that have offsets in each of `topics`. The table is scanned only once."""
-        found: dict[str, set[str]] = {topic: set() for topic in topics}
-        for key in self._committed:
-            if key[1] in found and self._has_any(key):
-                found[key[1]].add(key[0])
-        return found
-
-    def topics_by_group(self, only: Container[str] | None = None) -> dict[str, list[str]]:
-        """Return, for every consumer group or for those in `only`, the topics in which it has offsets.
-
-        Use this instead of calling `topics_of` for each group, which takes minutes with thousands of groups.
-        """
-        found: dict[str, list[str]] = {}
-        keys = (key for key in self._committed if only is None or key[0] in only)
-        for group, topic in sorted(filter(self._has_any, keys)):
-            found.setdefault(group, []).append(topic)
-        return found
-
-    def _has_any(self, key: tuple[str, str]) -> bool:
-        return any(offset >= 0 for offset in self._committed[key].values())
+    def groups_of(self, topic: str) -> Iterator[str]:
+        """Yield the consumer groups that have offsets in a topic, in no order. The table may change meanwhile."""
+        for group in list(self._readers.get(topic, ())):
+            if _has_any(self._committed.get(group, _NO_TOPICS).get(topic, {})):
+                yield group
 
     def of_topic(self, group: str, topic: str) -> dict[int, int]:
-        return dict(sorted(_offsets_in(self._committed.get((group, topic), {})).items()))
-
-    def all(self) -> dict[str, dict[int, int]]:
-        """Return the committed offsets by "topic@group" and queue id, as in RocketMQ's consumerOffset.json."""
-        return {f"{topic}@{group}": dict(sorted(queues.items())) for (group, topic), queues in sorted(self.rows())}
-
-    def rows(self) -> list[tuple[tuple[str, str], dict[int, int]]]:
-        """Return the committed offsets as a list of ((group, topic), {queue id: offset}). No dict in it is empty."""
-        rows = [(key, _offsets_in(queues)) for key, queues in self._committed.items()]
-        return [(key, queues) for key, queues in rows if queues]
+        return dict(sorted(_offsets_in(self._committed.get(group, _NO_TOPICS).get(topic, {})).items()))
 
     # --------------------------------------------------------------------------------------------------- leader's side
 
@@ -266,15 +252,20 @@ class OffsetTable:
     def apply(self, rows: list[OffsetRow]) -> None:
         for group, topic, queue_id, offset in rows:
             self._untrack((group, topic, queue_id))
-            queues = self._committed.get((group, topic))
-            if queues is None:
-                queues = self._committed[group, topic] = {}
+            queues = self._committed.get(group, _NO_TOPICS).get(topic) or self._add_row(group, topic)
             if offset >= 0 and offset != (before := queues.get(queue_id, BEGUN)):
                 self.on_moved(group, topic, queue_id, offset - before if before >= 0 else 0, False)
             if offset >= 0 or queue_id not in queues:
                 queues[queue_id] = offset
             if self.former.queues:
                 self.former.settle(group, topic, queue_id)
+
+    def _add_row(self, group: str, topic: str) -> dict[int, int]:
+        if group not in self._committed:
+            self._committed[group] = {}
+            self.groups.add(group)
+        self._readers.setdefault(topic, []).append(group)
+        return self._committed[group].setdefault(topic, {})
 
     def _untrack(self, key: tuple[str, str, int]) -> None:
         count = self._in_flight.get(key, 0)
@@ -287,7 +278,7 @@ class OffsetTable:
 
     def move(self, group: str, topic: str, queue_id: int, offset: int) -> None:
         """Set a consumer offset directly in the committed state. Call this only while applying a log entry."""
-        queues = self._committed.setdefault((group, topic), {})
+        queues = self._committed.get(group, _NO_TOPICS).get(topic) or self._add_row(group, topic)
         if offset != (before := queues.get(queue_id, BEGUN)):
             self.on_moved(group, topic, queue_id, offset - before if before >= 0 else 0, True)
         queues[queue_id] = offset
@@ -297,34 +288,47 @@ class OffsetTable:
     def remove_topic(self, topic: str) -> None:
         """Remove the offsets of a deleted topic, including buffered updates."""
         passed: dict[str, set[int]] = {}
-        for key in [key for key in self._committed if key[1] == topic]:
-            queues = {queue_id for queue_id, offset in self._committed.pop(key).items() if offset > 0}
-            if queues:
-                passed[key[0]] = queues
+        for group in self._readers.pop(topic, ()):
+            topics = self._committed[group]
+            if queues := {queue_id for queue_id, offset in topics.pop(topic).items() if offset > 0}:
+                passed[group] = queues
+            if not topics:
+                del self._committed[group]
+                self.groups.discard(group)
         self.former.add(topic, passed)
         for unlogged in [key for key in self._delta if key[1] == topic]:
             del self._delta[unlogged]
 
     def remove_group(self, group: str) -> None:
         """Remove the offsets of a deleted consumer group, including buffered updates."""
-        for table in (self._committed, self.former.queues):
-            for key in [key for key in table if key[0] == group]:
-                del table[key]
+        for topic in self._committed.pop(group, ()):
+            self._readers[topic].remove(group)
+            if not self._readers[topic]:
+                del self._readers[topic]
+        self.groups.discard(group)
+        for key in [key for key in self.former.queues if key[0] == group]:
+            del self.former.queues[key]
         for unlogged in [key for key in self._delta if key[0] == group]:
             del self._delta[unlogged]
 
-    def snapshot(self) -> list[list[Any]]:
-        return list(self.lazy_snapshot().rows)
+    def snapshot(self) -> LazyRows:
+        """Return the rows [group, topic, [(queue id, offset)]], sorted."""
+        # Encoding is the fastest and smallest way to copy the table, which must happen in one step.
+        copy = msgspec.msgpack.encode(self._committed)
+        return LazyRows(sum(map(len, self._committed.values())), _rows_of(copy, self.groups.at()))
 
-    def lazy_snapshot(self) -> LazyRows:
-        """Return a snapshot of the offsets for a checkpoint. The rows are built lazily, as the checkpoint is
-        encoded."""
-        copies = {key: queues.copy() for key, queues in self._committed.items()}
-        return LazyRows(len(copies), ([*key, sorted(copies.pop(key).items())] for key in sorted(copies)))
-
-    def restore(self, snapshot: list[list[Any]] | None) -> None:
+    def restore(self, snapshot: Iterable[list[Any]] | None) -> None:
         self._committed.clear()
+        self._readers.clear()
+        self.groups = SortedNames()
         self._delta.clear()
         self._in_flight.clear()
         for group, topic, queues in snapshot or ():
-            self._committed[group, topic] = dict(queues)
+            self._add_row(group, topic).update(queues)
+
+
+def _rows_of(copy: bytes, groups: list[str]) -> Iterator[list[Any]]:
+    encoded = msgspec.msgpack.decode(copy, type=dict[str, msgspec.Raw])
+    for group in groups:
+        for topic, queues in sorted(msgspec.msgpack.decode(encoded.pop(group)).items()):
+            yield [group, topic, sorted(queues.items())]

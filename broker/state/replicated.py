@@ -27,7 +27,7 @@ from broker.state.fences import TopicFences
 from broker.state.groups import GroupTable
 from broker.state.locks import ProposeLocks, QueueLocks
 from broker.state.offsets import OffsetTable
-from broker.state.table import InvariantBroken, ReplicatedTable, nothing
+from broker.state.table import InvariantBroken, ReplicatedTable, materialized, nothing
 from broker.state.topics import TopicTable
 from broker.timers.levels import DelayProgress
 from broker.timers.table import TimerTable
@@ -201,15 +201,12 @@ class ReplicatedTables:
     # ----------------------------------------------------------------------------------------------------- checkpoints
 
     def snapshot(self) -> dict[str, Any]:
-        """Return a snapshot of every table, keyed by its name in a checkpoint."""
-        return {name: table.snapshot() for name, table in self._tables.items()}
+        """Return a snapshot of every table as plain values, keyed by its name in a checkpoint."""
+        return dict(materialized(self.lazy_snapshot()))
 
     def lazy_snapshot(self) -> dict[str, Any]:
-        """Return a snapshot of all tables. The snapshot can be read only once, because it contains an iterator."""
-        return {
-            name: self.offsets.lazy_snapshot() if table is self.offsets else table.snapshot()
-            for name, table in self._tables.items()
-        }
+        """Like `snapshot`, but the large tables are `LazyRows`, which can be read only once."""
+        return {name: table.snapshot() for name, table in self._tables.items()}
 
     def restore(self, snapshot: Mapping[str, Any]) -> None:
         """Restore the tables from a checkpoint. Tables that it lacks start empty.

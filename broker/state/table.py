@@ -14,13 +14,14 @@ log after a truncation.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping
-from typing import Any, Generic, NamedTuple, Protocol, TypeVar
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from typing import Any, Generic, Protocol, TypeVar
 
 import msgspec
 from attrs import frozen
 
 from quorate.remoting.bodies import DataVersion
+from quorate.remoting.paging import SortedNames
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -67,7 +68,7 @@ class ReplicatedTable(Protocol):
         """
 
     def snapshot(self) -> Any:
-        """Return the committed state as plain values, for a checkpoint."""
+        """Return a copy of the committed state as plain values or `LazyRows`, for a checkpoint."""
 
     def restore(self, snapshot: Any) -> None:
         """Replace the table's state with a snapshot, and drop its pending changes.
@@ -76,11 +77,22 @@ class ReplicatedTable(Protocol):
         """
 
 
-class LazyRows(NamedTuple):
-    """A list whose items are generated only when it is encoded into a checkpoint."""
+@frozen
+class LazyRows:
+    """A large list of a checkpoint, whose items exist only while they are encoded or restored. It can be read once."""
 
     length: int
     rows: Iterator[Any]
+
+    def __iter__(self) -> Iterator[Any]:
+        return self.rows
+
+
+def materialized(snapshot: Any) -> Any:
+    """Return a snapshot, or a dict of snapshots, with lists in the place of `LazyRows`."""
+    if isinstance(snapshot, dict):
+        return {key: materialized(value) for key, value in snapshot.items()}
+    return list(snapshot) if isinstance(snapshot, LazyRows) else snapshot
 
 
 class PendingTable(Generic[K, V]):
@@ -150,7 +162,7 @@ class ConfigTable(PendingTable[str, C]):
     configurations, which exist without a log entry. Never modify a stored configuration in place.
     """
 
-    __slots__ = ("_defaults", "_key", "_kind", "_plain_key", "data_version", "on_changed", "on_outdated")
+    __slots__ = ("_defaults", "_key", "_kind", "_plain_key", "data_version", "names", "on_changed", "on_outdated")
 
     def __init__(self, kind: type[C], key: str, defaults: list[C]) -> None:
         super().__init__()
@@ -174,13 +186,12 @@ class ConfigTable(PendingTable[str, C]):
     def _add_defaults(self) -> None:
         for config in self._defaults:
             self.committed.setdefault(getattr(config, self._key), config)
+        self.names = SortedNames(self.committed)
+        """The names of the committed configurations."""
 
-    def all(self) -> dict[str, C]:
-        """Return the committed configurations, sorted by name."""
-        return dict(sorted(self.committed.items()))
-
-    def names(self) -> list[str]:
-        return sorted(self.committed)
+    def configs(self, names: Iterable[str]) -> Iterator[tuple[str, C]]:
+        """Yield those of `names` that are committed, with their configurations. The table may change meanwhile."""
+        return ((name, config) for name in names if (config := self.committed.get(name)) is not None)
 
     def invalidate(self, name: str) -> None:
         """Tell the `on_outdated` listeners to drop anything that they have cached about the configuration `name`."""
@@ -214,7 +225,10 @@ class ConfigTable(PendingTable[str, C]):
         self.invalidate(name)
 
     def apply_change(self, term: int, name: str, wall_ms: int) -> None:
-        self.apply(name)
+        if self.apply(name) is None:
+            self.names.discard(name)
+        else:
+            self.names.add(name)
         self.data_version = self.data_version.next(wall_ms, term)
         self.invalidate(name)
 
@@ -233,10 +247,9 @@ class ConfigTable(PendingTable[str, C]):
     # ----------------------------------------------------------------------------------------------------- checkpoints
 
     def snapshot(self) -> dict[str, Any]:
-        return {
-            "version": msgspec.to_builtins(self.data_version),
-            "configs": [msgspec.to_builtins(config) for config in self.all().values()],
-        }
+        configs = self.committed.copy()
+        rows = (msgspec.to_builtins(configs[name]) for name in self.names.at())
+        return {"version": msgspec.to_builtins(self.data_version), "configs": LazyRows(len(configs), rows)}
 
     def restore(self, snapshot: dict[str, Any] | None) -> None:
         self.committed.clear()

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
+from functools import partial
 from typing import Final
 
 import msgspec
@@ -95,17 +96,24 @@ class DrainAdmin(AdminRequests):
         successors: list[str] = []
         is_writable: dict[str, bool] = {}
         readers: dict[str, set[str]] = defaultdict(set)
-        for name in sorted(name for names in clusters if group in names for name in names if name != group):
-            offsets = await self._call_group(name, RequestCode.GET_ALL_CONSUMER_OFFSET)
-            for key in decode_body(offsets.body, ConsumerOffsetTable).offset_table:
+        here = {topic.name for topic in status.topics}
+
+        def add_readers(body: bytes | memoryview) -> None:
+            for key in decode_body(body, ConsumerOffsetTable).offset_table:
                 topic, _, reader = key.partition("@")
-                readers[topic].add(reader)
+                if topic in here:
+                    readers[topic].add(reader)
+
+        def add_topics(body: bytes | memoryview) -> None:
+            for topic, config in decode_body(body, TopicConfigSerializeWrapper).topic_config_table.items():
+                is_writable[topic] = is_writable.get(topic, False) or config.has_writable_queue
+
+        for name in sorted(name for names in clusters if group in names for name in names if name != group):
+            await self._read_pages(name, RequestCode.GET_ALL_CONSUMER_OFFSET, None, add_readers)
             self._client.routes.forget(name)  # even a very recent route may predate another operator's drain
             if await takes_sends(self, name):
                 successors.append(name)
-                topics = await self._call_group(name, RequestCode.GET_ALL_TOPIC_CONFIG)
-                for topic, config in decode_body(topics.body, TopicConfigSerializeWrapper).topic_config_table.items():
-                    is_writable[topic] = is_writable.get(topic, False) or config.has_writable_queue
+                await self._read_pages(name, RequestCode.GET_ALL_TOPIC_CONFIG, None, add_topics)
         own = [topic for topic in status.topics if not topic.internal]
         orders = await self._order_configurations()
         return DrainReport(
@@ -121,11 +129,11 @@ class DrainAdmin(AdminRequests):
         )
 
     async def _status(self, group: str) -> DrainStatus:
-        accept = (ResponseCode.SUCCESS, ResponseCode.REQUEST_CODE_NOT_SUPPORTED)
-        response = await self._call_group(group, RequestCode.RAFT_DRAIN_STATUS, accept=accept)
-        if response.code != ResponseCode.SUCCESS:
+        read, absent = partial(decode_body, kind=DrainStatus), (ResponseCode.REQUEST_CODE_NOT_SUPPORTED,)
+        pages = await self._read_pages(group, RequestCode.RAFT_DRAIN_STATUS, None, read, absent=absent)
+        if not pages:
             raise QuorateError(f"{group} cannot drain yet: upgrade all nodes of the Raft group first")
-        return decode_body(response.body, DrainStatus)
+        return msgspec.structs.replace(pages[-1], topics=[topic for page in pages for topic in page.topics])
 
     async def _order_configurations(self) -> Mapping[str, str]:
         """Return each topic's order configuration, such as "broker-a:8;broker-b:8"."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Final, TypeVar
@@ -9,7 +10,7 @@ from typing import Final, TypeVar
 import msgspec
 from attrs import evolve, frozen
 
-from quorate._admin.groups import GroupAdmin, is_rocketmq_group, lag_of, total_of
+from quorate._admin.groups import GroupAdmin, GroupSummary, is_rocketmq_group, lag_of, total_of
 from quorate._admin.requests import map_concurrently
 from quorate._session.arguments import text_of
 from quorate.errors import NoGroup, RequestRefused, Unavailable
@@ -18,6 +19,7 @@ from quorate.remoting.codes import RETRY_TOPIC_PREFIX, RequestCode, ResponseCode
 from quorate.remoting.errors import BodyError
 from quorate.remoting.group_reports import GroupReport, LagQuery, MemberReport, QueueReport, TopicReport
 from quorate.remoting.message import MessageQueue
+from quorate.remoting.paging import AFTER, NEXT
 
 R = TypeVar("R")
 
@@ -114,8 +116,26 @@ class GroupProgressAdmin(GroupAdmin):
     """The methods of `Admin` that report the progress of consumer groups with a few requests per Raft group.
 
     If `unavailable` is a dict, each Raft group that does not respond within `timeout` seconds is added to it as
-    {name: reason}, and the results lack its data.
+    {name: reason}, and the results lack its data. In a list of groups, the time limit applies to each page.
     """
+
+    async def groups(self, *, unavailable: dict[str, str] | None = None) -> list[GroupSummary]:
+        """Return a summary of each consumer group, sorted by name.
+
+        Groups without members are included, but RocketMQ's system groups are not. If `unavailable` is a dict, each Raft
+        group that does not respond is added to it as {name: reason}, and the summaries lack its data.
+        """
+        summaries, unknown = [], []
+        for row in await self.group_lags(unavailable=unavailable, timeout=math.inf):
+            if row.members is None or row.dead_letters is None:
+                unknown.append(row.group)
+            else:
+                summaries.append(GroupSummary(row.group, row.members, row.lag, row.retries or 0, row.dead_letters))
+        if unknown:
+            summaries += await map_concurrently(
+                partial(self._summary, frozenset(await self.topics()), unavailable), unknown
+            )
+        return sorted(summaries, key=lambda each: each.group)
 
     async def group_lags(
         self,
@@ -138,7 +158,36 @@ class GroupProgressAdmin(GroupAdmin):
             topics=None if topics is None else list(topics),
             with_ages=with_ages,
         )
-        found = await self._ask_in_time(partial(self._lag_reports, query), unavailable, timeout)
+        # The Raft groups are read side by side, so that only about one page of each is held at a time.
+        rows: list[GroupLag] = []
+        held: dict[str, list[GroupReport]] = {name: [] for name in await self._leaders()}
+        cursors = dict.fromkeys(held, "")  # where the next page begins, for each Raft group that has one
+
+        async def read_page(name: str) -> None:
+            reports, following = await self._lag_reports(query, name, cursors.pop(name))
+            held[name] += reports
+            if following is not None:
+                cursors[name] = following
+
+        while cursors:
+            first = min(cursors.values())
+            due = [name for name in cursors if cursors[name] == first]
+            await self._ask_each_group(partial(self._in_time, read_page, timeout), unavailable, due)
+            for name in held.keys() & (unavailable or {}).keys():
+                del held[name]
+                cursors.pop(name, None)
+            if unavailable and not held:
+                raise Unavailable("; ".join(unavailable.values()), maybe_done=False)
+            end = min(cursors.values(), default=None)
+            complete = {name: [one for one in held[name] if end is None or one.group <= end] for name in held}
+            held = {name: [one for one in held[name] if end is not None and one.group > end] for name in held}
+            rows += await self._combine(complete, with_ages, unavailable, timeout)
+        return [row for row in rows if groups is not None or not is_rocketmq_group(row.group)]
+
+    async def _combine(
+        self, found: dict[str, list[GroupReport]], with_ages: bool, unavailable: dict[str, str] | None, timeout: float
+    ) -> list[GroupLag]:
+        """Return the totals of the consumer groups in `found`, which has each Raft group's reports on them."""
         known = _topics_by_group(report for reports in found.values() for report in reports)
 
         async def add_missing(name: str) -> list[GroupReport]:
@@ -149,7 +198,10 @@ class GroupProgressAdmin(GroupAdmin):
                 return []
             wanted = sorted({topic for rest in missing.values() for topic in rest})
             again = LagQuery(groups=list(missing), topics=wanted, assumed=missing, with_ages=with_ages)
-            reports = await self._lag_reports(again, name)
+            reports, after = await self._lag_reports(again, name, "")
+            while after is not None:
+                more, after = await self._lag_reports(again, name, after)
+                reports += more
             for report in reports:
                 report.topics = [each for each in report.topics if each.topic not in own.get(report.group, ())]
                 report.dead_letters = 0 if report.group in own else report.dead_letters
@@ -159,23 +211,24 @@ class GroupProgressAdmin(GroupAdmin):
         by_group: dict[str, list[GroupReport]] = {}
         for reports in (*found.values(), *added.values()):
             for report in reports:
-                if groups is not None or not is_rocketmq_group(report.group):
-                    by_group.setdefault(report.group, []).append(report)
+                by_group.setdefault(report.group, []).append(report)
         return [_totals_of(by_group[group]) for group in sorted(by_group)]
 
-    async def _lag_reports(self, query: LagQuery, name: str) -> list[GroupReport]:
+    async def _lag_reports(self, query: LagQuery, name: str, after: str) -> tuple[list[GroupReport], str | None]:
+        """Return one page of a Raft group's reports, and where the next page begins if there is one."""
         accept = (ResponseCode.SUCCESS, ResponseCode.REQUEST_CODE_NOT_SUPPORTED)
-        response = await self._call_group(name, RequestCode.GROUP_LAGS, None, msgspec.json.encode(query), accept=accept)
+        body = msgspec.json.encode(query)
+        response = await self._call_group(name, RequestCode.GROUP_LAGS, {AFTER: after}, body, accept=accept)
         if response.code == ResponseCode.SUCCESS:
-            return msgspec.json.decode(response.body, type=list[GroupReport])
+            return _decode_reports(response.body), response.ext.get(NEXT)
         if query.topics is not None:
-            return []
+            return [], None
         response = await self._call_group(name, RequestCode.GET_ALL_SUBSCRIPTIONGROUP_CONFIG)
         configs = decode_body(response.body, SubscriptionGroupWrapper).subscription_group_table
         return [
             GroupReport(group=group, is_enabled=configs[group].consume_enable, member_count=None, dead_letters=None)
             for group in (configs if query.groups is None else configs.keys() & query.groups)
-        ]
+        ], None
 
     async def group_progress(
         self, group: str, *, unavailable: dict[str, str] | None = None, timeout: float = 5.0
@@ -223,17 +276,18 @@ class GroupProgressAdmin(GroupAdmin):
     async def _details(self, group: str, assumed: Sequence[str], name: str) -> GroupReport | None:
         """Return one Raft group's report, or None if it does not know the consumer group and no topic is `assumed`."""
         fields = {"consumerGroup": group, "topicList": ";".join(assumed) or None}
-        accept = (
-            ResponseCode.SUCCESS,
-            ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST,
-            ResponseCode.REQUEST_CODE_NOT_SUPPORTED,
-        )
-        response = await self._call_group(name, RequestCode.GROUP_DETAILS, fields, accept=accept)
-        if response.code == ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
+        absent = (ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST,)
+        try:
+            pages = await self._read_pages(name, RequestCode.GROUP_DETAILS, fields, _decode_reports, absent=absent)
+        except RequestRefused as error:
+            if error.code != ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
+                raise
             return await self._details_of_older_broker(group, assumed, name)
-        if response.code == ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST:
+        if not pages:
             return None
-        return msgspec.json.decode(response.body, type=list[GroupReport])[0]
+        members = [member for page in pages for member in page[0].members]
+        topics = [topic for page in pages for topic in page[0].topics]
+        return msgspec.structs.replace(pages[-1][0], members=members, topics=topics)
 
     async def _details_of_older_broker(self, group: str, assumed: Sequence[str], name: str) -> GroupReport | None:
         """Build the result of `_details` from RocketMQ's requests, which report no ages, rates or subscriptions."""
@@ -308,16 +362,19 @@ class GroupProgressAdmin(GroupAdmin):
         names: Iterable[str] | None = None,
     ) -> dict[str, R]:
         """Like `_ask_each_group`, with a time limit. Raises Unavailable if no Raft group responds."""
-
-        async def ask_in_time(name: str) -> R:
-            with self._client.clock.move_on_after(timeout):
-                return await ask(name)
-            raise Unavailable(f"Raft group {name} did not respond within {timeout:g} s", maybe_done=False)
-
-        found = await self._ask_each_group(ask_in_time, unavailable, names)
+        found = await self._ask_each_group(partial(self._in_time, ask, timeout), unavailable, names)
         if unavailable and not found:
             raise Unavailable("; ".join(unavailable.values()), maybe_done=False)
         return found
+
+    async def _in_time(self, ask: Callable[[str], Awaitable[R]], timeout: float, name: str) -> R:
+        with self._client.clock.move_on_after(timeout):
+            return await ask(name)
+        raise Unavailable(f"Raft group {name} did not respond within {timeout:g} s", maybe_done=False)
+
+
+def _decode_reports(body: bytes | memoryview) -> list[GroupReport]:
+    return msgspec.json.decode(body, type=list[GroupReport])
 
 
 def _is_retry(topic: str) -> bool:

@@ -35,6 +35,7 @@ from quorate.remoting.codes import DLQ_TOPIC_PREFIX, RETRY_TOPIC_PREFIX, Request
 from quorate.remoting.command import Command
 from quorate.remoting.errors import BodyError
 from quorate.remoting.message import MessageQueue
+from quorate.remoting.paging import AFTER
 
 N = TypeVar("N", int, float)
 Offsets = Mapping[int, int] | Mapping[MessageQueue, int]
@@ -206,20 +207,19 @@ class GroupAdmin(TopicAdmin):
         """Return the consumer groups that have offsets in the topic or are subscribed to it."""
         names: set[str] = set()
         for name in await self._leaders():
-            response = await self._call_group(name, RequestCode.QUERY_TOPIC_CONSUME_BY_WHO, {"topic": topic})
-            names |= set(decode_body(response.body, GroupList).group_list)
+            read = partial(decode_body, kind=GroupList)
+            for page in await self._read_pages(name, RequestCode.QUERY_TOPIC_CONSUME_BY_WHO, {"topic": topic}, read):
+                names.update(page.group_list)
         return sorted(names)
 
     async def consume_stats(self, group: str, topic: str | None = None) -> ConsumeStats:
         """Return a group's offsets in each queue, merged across all Raft groups."""
         merged = ConsumeStats(offset_table={})
         for name in await self._leaders():
-            response = await self._call_group(
-                name, RequestCode.GET_CONSUME_STATS, {"consumerGroup": group, "topic": topic}
-            )
-            stats = decode_consume_stats(response.body)
-            merged.offset_table |= stats.offset_table
-            merged.consume_tps += stats.consume_tps
+            fields = {"consumerGroup": group, "topic": topic}
+            for stats in await self._read_pages(name, RequestCode.GET_CONSUME_STATS, fields, decode_consume_stats):
+                merged.offset_table |= stats.offset_table
+                merged.consume_tps += stats.consume_tps
         return merged
 
     async def consumer_connections(self, group: str) -> ConsumerConnection | None:
@@ -231,10 +231,15 @@ class GroupAdmin(TopicAdmin):
         return None
 
     async def _connections_in(self, group: str, name: str) -> ConsumerConnection | None:
-        accept = (ResponseCode.SUCCESS, ResponseCode.CONSUMER_NOT_ONLINE)
-        fields = {"consumerGroup": group}
-        response = await self._call_group(name, RequestCode.GET_CONSUMER_CONNECTION_LIST, fields, accept=accept)
-        return decode_body(response.body, ConsumerConnection) if response.code == ResponseCode.SUCCESS else None
+        pages = await self._read_pages(
+            name,
+            RequestCode.GET_CONSUMER_CONNECTION_LIST,
+            {"consumerGroup": group},
+            partial(decode_body, kind=ConsumerConnection),
+            absent=(ResponseCode.CONSUMER_NOT_ONLINE,),
+        )
+        connections = [connection for page in pages for connection in page.connection_set]
+        return msgspec.structs.replace(pages[-1], connection_set=connections) if pages else None
 
     async def _connections(self, group: str, unavailable: dict[str, str] | None) -> ConsumerConnection | None:
         found = await self._ask_each_group(partial(self._connections_in, group), unavailable)
@@ -242,17 +247,8 @@ class GroupAdmin(TopicAdmin):
 
     # --------------------------------------------------------------------------------------------------------- progress
 
-    async def groups(self, *, unavailable: dict[str, str] | None = None) -> list[GroupSummary]:
-        """Return a summary of each consumer group, sorted by name.
-
-        Groups without members are included, but RocketMQ's system groups are not. If `unavailable` is a dict, each Raft
-        group that does not respond is added to it as {name: reason}, and the summaries lack its data.
-        """
-        names = [name for name in await self._group_configs(unavailable) if not is_rocketmq_group(name)]
-        topics = frozenset(await self.topics())
-        return await map_concurrently(partial(self._summary, topics, unavailable), sorted(names))
-
     async def _summary(self, topics: frozenset[str], unavailable: dict[str, str] | None, group: str) -> GroupSummary:
+        """Summarize one group with RocketMQ's requests, for brokers that lack GROUP_LAGS."""
         connected = await self._connections(group, unavailable)
         lags = {queue: lag_of(each) for queue, each in (await self._progress(group, connected, unavailable)).items()}
         dead_letters = 0
@@ -321,8 +317,8 @@ class GroupAdmin(TopicAdmin):
 
     async def _lags_in(self, group: str, topic: str | None, name: str) -> dict[MessageQueue, OffsetWrapper]:
         fields = {"consumerGroup": group, "topic": topic, "withLag": True}
-        response = await self._call_group(name, RequestCode.GET_CONSUME_STATS, fields)
-        return decode_consume_stats(response.body).offset_table
+        pages = await self._read_pages(name, RequestCode.GET_CONSUME_STATS, fields, decode_consume_stats)
+        return {queue: offsets for page in pages for queue, offsets in page.offset_table.items()}
 
     async def _stored_offset(self, group: str, queue: MessageQueue, reported: OffsetWrapper) -> int | None:
         """Return the group's committed offset in `queue`, or None if it has none.
@@ -349,11 +345,16 @@ class GroupAdmin(TopicAdmin):
                     break  # the member is unresponsive, so a request through another broker would time out too
         return ()
 
-    async def _group_configs(self, unavailable: dict[str, str] | None) -> dict[str, SubscriptionGroupConfig]:
-        """Return the settings of all consumer groups, by name. Raises Unavailable if no Raft group responds."""
+    async def _group_configs(
+        self, fields: Mapping[str, str], unavailable: dict[str, str] | None
+    ) -> dict[str, SubscriptionGroupConfig]:
+        """Return the settings of the consumer groups that the header `fields` select, or of all on older brokers.
+
+        Raises Unavailable if no Raft group responds.
+        """
 
         async def ask(name: str) -> Command:
-            return await self._call_group(name, RequestCode.GET_ALL_SUBSCRIPTIONGROUP_CONFIG)
+            return await self._call_group(name, RequestCode.GET_ALL_SUBSCRIPTIONGROUP_CONFIG, fields)
 
         responses = await self._ask_each_group(ask, unavailable)
         if unavailable and not responses:
@@ -365,9 +366,11 @@ class GroupAdmin(TopicAdmin):
 
     async def _config_of(self, group: str, unavailable: dict[str, str] | None = None) -> SubscriptionGroupConfig:
         """Return a consumer group's settings. Raises NoGroup, suggesting similar names."""
-        configs = await self._group_configs(unavailable)
+        configs = await self._group_configs({"name": group}, unavailable)
         if group in configs:
             return configs[group]
+        # Only the first page is searched for similar names, because comparing them all could take a minute.
+        configs = await self._group_configs({AFTER: ""}, unavailable)
         names = sorted(name for name in configs if not is_rocketmq_group(name))
         near = get_close_matches(group, names, n=3)
         hint = f"; did you mean {' or '.join(near)}?" if near else ""

@@ -14,6 +14,7 @@ from quorate.remoting.bodies import ClusterInfo, KVTable, decode_body
 from quorate.remoting.codes import MASTER_ID, RequestCode, ResponseCode
 from quorate.remoting.command import Command
 from quorate.remoting.errors import BodyError, ConnectFailed, ConnectionLost, RequestTimeout
+from quorate.remoting.paging import AFTER, NEXT
 
 if TYPE_CHECKING:
     from quorate._session.protocols import Connected
@@ -153,6 +154,30 @@ class AdminRequests:
         wanted = await self._leaders() if names is None else names
         await map_concurrently(query, [name for name in wanted if name not in (unavailable or ())])
         return dict(sorted(results.items()))
+
+    async def _read_pages(
+        self,
+        name: str,
+        code: int,
+        ext: Mapping[str, object] | None,
+        read: Callable[[bytes | memoryview], R],
+        *,
+        absent: tuple[int, ...] = (),
+    ) -> list[R]:
+        """Request every page of a listing from the Raft group `name`, and return the result of `read` for each body.
+
+        A response with one of the codes in `absent` ends the listing.
+        """
+        pages: list[R] = []
+        after: str | None = ""
+        while after is not None:
+            fields = {**(ext or {}), AFTER: after}
+            response = await self._call_group(name, code, fields, accept=(ResponseCode.SUCCESS, *absent))
+            if response.code != ResponseCode.SUCCESS:
+                break
+            pages.append(read(response.body))
+            after = response.ext.get(NEXT)
+        return pages
 
     async def _call_group(
         self,

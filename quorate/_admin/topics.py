@@ -17,6 +17,7 @@ from quorate.remoting.bodies import (
 from quorate.remoting.codes import DRAINING_REMARK, PERM_READ, PERM_READ_WRITE, SYSTEM_TOPIC_TEMPLATE, RequestCode
 from quorate.remoting.command import Command
 from quorate.remoting.message_types import LITE, LITE_UNSUPPORTED, TOPIC_TYPES, TYPE_ATTRIBUTE
+from quorate.remoting.paging import AFTER, NEXT
 
 REGISTERED_WITHIN_S = 3.0
 
@@ -26,11 +27,18 @@ class TopicAdmin(AdminRequests):
 
     async def topics(self) -> list[str]:
         """Return the names of all topics, sorted."""
-        response = await self._client.routes.ask_name_servers(
-            RequestCode.GET_ALL_TOPIC_LIST_FROM_NAMESERVER,
-            is_known=lambda response: bool(decode_body(response.body, TopicList).topic_list),
-        )
-        return sorted(decode_body(response.body, TopicList).topic_list)
+        routes, code = self._client.routes, RequestCode.GET_ALL_TOPIC_LIST_FROM_NAMESERVER
+
+        def names_in(response: Command) -> list[str]:
+            return decode_body(response.body, TopicList).topic_list
+
+        names: set[str] = set()
+        after: str | None = ""
+        while after is not None:
+            response = await routes.ask_name_servers(code, {AFTER: after}, is_known=lambda page: bool(names_in(page)))
+            names.update(names_in(response))
+            after = response.ext.get(NEXT)
+        return sorted(names)
 
     async def create_topic(
         self,

@@ -6,12 +6,14 @@ loosely typed input as the Java code (see `quorate.remoting.lenient`).
 
 from __future__ import annotations
 
+import re
 import zlib
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Annotated, Any, TypeVar
 
 import msgspec
 
+from quorate._limits import FRAME_BYTES
 from quorate.remoting.codes import LANGUAGE_CODES, PERM_WRITE, VERSION, VERSION_STATIC_TOPIC_TAIL
 from quorate.remoting.errors import BodyError
 from quorate.remoting.fastjson import dumps, loads, queue_object, queue_of_key
@@ -19,7 +21,9 @@ from quorate.remoting.lenient import JAVA_INT, names_of, reader_of
 from quorate.remoting.message import MessageQueue, java_hash
 
 B = TypeVar("B")
-INFLATED_LIMIT_BYTES = 16 * 1024 * 1024
+INFLATED_LIMIT_BYTES = FRAME_BYTES
+_NULL_MEMBER = re.compile(rb',"\w+":null|"\w+":null,')
+"""Matches a struct's field that is None. It matches nothing inside a string, because quotes are escaped there."""
 
 
 class Body(msgspec.Struct, kw_only=True, rename="camel"):
@@ -86,8 +90,9 @@ def encode_body(value: Any, *, raw_keys: bool = True, ascii_only: bool = False) 
 
     With `raw_keys`, map keys that are numbers or queues are left unquoted. `ascii_only` escapes non-ASCII characters.
     """
-    if isinstance(value, TopicConfigSerializeWrapper) and not ascii_only:
-        return msgspec.json.encode(_all_topics(value), order="sorted")
+    if isinstance(value, str | TopicList | TopicConfig | SubscriptionGroupConfig) and not ascii_only:
+        # Fast path for large listings and their rows.
+        return _NULL_MEMBER.sub(b"", msgspec.json.encode(value, order="sorted"))
     return dumps(to_plain(value), raw_keys=raw_keys, ascii_only=ascii_only)
 
 

@@ -208,7 +208,7 @@ class Secured:
             (
                 broker.group.end_position,
                 broker.group.leader_id,
-                repr(broker.state.offsets.all()),
+                repr(list(broker.state.offsets.snapshot())),
                 broker.clients.changes,
                 list(broker.clients.producer_groups()),
                 dict(broker.settings.overrides),

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import errno
 import json
-from collections.abc import Callable, ItemsView, Iterator
+from collections.abc import ItemsView, Iterator
 from pathlib import Path
 from typing import Any
 from unittest import mock
 
 import pytest
 import trio
-from attrs import evolve
 
 from broker.errors import StartupError
 from broker.monitoring.stats import BrokerStats
@@ -342,14 +341,14 @@ class CountedLooks(dict[Any, Any]):
         return super().items()
 
 
-async def test_statistics_of_many_groups_look_at_the_offsets_once(rig: ProcessorRig) -> None:
+async def test_statistics_of_many_groups_never_scan_the_offset_table(rig: ProcessorRig) -> None:
     rig.send("T", b"x")
     offsets = rig.state.offsets
     for number in range(50):
         offsets.move(f"G{number}", "T", 0, 0)
     offsets._committed = counted = CountedLooks(offsets._committed)
     listed = decode_consume_stats_list(bytes(rig.ask(RequestCode.GET_BROKER_CONSUME_STATS, {"isOrder": "false"}).body))
-    assert (listed.total_diff, len(listed.consume_stats_list), counted.looks) == (50, 50, 1)
+    assert (listed.total_diff, len(listed.consume_stats_list), counted.looks) == (50, 50, 0)
 
 
 @pytest.mark.parametrize(
@@ -364,7 +363,7 @@ async def test_statistics_of_many_groups_look_at_the_offsets_once(rig: Processor
     ],
 )
 async def test_long_answers_leave_others_their_turn(
-    rig: ProcessorRig, monkeypatch: pytest.MonkeyPatch, code: int, ext: dict[str, str], table: str
+    rig: ProcessorRig, code: int, ext: dict[str, str], table: str
 ) -> None:
     count = 3 * STEPS_AT_ONCE
     rig.create_topic("Wide", queues=count)
@@ -372,13 +371,8 @@ async def test_long_answers_leave_others_their_turn(
     for number in range(count):
         rig.state.offsets.move(f"G{number}", "T", 0, 0)
         rig.state.groups.committed[f"G{number}"] = SubscriptionGroupConfig(group_name=f"G{number}")
+        rig.state.groups.names.add(f"G{number}")
     turns = 0
-
-    async def run_at_once(function: Callable[..., Any], *args: Any) -> Any:
-        """Take no time, since virtual time stands still while the test spins below."""
-        return function(*args)
-
-    monkeypatch.setattr(rig.broker, "env", evolve(rig.env, run_in_thread=run_at_once))
     async with trio.open_nursery() as nursery:
         rig.broker.jobs.attach(nursery)
         assert rig.tell(code, ext) == []

@@ -42,4 +42,6 @@ async def test_offsets_of_many_groups_are_encoded_in_short_steps(
     await node.state.checkpoint()
     assert max(step_bytes) < 32 * 1024 < sum(step_bytes)
     assert offsets.query("G1999", "T", 0) == 7
-    assert decode_checkpoint(node.group.checkpoints[-1][1])["offsets"] == saved, "later changes are not part of it"
+    assert list(decode_checkpoint(node.group.checkpoints[-1][1])["offsets"]) == saved, (
+        "later changes are not part of it"
+    )

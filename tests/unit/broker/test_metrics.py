@@ -103,7 +103,7 @@ async def test_the_leader_tells_how_far_groups_are_behind(tmp_path: Path) -> Non
         for group, queue_id in (("G", send_ext()["e"]), ("G", 9), ("H", send_ext()["e"])):
             node.broker.state.offsets.update(group, topic, queue_id, 1)
         node.broker.state.proposer.log_offsets()
-        await wait_until(lambda: list(node.broker.state.offsets.topics_by_group()) == ["G", "H"], what="the offsets")
+        await wait_until(lambda: node.broker.state.offsets.groups.at() == ["G", "H"], what="the offsets")
         lags = (await scrape(node))["rocketmq_consumer_lag_messages"]
         assert [(labels["consumer_group"], labels["topic"], lag) for labels, lag in lags] == [
             ("H", topic, 2),

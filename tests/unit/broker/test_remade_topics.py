@@ -205,7 +205,7 @@ async def test_the_next_leader_knows_who_has_asked_where_to_begin(rig: Processor
     beat(rig, consumer, "c", "CLUSTERING")
     assert stored(rig, conn=consumer) is None, "it begins at the end, by its settings"
     next_leads(rig)
-    assert stored(rig) is None and rig.state.offsets.all() == {} and rig.state.offsets.groups_of("T") == []
+    assert stored(rig) is None and rig.state.offsets.topics_of("G") == [] and not any(rig.state.offsets.groups_of("T"))
     assert bodies(pull(rig, 4, conn=consumer)) == [b"new 4"]
 
 
@@ -232,7 +232,7 @@ async def test_no_operator_moves_a_group_in_a_topic_while_it_is_deleted(rig: Pro
     assert answer.code == ResponseCode.TOPIC_NOT_EXIST
     rig.tell(RequestCode.CLONE_GROUP_OFFSET, {"srcGroup": GROUP, "destGroup": "other", "topic": "T"})
     rig.group.commit()
-    assert rig.state.offsets.all() == {}
+    assert not any(map(rig.state.offsets.topics_of, rig.state.offsets.groups.at()))
 
 
 async def test_where_every_member_reads_everything_each_is_moved(rig: ProcessorRig) -> None:

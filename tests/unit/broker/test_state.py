@@ -387,7 +387,7 @@ def test_one_way_offsets_are_logged_once_for_many(node: Node) -> None:
     assert done.calls == [None]
     assert not offsets.has_unlogged("g", "T", 0)
     assert offsets.of_topic("g", "T") == {0: 48, 1: 49}
-    assert offsets.all() == {"T@g": {0: 48, 1: 49}}
+    assert list(offsets.snapshot()) == [["g", "T", [(0, 48), (1, 49)]]]
     assert offsets.topics_of("g") == ["T"]
 
 

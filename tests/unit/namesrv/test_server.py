@@ -178,7 +178,7 @@ async def test_query_data_version(tmp_path: Path) -> None:
         fields = {"brokerName": "broker-a", "brokerAddr": "127.0.0.1:39911", "clusterName": "DefaultCluster"}
         version = encode_body(VERSION)
         unknown = await peer.ask(RequestCode.QUERY_DATA_VERSION, version, brokerId=0, **fields)
-        assert (unknown.ext, bytes(unknown.body)) == ({"changed": "true"}, b"")
+        assert (unknown.ext["changed"], bytes(unknown.body)) == ("true", b"")
         await peer.register()
         known = await peer.ask(RequestCode.QUERY_DATA_VERSION, version, brokerId=0, **fields)
         assert known.ext == {"changed": "false"}
