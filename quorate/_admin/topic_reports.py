@@ -80,6 +80,7 @@ class TopicState:
         oldest_ms, newest_ms = retained_span(parts)
         counts = [part.consumer_groups for part in parts if part.consumer_groups is not None]
         lags = [part.max_lag for part in parts if part.consumer_groups != 0]
+        is_complete = all(len(each.consumers) >= (each.figures.consumer_groups or 0) for each in self.reports.values())
         return TopicFigures(
             messages=sum(part.messages for part in parts),
             oldest_ms=oldest_ms,
@@ -88,7 +89,7 @@ class TopicState:
             in_bytes_rate=_sum(part.in_bytes_rate for part in parts),
             out_rate=_sum(part.out_rate for part in parts),
             consumer_groups=max(len(consumers), *counts) if len(counts) == len(parts) else None,
-            max_lag=largest_lag(consumers) if consumers or not lags else _sum(lags),
+            max_lag=largest_lag(consumers) if (consumers and is_complete) or not lags else _sum(lags),
         )
 
 

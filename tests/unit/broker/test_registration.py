@@ -146,3 +146,27 @@ def test_changes_are_known_from_each_version_on(tmp_path: Path) -> None:
         put(table, "T", number)
     assert changes.since(before) is None
     assert table.get("T") == TopicConfig(topic_name="T")
+
+
+async def test_a_large_table_is_registered_in_parts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("broker.cluster.registration.REGISTRATION_TOPICS", 5)
+    heard = Heard(monkeypatch)
+    async with registered(tmp_path, 3) as (cluster, client, namesrv):
+        topics = cluster.nodes[await cluster.leader()].state.topics
+        await create(cluster, client, "zz")
+        assert all([await has_route(client, namesrv, name) for name in topics.names.at()])
+        assert max(len(names) for _code, names in heard.requests) == 5
+        heard.requests.clear()
+        await create(cluster, client, "one")
+        assert heard.requests == [(RequestCode.REGISTER_BROKER, {"one"})], "after the last part, only changes are sent"
+
+
+async def test_a_name_server_that_takes_no_parts_gets_all_topics_at_once(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("broker.cluster.registration.REGISTRATION_TOPICS", 5)
+    monkeypatch.setattr("namesrv.processors.TAKES_PARTS", "unknown")
+    heard = Heard(monkeypatch)
+    async with registered(tmp_path, 1) as (cluster, client, namesrv):
+        await wait_until(lambda: MASTER_ID in cluster.nodes["n0"].registration.registered_as.values(), what="a route")
+        assert await has_route(client, namesrv, "TBW102") and max(len(names) for _code, names in heard.requests) > 10

@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from namesrv.route_manager import Ignored, LiveBroker, Registered, Registration, Rejected, RouteManager
+from namesrv.route_manager import DeltaMismatch, Ignored, LiveBroker, Registered, Registration, Rejected, RouteManager
 from quorate.remoting.bodies import DataVersion, TopicConfig
 
 UUID_A, UUID_B = "aa" * 16, "bb" * 16
@@ -346,3 +346,18 @@ def test_stock_clients_get_the_group_address_as_the_master_with_or_without_a_lea
     assert balanced() == {0: "lb:1", 2: "10.0.0.1:10911", 3: "10.0.0.2:10911"}
     routes.register(registration(2, raft_term=2, group_address="lb:2"), 0.0)
     assert balanced() == {0: "lb:2", 1: "10.0.0.2:10911", 2: "10.0.0.1:10911"}
+
+
+def test_a_table_in_parts_drops_missing_topics_only_within_each_part() -> None:
+    routes = RouteManager()
+    routes.register(registration(topics=topics(*"ABCDEF"), topics_version="1"), 0.0)
+
+    def send(names: str, after: str, until: str | None) -> object:
+        part = registration(topics=topics(*names, perm=4), topics_version="2", topics_after=after, topics_until=until)
+        return routes.register(part, 0.0, drop_missing_topics=True)
+
+    assert send("AC", "", "C") == Registered(topics_version="")
+    assert routes.topics() == list("ACDEF")
+    assert send("F", "E", None) == DeltaMismatch(""), "a part is missing"
+    assert send("DG", "C", None) == Registered(topics_version="2")
+    assert routes.topics() == list("ACDG") and {perm(routes, name) for name in "ACDG"} == {4}

@@ -181,7 +181,7 @@ async def test_query_data_version(tmp_path: Path) -> None:
         assert (unknown.ext["changed"], bytes(unknown.body)) == ("true", b"")
         await peer.register()
         known = await peer.ask(RequestCode.QUERY_DATA_VERSION, version, brokerId=0, **fields)
-        assert known.ext == {"changed": "false"}
+        assert known.ext == {"changed": "false", "takesParts": "true"}
         assert json.loads(bytes(known.body)) == {"counter": 1, "stateVersion": 1, "timestamp": 1}
         assert (await peer.ask(RequestCode.BROKER_HEARTBEAT, **fields)).code == ResponseCode.SUCCESS
 
