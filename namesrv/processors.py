@@ -335,7 +335,7 @@ class Processors:
 
     def _system_topics(self, request: Command, connection: Connection) -> bytes:
         topics, address = self._routes.system_topics()
-        return self._topic_list(request, True, lambda: topics, address)
+        return self._topic_list(request, True, lambda: sorted(topics), address)
 
     def _unit_topics(self, request: Command, connection: Connection) -> bytes:
         return self._topic_list(request, self.settings.enable_topic_list, self._routes.unit_topics)

@@ -379,7 +379,7 @@ class AdminProcessor:
         members = group.oldest_members()
         # Without paging, the members stay in the order of their arrival.
         ids = listing.take(sorted(members)) if AFTER in request.ext else members
-        steps = (listing.append(_connection_info(members[client_id])) for client_id in ids)
+        steps = map(listing.append, (_connection_info(members[client_id]) for client_id in ids))
         return self._long.respond_with(request, conn, listing, steps)
 
     def producer_connections(self, request: Command, conn: Client) -> bytes | None:

@@ -226,12 +226,12 @@ class ProgressProcessor:
         """Handle GET_ALL_CONSUMER_OFFSET. The body has the format of RocketMQ's consumerOffset.json."""
         listing = Listing(request, ConsumerOffsetTable(data_version=DataVersion()), "offsetTable")
         offsets = self._state.offsets
-        steps = (
-            listing.put(f"{topic}@{group}", offsets.of_topic(group, topic))
+        rows = (
+            (f"{topic}@{group}", offsets.of_topic(group, topic))
             for group in listing.take(offsets.groups.after(listing.after))
             for topic in offsets.topics_of(group)
         )
-        return self._long.respond_with(request, conn, listing, steps)
+        return self._long.respond_with(request, conn, listing, starmap(listing.put, rows))
 
     def all_delay_offsets(self, request: Command, conn: Client) -> bytes:
         """Handle GET_ALL_DELAY_OFFSET. The body has the format of RocketMQ's delayOffset.json."""

@@ -121,8 +121,13 @@ class QueueLocks:
         key = (group, queue.topic, queue.queue_id)
         return self._owners.get(key) == client_id and self._leases.get(key, 0.0) > self._monotonic()
 
+    def is_ordered(self, group: str) -> bool:
+        """Return whether any member of the consumer group holds an unexpired queue lock. Valid only on the leader."""
+        now = self._monotonic()
+        return any(key[0] == group and self._leases.get(key, 0.0) > now for key in self._owners.committed)
+
     def ordered_groups(self) -> set[str]:
-        """Return the consumer groups in which a member holds an unexpired queue lock. Valid only on the leader."""
+        """Return all consumer groups for which `is_ordered` is true."""
         now = self._monotonic()
         return {key[0] for key in self._owners.committed if self._leases.get(key, 0.0) > now}
 

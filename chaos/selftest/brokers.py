@@ -88,7 +88,7 @@ def old_offsets_logged(patch: Any) -> None:
     saved: dict[int, list[Any]] = {}
 
     def save(self: OffsetTable) -> list[Any]:
-        saved[id(self)] = snapshot(self)
+        saved[id(self)] = list(snapshot(self))
         return saved[id(self)]
 
     def begin(self: BrokerState, role: Role, term: int, leader_id: str | None, ready: bool) -> None:

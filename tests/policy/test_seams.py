@@ -59,6 +59,8 @@ ALLOWED: dict[str, frozenset[str]] = {
     "quorate.cli": frozenset(
         {"signal", "trio.run_process", "trio.lowlevel.open_process", "subprocess", "pathlib.Path", "os.environ"}
     ),
+    # cbor2 decodes row by row only from a stream, and this one is in memory
+    "broker.state.checkpoints": frozenset({"io.BytesIO"}),
     # the kit signals the processes of the cluster that it has started
     "chaos.live": frozenset({"signal"}),
     # the simulated world derives its random streams from the seed

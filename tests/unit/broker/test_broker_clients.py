@@ -313,8 +313,9 @@ async def test_locks_are_granted_once_and_given_back(rig: ProcessorRig) -> None:
         assert answer.code == ResponseCode.SUCCESS
         return sorted(queue.queue_id for queue in decode_body(answer.body, LockBatchResponseBody).lock_ok_mq_set)
 
-    assert not rig.state.locks.ordered_groups()
+    assert not rig.state.locks.is_ordered("CG")
     assert granted("c1", 0, 1) == [0, 1]
+    assert rig.state.locks.is_ordered("CG") and not rig.state.locks.is_ordered("C")
     assert rig.state.locks.ordered_groups() == {"CG"}
     assert granted("c2", 0, 1, 2) == [2]
     assert rig.ask(RequestCode.UNLOCK_BATCH_MQ, {}, lock_body("c1", 0)).code == ResponseCode.SUCCESS
