@@ -73,11 +73,12 @@ async def pull_from(
     max_messages: int,
     suspend_s: float,
     commit_offset: int | None = None,
+    inflates: bool = True,
 ) -> PullResult:
     """Send one pull request to the broker at `address`, which waits up to `suspend_s` seconds for messages.
 
     This function drops messages whose tag does not match, because the broker compares only the tag's hash. It also
-    decompresses bodies, and restores the original topic name of messages from the retry topic.
+    decompresses bodies if `inflates` is set, and restores the original topic name of messages from the retry topic.
 
     Raises LeaderChanged as soon as the queue's Raft group has a new leader. Also raises RequestRefused, ConnectFailed,
     ConnectionLost, RequestTimeout or PullFailed. Cancel-safe.
@@ -117,7 +118,7 @@ async def pull_from(
             raise PullFailed(f"messages from {address} cannot be read: {error}") from error
         if subscription.tags_set:
             messages = [message for message in messages if matches(message, subscription)]
-        messages = [prepare(client, queue, message) for message in messages]
+        messages = [prepare(client, queue, message, inflates) for message in messages]
     ext = response.ext
     return PullResult(
         status,
@@ -137,7 +138,7 @@ def matches(message: MessageExt, subscription: SubscriptionData) -> bool:
     return not subscription.tags_set or message.tags in subscription.tags_set
 
 
-def prepare(client: Connected, queue: MessageQueue, message: MessageExt) -> MessageExt:
+def prepare(client: Connected, queue: MessageQueue, message: MessageExt, inflates: bool = True) -> MessageExt:
     """Prepare a pulled message for delivery: set its broker name, and decompress its body if possible.
 
     A message from the retry topic also gets the name of its original topic back.
@@ -146,7 +147,7 @@ def prepare(client: Connected, queue: MessageQueue, message: MessageExt) -> Mess
     retry_topic = message.properties.get(PROPERTY_RETRY_TOPIC)
     if retry_topic and message.topic.startswith(RETRY_TOPIC_PREFIX):
         message.topic = normal_topic(message.topic.removeprefix(RETRY_TOPIC_PREFIX), retry_topic)
-    return inflate_if_whole(message, client.log) if message.sys_flag & SYSFLAG_COMPRESSED else message
+    return inflate_if_whole(message, client.log) if message.sys_flag & SYSFLAG_COMPRESSED and inflates else message
 
 
 class PullConsumer:
@@ -155,8 +156,9 @@ class PullConsumer:
     It reads and commits offsets under a consumer group's name, but does not join the group or lock queues.
     """
 
-    def __init__(self, client: Connected, group: str) -> None:
+    def __init__(self, client: Connected, group: str, *, inflates: bool = True) -> None:
         self._client = client
+        self._inflates = inflates
         self.group = group
 
     async def queues(self, topic: str) -> list[MessageQueue]:
@@ -205,6 +207,7 @@ class PullConsumer:
                         subscription,
                         max_messages=max_messages,
                         suspend_s=wait_s,
+                        inflates=self._inflates,
                     )
                 except (ConnectFailed, ConnectionLost, RequestTimeout) as error:
                     problem = str(error)

@@ -11,22 +11,26 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence
 from contextlib import aclosing
-from datetime import UTC, datetime
+from datetime import datetime
 from functools import partial
 from itertools import chain
 from typing import TYPE_CHECKING, Any, cast
+from urllib.parse import quote, unquote
 
-from attrs import frozen
+from attrs import evolve, frozen
 
+from quorate import _limits as limits
 from quorate._admin.groups import GroupAdmin
-from quorate._admin.lookup import FOREVER_MS, MessageLookup
+from quorate._admin.lookup import FOREVER_MS, MessageLookup, stored_reader
 from quorate._admin.requests import map_concurrently
+from quorate._admin.stored_bodies import head_of
+from quorate._admin.times import nearest_datetime
 from quorate._session.arguments import Text, text_of
-from quorate.errors import InvalidArgument, NoTopic, QuorateError
+from quorate._session.compression import inflate_if_whole
+from quorate.errors import InvalidArgument, NoTopic, QuorateError, SendRefused
 from quorate.producer import Producer
-from quorate.pull import PullConsumer
 from quorate.remoting.bodies import SubscriptionGroupConfig
-from quorate.remoting.codes import DLQ_TOPIC_PREFIX, RETRY_TOPIC_PREFIX
+from quorate.remoting.codes import DLQ_TOPIC_PREFIX, RETRY_TOPIC_PREFIX, ResponseCode
 from quorate.remoting.message import (
     PROPERTY_KEYS,
     PROPERTY_MAX_OFFSET,
@@ -36,7 +40,6 @@ from quorate.remoting.message import (
     PROPERTY_TAGS,
     PROPERTY_UNIQ_KEY,
     RESERVED_PROPERTIES,
-    SYSFLAG_COMPRESSED,
     Message,
     MessageExt,
     MessageQueue,
@@ -83,6 +86,7 @@ class DeadLetter:
     reconsume_times: int
     """The number of times that the group failed to consume the message."""
     sent_at: datetime
+    """The producer's time of sending, or the nearest that `datetime` can hold."""
     died_at: datetime
     is_resent: bool
     """Whether this dead letter has been resent to the group."""
@@ -90,6 +94,12 @@ class DeadLetter:
     queue_id: int
     queue_offset: int
     """The message's offset in its queue of the dead-letter topic."""
+    sent_ms: int | None = None
+    """The number that the producer gave as its time of sending, which should be a Unix time in milliseconds."""
+
+
+StoredLetter = tuple[DeadLetter, MessageExt]
+"""A dead letter without its body, and the stored message, whose body may be compressed."""
 
 
 class DeadLetterAdmin(GroupAdmin, MessageLookup):
@@ -124,23 +134,17 @@ class DeadLetterAdmin(GroupAdmin, MessageLookup):
         If the dead-letter topic is write-only, as RocketMQ before 4.9.2 creates it, it is made readable first. Raises
         NoGroup.
         """
-        group = text_of("a group", group)
-        if isinstance(after, str):
-            after = await self.dead_letter(group, after)
-        found: list[DeadLetter] = []
-        async with aclosing(self._read(group, after, topic, key, since, until, unavailable)) as pages:
-            async for page in pages:
-                marks = await map_concurrently(partial(self._is_resent, group), page)
-                letters = [_letter_of(group, raw, is_resent=mark) for raw, mark in zip(page, marks, strict=True)]
-                found += [letter for letter in letters if not (unsent and letter.is_resent)]
-                if len(found) >= max_messages:
-                    break
-        return found[:max_messages]
+        filters: dict[str, Any] = {"topic": topic, "key": key, "since": since, "until": until, "unsent": unsent}
+        stored = stored_letters(self, group, max_messages=max_messages, after=after, unavailable=unavailable, **filters)
+        async with aclosing(stored):
+            return [self._with_body(*each) async for each in stored][:max_messages]
 
     async def dead_letter(self, group: str, message_id: str) -> DeadLetter:
         """Return the newest dead letter with `message_id`. Raises NoGroup, or QuorateError if there is none."""
-        raw = (await self._letters_with_id(text_of("a group", group), message_id))[-1]
-        return _letter_of(group, raw, is_resent=await self._is_resent(group, raw))
+        return self._with_body(*await stored_letter(self, group, message_id))
+
+    def _with_body(self, letter: DeadLetter, raw: MessageExt) -> DeadLetter:
+        return evolve(letter, body=bytes(inflate_if_whole(raw, self._client.log).body))
 
     async def resend_dead_letters(
         self,
@@ -159,24 +163,30 @@ class DeadLetterAdmin(GroupAdmin, MessageLookup):
 
         Dead letters that were already resent are skipped, so you can repeat the call after an error or cancellation.
         Two concurrent calls may resend the same dead letter twice if the leader changes meanwhile. Raises NoGroup, or
-        SendFailed or SendRefused for the first message that could not be sent.
+        SendFailed or SendRefused for the first message that could not be sent. If that message is too large or cannot
+        be decompressed, the others are sent first.
         """
         group = text_of("a group", group)
         config = await self._config_of(group)
         producer = Producer(cast("ClientInstance", self._client))  # a Client has the attributes that Producer needs
-        resend = partial(self._resend, config, await self._retry_queues(group), producer)
+        unsendable: list[QuorateError] = []
+        resend = partial(self._resend, config, await self._retry_queues(group), producer, unsendable)
+        sent = 0
         if letters is None:
-            sent = 0
             async with aclosing(self._read(group, None, topic, key, since, until)) as pages:
                 async for page in pages:
                     sent += sum(await map_concurrently(resend, page))
-            return sent
-        if (topic, key, since, until) != (None, None, None, None):
+                    del unsendable[1:]
+        elif (topic, key, since, until) != (None, None, None, None):
             raise InvalidArgument("pass either letters, or topic, key, since and until")
-        given = [letters] if isinstance(letters, DeadLetter | str) else list(letters)
-        raws = await map_concurrently(partial(self._letters_for, group), given)
-        once = {raw.offset_message_id: raw for several in raws for raw in several}
-        return sum(await map_concurrently(resend, list(once.values())))
+        else:
+            given = [letters] if isinstance(letters, DeadLetter | str) else list(letters)
+            raws = await map_concurrently(partial(self._letters_for, group), given)
+            once = {raw.offset_message_id: raw for several in raws for raw in several}
+            sent = sum(await map_concurrently(resend, list(once.values())))
+        if unsendable:
+            raise unsendable[0]
+        return sent
 
     # ---------------------------------------------------------------------------------------------------------- reading
 
@@ -195,7 +205,7 @@ class DeadLetterAdmin(GroupAdmin, MessageLookup):
         begin_ms = None if since is None else _ms_of("since", since)
         end_ms = None if until is None else _ms_of("until", until)
         wanted_key = None if key is None else text_of("a key", key)
-        consumer = PullConsumer(self._client, "TOOLS_CONSUMER")
+        consumer = stored_reader(self)
         queues = await self._readable_queues(group, unavailable)
         if after is not None:
             queues = [
@@ -248,7 +258,7 @@ class DeadLetterAdmin(GroupAdmin, MessageLookup):
     async def _letters_with_id(self, group: str, message_id: str) -> list[MessageExt]:
         """Return all dead letters with `message_id`, oldest first. Raises QuorateError if there are none."""
         if await self._readable_queues(group):
-            found = await self.query_by_key(DLQ_TOPIC_PREFIX + group, message_id, unique=True)
+            found = await self._stored_by_key(DLQ_TOPIC_PREFIX + group, message_id, unique=True)
             if found:
                 return found
         raise QuorateError(f'group {group} has no dead letter with the message id "{message_id}"')
@@ -260,7 +270,7 @@ class DeadLetterAdmin(GroupAdmin, MessageLookup):
         if not isinstance(letter, DeadLetter) or letter.group != group:
             raise InvalidArgument(f"not a dead letter of group {group}: {letter!r}")
         queue = MessageQueue(DLQ_TOPIC_PREFIX + group, letter.broker_name, letter.queue_id)
-        result = await PullConsumer(self._client, "TOOLS_CONSUMER").pull(queue, letter.queue_offset, max_messages=1)
+        result = await stored_reader(self).pull(queue, letter.queue_offset, max_messages=1)
         found = [raw for raw in result.messages if raw.message_id == letter.message_id]
         if not found:
             raise QuorateError(f"the dead letter {letter.message_id} is no longer stored")
@@ -288,16 +298,25 @@ class DeadLetterAdmin(GroupAdmin, MessageLookup):
             return ()  # the first message creates it
 
     async def _resend(
-        self, config: SubscriptionGroupConfig, queues: Sequence[MessageQueue], producer: Producer, raw: MessageExt
+        self,
+        config: SubscriptionGroupConfig,
+        queues: Sequence[MessageQueue],
+        producer: Producer,
+        unsendable: list[QuorateError],
+        raw: MessageExt,
     ) -> bool:
         """Copy the dead letter `raw` to the group's retry topic. Return False if it was already resent.
 
-        `config` holds the consumer group's settings, and `queues` are the queues of its retry topic.
+        `config` holds the consumer group's settings, and `queues` are the queues of its retry topic. If the message
+        itself is at fault, the error is added to `unsendable` instead of being raised.
         """
         if await self._is_resent(config.group_name, raw):
             return False
-        if raw.sys_flag & SYSFLAG_COMPRESSED:
-            raise QuorateError(f"the dead letter {raw.message_id} cannot be decompressed, so it cannot be sent again")
+        body = head_of(raw, limits.FRAME_BYTES)
+        if body.is_compressed or not body.is_whole:
+            fault = "cannot be decompressed" if body.is_compressed else f"has {body.size_text} bytes"
+            unsendable.append(QuorateError(f"the dead letter {raw.message_id} {fault}, so it cannot be sent again"))
+            return False
         named = [*_letters_named(raw), raw.offset_message_id][-LETTERS_NAMED:]
         properties = _own_properties(raw) | {
             **{name: value for name, value in raw.properties.items() if name in KEPT_PROPERTIES},
@@ -313,43 +332,77 @@ class DeadLetterAdmin(GroupAdmin, MessageLookup):
         # Use the dead letter's own Raft group, because `_is_resent` looks for copies there.
         there = [queue for queue in queues if queue.broker_name == raw.broker_name]
         queue = there[raw.queue_offset % len(there)] if there else MessageQueue(topic, raw.broker_name, 0)
-        await producer.send(Message(topic=topic, body=raw.body, flag=raw.flag, properties=properties), queue=queue)
+        try:
+            await producer.send(Message(topic=topic, body=body.data, flag=raw.flag, properties=properties), queue=queue)
+        except SendRefused as error:
+            if error.code != ResponseCode.MESSAGE_ILLEGAL:
+                raise
+            unsendable.append(error)
+            return False
         return True
 
 
-def letter_document(letter: DeadLetter, *, with_body: bool = True) -> dict[str, Any]:
-    """Return a dead letter as JSON fields. A body that is not UTF-8 becomes `body_hex` instead of `body`."""
-    document = {
+async def stored_letters(
+    admin: DeadLetterAdmin,
+    group: str,
+    *,
+    max_messages: int | None = None,
+    after: DeadLetter | str | None = None,
+    topic: str | None = None,
+    key: Text | None = None,
+    since: Time | None = None,
+    until: Time | None = None,
+    unsent: bool = False,
+    unavailable: dict[str, str] | None = None,
+) -> AsyncGenerator[StoredLetter, None]:
+    """Yield what `Admin.dead_letters` lists, by default without a limit. Only one page is in memory at a time."""
+    group, count = text_of("a group", group), 0
+    if isinstance(after, str):
+        after, _ = await stored_letter(admin, group, after)
+    async with aclosing(admin._read(group, after, topic, key, since, until, unavailable)) as pages:
+        async for page in pages:
+            marks = await map_concurrently(partial(admin._is_resent, group), page)
+            for raw, is_resent in zip(page, marks, strict=True):
+                if not (unsent and is_resent):
+                    yield _letter_of(group, raw, is_resent=is_resent), raw
+                    count += 1
+                if max_messages is not None and count >= max_messages:
+                    return
+
+
+async def stored_letter(admin: DeadLetterAdmin, group: str, message_id: str) -> StoredLetter:
+    """Return what `Admin.dead_letter` finds."""
+    raw = (await admin._letters_with_id(text_of("a group", group), message_id))[-1]
+    return _letter_of(group, raw, is_resent=await admin._is_resent(group, raw)), raw
+
+
+def letter_document(letter: DeadLetter) -> dict[str, Any]:
+    """Return the JSON fields of a dead letter, except for its body."""
+    return {
         "message_id": letter.message_id,
         "topic": letter.topic,
         "tag": letter.tag,
         "keys": list(letter.keys),
         "reconsume_times": letter.reconsume_times,
-        "sent_ms": int(letter.sent_at.timestamp() * 1000),
-        "given_up_ms": int(letter.died_at.timestamp() * 1000),
+        "sent_ms": letter.sent_ms,
+        "given_up_ms": round(letter.died_at.timestamp() * 1000),
         "sent_again": letter.is_resent,
         "broker_name": letter.broker_name,
         "queue_id": letter.queue_id,
         "queue_offset": letter.queue_offset,
         "properties": dict(letter.properties),
     }
-    if not with_body:
-        return document
-    try:
-        return {**document, "body": letter.body.decode("utf-8")}
-    except UnicodeDecodeError:
-        return {**document, "body_hex": letter.body.hex()}
 
 
 def place_of(letter: DeadLetter) -> str:
     """Return a text that identifies a dead letter. Its message id does not, because a resent message can fail again."""
-    return f"{letter.broker_name} {letter.queue_id} {letter.queue_offset} {letter.message_id}"
+    return f"{letter.broker_name} {letter.queue_id} {letter.queue_offset} {quote(letter.message_id)}"
 
 
 def letter_at(group: str, place: str) -> DeadLetter:
     """Return a dead letter without content for a result of `place_of`, to page or resend by. Raises ValueError."""
     broker_name, queue_id, offset, message_id = place.split(" ", 3)
-    raw = MessageExt(topic="", body=b"", properties={PROPERTY_UNIQ_KEY: message_id}, broker_name=broker_name)
+    raw = MessageExt(topic="", body=b"", properties={PROPERTY_UNIQ_KEY: unquote(message_id)}, broker_name=broker_name)
     raw.queue_id, raw.queue_offset = int(queue_id), int(offset)
     return _letter_of(group, raw, is_resent=False)
 
@@ -358,18 +411,19 @@ def _letter_of(group: str, raw: MessageExt, *, is_resent: bool) -> DeadLetter:
     return DeadLetter(
         group=group,
         topic=_topic_of(raw),
-        body=bytes(raw.body),
+        body=b"",
         message_id=raw.message_id,
         tag=raw.tags,
         keys=tuple(raw.keys.split()),
         properties=_own_properties(raw),
         reconsume_times=raw.reconsume_times,
-        sent_at=datetime.fromtimestamp(raw.born_timestamp / 1000, UTC),
-        died_at=datetime.fromtimestamp(raw.store_timestamp / 1000, UTC),
+        sent_at=nearest_datetime(raw.born_timestamp),
+        died_at=nearest_datetime(raw.store_timestamp),
         is_resent=is_resent,
         broker_name=raw.broker_name,
         queue_id=raw.queue_id,
         queue_offset=raw.queue_offset,
+        sent_ms=raw.born_timestamp,
     )
 
 

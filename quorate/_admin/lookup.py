@@ -8,12 +8,20 @@ from quorate._admin.requests import AdminRequests
 from quorate._session.arguments import Text, text_of
 from quorate._session.compression import inflate_if_whole
 from quorate.errors import RequestRefused, Unavailable
+from quorate.pull import PullConsumer
 from quorate.remoting.codes import RequestCode, ResponseCode
 from quorate.remoting.message import MessageExt, parse_offset_msg_id, unique_key_time_ms
 from quorate.remoting.message_codec import decode_stored, decode_stored_many
 
 DAY_MS = 86_400_000
 FOREVER_MS = 2**62
+READER_GROUP = "TOOLS_CONSUMER"
+"""A pull must name a consumer group. Every broker has this one, and it gets no offsets."""
+
+
+def stored_reader(admin: AdminRequests) -> PullConsumer:
+    """Return a consumer for tools. It leaves bodies compressed, because those of one pull may inflate to 2 GiB."""
+    return PullConsumer(admin._client, READER_GROUP, inflates=False)
 
 
 class MessageLookup(AdminRequests):
@@ -45,8 +53,8 @@ class MessageLookup(AdminRequests):
                 if found is not None:
                     return found
         assert topic is not None
-        matches = await self.query_by_key(topic, message_id, unique=True)
-        return matches[0] if matches else None
+        matches = await self._stored_by_key(topic, message_id, unique=True)
+        return inflate_if_whole(matches[0], self._client.log) if matches else None
 
     async def _view_elsewhere(self, topic: str, stored_by: str, offset: int) -> MessageExt | None:
         """Fetch a message from another replica, because the node named in the message id is down. Returns None if the
@@ -85,6 +93,20 @@ class MessageLookup(AdminRequests):
 
         Hash collisions in the brokers' index are filtered out. Raises BodyError if a response cannot be decoded.
         """
+        found = await self._stored_by_key(topic, key, max_messages, begin_ms, end_ms, unique=unique)
+        return [inflate_if_whole(message, self._client.log) for message in found]
+
+    async def _stored_by_key(
+        self,
+        topic: str,
+        key: Text,
+        max_messages: int = 64,
+        begin_ms: int = 0,
+        end_ms: int = FOREVER_MS,
+        *,
+        unique: bool,
+    ) -> list[MessageExt]:
+        """Like `query_by_key`, but leave the bodies compressed."""
         key = text_of("a key", key)
         route = await self.route(topic)
         if unique and not begin_ms:
@@ -104,7 +126,7 @@ class MessageLookup(AdminRequests):
                 wanted = message.unique_key == key if unique else key in message.keys.split(" ")
                 if wanted and message.topic == topic:
                     message.broker_name = name
-                    found[name, message.physical_offset] = inflate_if_whole(message, self._client.log)
+                    found[name, message.physical_offset] = message
         return sorted(found.values(), key=lambda message: (message.store_timestamp, message.physical_offset))
 
     async def _query(self, broker_name: str, fields: Mapping[str, object]) -> list[MessageExt]:

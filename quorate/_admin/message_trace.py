@@ -3,6 +3,9 @@
 Brokers store a copy of a message for each delay, retry and dead letter, and all copies keep the producer's message id.
 RocketMQ clients that have tracing enabled also send records to a trace topic, with that id as a key. So one search by
 key finds the whole history.
+
+Any user may send such a record about any message, and a stored record does not name its user. The events in records are
+therefore marked as unverified, and never count towards a message's state in a consumer group.
 """
 
 from __future__ import annotations
@@ -10,6 +13,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from functools import partial
+from itertools import islice
 from typing import Final, Literal
 
 from attrs import evolve, frozen
@@ -18,7 +22,7 @@ from quorate._admin.dead_letters import CLOCKS_DIFFER_MS, PROPERTY_RESENT
 from quorate._admin.message_pages import Cursors, MessagePager, MessageQuery
 from quorate._admin.requests import map_concurrently
 from quorate._admin.search import HOLDING_TOPICS, Consumption, age_of, destination_of
-from quorate._session.compression import inflate_if_whole
+from quorate._admin.stored_bodies import head_of
 from quorate.errors import AccessDenied
 from quorate.remoting.codes import (
     CHECK_MAX_TIME_TOPIC,
@@ -34,7 +38,8 @@ PAGES_MAX: Final = 2
 """A history is read in at most this many requests per Raft group. It is incomplete if they do not suffice."""
 TRACE_BYTES_MAX: Final = 1024 * 1024
 """Only this much of a trace message is parsed. Clients send at most 128 KB in one."""
-EVENTS_MAX: Final = 300
+TRACE_LINE_CHARACTERS_MAX: Final = 64 * 1024
+TRACE_LINES_MAX: Final = 300
 
 Kind = Literal[
     "sent",
@@ -55,6 +60,8 @@ Kind = Literal[
     "rolled_back",
     "undecided",
 ]
+TraceLine = tuple[MessageExt, list[str]]
+"""A trace message, and the fields of one of its lines."""
 _OUTCOMES: Final[dict[str, Kind]] = {"COMMIT_MESSAGE": "committed", "ROLLBACK_MESSAGE": "rolled_back"}
 
 
@@ -74,6 +81,8 @@ class TraceEvent:
     """The id of a stored copy."""
     duration_ms: int | None = None
     reconsume_times: int = 0
+    is_verified: bool = True
+    """False if only a trace record says so. Then `host` is the address that the record came from."""
 
 
 @frozen
@@ -108,7 +117,7 @@ class MessageTracer(MessagePager):
         found = {message.offset_message_id: message}
         # Copies keep the time at which the producer created the message, unless they are resent dead letters.
         created_ms = min(message.born_timestamp, message.store_timestamp)
-        begin_ms = None if PROPERTY_RESENT in message.properties else created_ms - CLOCKS_DIFFER_MS
+        begin_ms = None if PROPERTY_RESENT in message.properties else max(0, created_ms - CLOCKS_DIFFER_MS)
         query = MessageQuery(key=message.unique_key, begin_ms=begin_ms, with_related=True)
         cursors: Cursors | None = None
         for _ in range(PAGES_MAX if message.unique_key else 0):
@@ -117,13 +126,18 @@ class MessageTracer(MessagePager):
             if not (cursors := page.cursors):
                 break
         stored = sorted(found.values(), key=age_of)
-        copies = [each for each in stored if each.message_id == message.message_id]
-        records = [inflate_if_whole(each, self._client.log) for each in stored if each.topic == TRACE_TOPIC]
-        reported = list(client_events(records, message.message_id))
+        copies = [
+            each
+            for each in stored
+            if each.message_id == message.message_id
+            and (destination_of(each) != TRACE_TOPIC or each.offset_message_id == message.offset_message_id)
+        ]
+        lines = trace_lines([each for each in stored if each.topic == TRACE_TOPIC], message.message_id)
+        reported = list(client_events(lines))
         sent = TraceEvent(copies[0].born_timestamp, "sent", copies[0].born_host)
         events = [sent, *sorted([*map(_event_of, copies), *reported], key=lambda event: event.time_ms)]
-        is_complete = not (cursors or self.outdated or self._unavailable) and len(events) <= EVENTS_MAX
-        return Trace(events[:EVENTS_MAX], copies, is_complete, bool(reported))
+        is_complete = not (cursors or self.outdated or self._unavailable) and len(lines) < TRACE_LINES_MAX
+        return Trace(events, copies, is_complete, bool(reported))
 
     async def consumption(
         self, message: MessageExt, trace: Trace, first: int, limit: int, *, may_read_all: bool = False
@@ -191,40 +205,58 @@ def _kind_of(copy: MessageExt) -> Kind:
     return "stored"
 
 
-def client_events(records: Sequence[MessageExt], message_id: str) -> Iterator[TraceEvent]:
-    """Yield the events that RocketMQ clients have reported for a message in the trace messages `records`.
+def trace_lines(records: Sequence[MessageExt], message_id: str) -> list[TraceLine]:
+    """Return the first `TRACE_LINES_MAX` lines about a message in the trace messages `records`.
 
-    A trace message holds lines about many messages. Lines end with U+0002, and fields are separated by U+0001. Any user
-    may send one, so malformed lines are skipped.
+    A trace message holds lines about many messages. Lines end with U+0002, and fields are separated by U+0001.
     """
-    lines = [
-        (record, line.split("\x01"))
+    lines = (
+        (record, fields)
         for record in records
-        for line in bytes(record.body[:TRACE_BYTES_MAX]).decode(errors="replace").split("\x02")
-        if message_id in line
-    ]
-    received: dict[str, TraceEvent] = {}
+        for line in head_of(record, TRACE_BYTES_MAX).data.decode(errors="replace").split("\x02")
+        if message_id in line and len(line) <= TRACE_LINE_CHARACTERS_MAX
+        for fields in [line.split("\x01", 14)]
+        if message_id in (fields[2:3] if fields[0] == "SubAfter" else fields[5:6])
+    )
+    return list(islice(lines, TRACE_LINES_MAX))
+
+
+def client_events(lines: Sequence[TraceLine]) -> Iterator[TraceEvent]:
+    """Yield the events that RocketMQ clients have reported. Any user may send a line, so malformed ones are skipped."""
+    received: dict[tuple[str, str], TraceEvent] = {}
     # The end of a delivery refers to its start, which may be in a later trace message.
     for record, fields in sorted(lines, key=lambda line: line[1][0] == "SubAfter"):
         with suppress(IndexError, ValueError):
-            if fields[2 if fields[0] == "SubAfter" else 5] == message_id:
-                yield from _client_event(record, fields, received)
+            yield from _client_event(record, fields, received)
 
 
-def _client_event(record: MessageExt, fields: Sequence[str], received: dict[str, TraceEvent]) -> Iterator[TraceEvent]:
-    """Yield the event of one trace line, if its type is known. `received` holds deliveries by their request id."""
-    event = partial(TraceEvent, host=record.born_host)
+def _client_event(
+    record: MessageExt, fields: Sequence[str], received: dict[tuple[str, str], TraceEvent]
+) -> Iterator[TraceEvent]:
+    """Yield the event of one trace line, if its type is known.
+
+    `received` holds deliveries by their sender's IP address and request id, so that no other host can conclude one.
+    """
+    event, sender = partial(TraceEvent, host=record.born_host, is_verified=False), record.born_host.rpartition(":")[0]
     if fields[0] == "Pub":
-        took_ms = int(fields[10])
+        took_ms = _long(fields[10])
         kind: Kind = "send_succeeded" if "true" in fields[12:14] else "send_failed"
-        yield event(int(fields[1]) + took_ms, kind, group=fields[3], duration_ms=took_ms)
+        yield event(_long(fields[1]) + took_ms, kind, group=fields[3], duration_ms=took_ms)
     elif fields[0] == "EndTransaction":
-        yield event(int(fields[1]), _OUTCOMES.get(fields[11], "undecided"), group=fields[3])
+        yield event(_long(fields[1]), _OUTCOMES.get(fields[11], "undecided"), group=fields[3])
     elif fields[0] == "SubBefore":
-        received[fields[4]] = event(int(fields[1]), "received", group=fields[3], reconsume_times=int(fields[6]))
-        yield received[fields[4]]
+        start = event(_long(fields[1]), "received", group=fields[3], reconsume_times=_long(fields[6]))
+        received[sender, fields[4]] = start
+        yield start
     elif fields[0] == "SubAfter":
-        took_ms = int(fields[3])
-        start = received.get(fields[1]) or event(record.born_timestamp - took_ms, "received")
+        took_ms = _long(fields[3])
+        start = received.get((sender, fields[1])) or event(record.born_timestamp - took_ms, "received")
         kind = "consumed" if fields[4] == "true" else "consume_failed"
-        yield evolve(start, time_ms=start.time_ms + took_ms, kind=kind, duration_ms=took_ms)
+        yield evolve(start, time_ms=start.time_ms + took_ms, kind=kind, host=record.born_host, duration_ms=took_ms)
+
+
+def _long(text: str) -> int:
+    """Parse a number of a trace line. Raises ValueError unless it fits 64 bits."""
+    if (value := int(text)).bit_length() > 63:
+        raise ValueError("out of range")
+    return value

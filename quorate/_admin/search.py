@@ -17,7 +17,6 @@ from attrs import frozen
 from quorate._admin.groups import GroupAdmin, is_rocketmq_group
 from quorate._admin.lookup import FOREVER_MS
 from quorate._admin.requests import AdminRequests, map_concurrently
-from quorate._session.compression import inflate_if_whole
 from quorate.pull import matches
 from quorate.remoting.bodies import ConsumerConnection, GroupList, decode_body, decode_consume_stats
 from quorate.remoting.codes import DLQ_TOPIC_PREFIX, RETRY_TOPIC_PREFIX, SCHEDULE_TOPIC, RequestCode, ResponseCode
@@ -55,7 +54,7 @@ class Consumption:
 
 @frozen
 class FoundMessage:
-    """A stored message, and its state in each consumer group of its topic."""
+    """A stored message, whose body may be compressed, and its state in each consumer group of its topic."""
 
     message: MessageExt
     topic: str
@@ -152,7 +151,7 @@ class MessageSearch(GroupAdmin):
             members = self._groups[message.topic]
             scheduled = await self._with_key(message.unique_key, SCHEDULE_TOPIC) if message.unique_key else ([], True)
             groups = await map_concurrently(partial(self._consumption, message, *scheduled), sorted(members))
-        return FoundMessage(inflate_if_whole(message, self._client.log), destination_of(message), held, groups)
+        return FoundMessage(message, destination_of(message), held, groups)
 
     async def _names_of_groups(self, topic: str) -> list[str]:
         """Return the consumer groups that subscribe to the topic or have offsets in it, sorted."""

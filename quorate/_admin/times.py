@@ -1,10 +1,10 @@
-"""Parses the times that operators type into the command line and the console."""
+"""Parses and formats the times of the command line and the console."""
 
 from __future__ import annotations
 
 import re
 from contextlib import suppress
-from datetime import datetime
+from datetime import UTC, datetime
 
 SECONDS = {"s": 1, "m": 60, "h": 3600, "d": 86_400}
 EPOCH_UNITS_MS = {10: 1000, 13: 1}
@@ -34,3 +34,19 @@ def parse_time(value: str, now_ms: int) -> int:
             return max(0, int(datetime.fromisoformat(text).timestamp() * 1000))
     forms = "2026-03-01T14:30, or 2h for two hours ago, now, or a Unix time of 10 or 13 digits"
     raise ValueError(f"{value!r} is not a valid time: use {forms}")
+
+
+def format_time(unix_ms: float, pattern: str = "%Y-%m-%d %H:%M:%S") -> str:
+    """Format a Unix time in the local time zone. Clients choose some times, so one out of range stays a number."""
+    try:
+        return datetime.fromtimestamp(unix_ms / 1000).astimezone().strftime(pattern)
+    except (ValueError, OverflowError, OSError):
+        return str(unix_ms)
+
+
+def nearest_datetime(unix_ms: int) -> datetime:
+    """Convert a Unix time. If it is out of range, return the first or last time that `datetime` can hold."""
+    try:
+        return datetime.fromtimestamp(unix_ms / 1000, UTC)
+    except (ValueError, OverflowError, OSError):
+        return (datetime.min if unix_ms < 0 else datetime.max).replace(tzinfo=UTC)

@@ -170,7 +170,7 @@ def _audit_text(reports: Mapping[str, Mapping[str, Any]], limit: int) -> str:
             parts[0] += f"\n{address}: {printable(problem)}"
     clients: Counter[tuple[str, str]] = Counter()
     for client in (client for each in known.values() for client in each["clients"]):
-        clients[printable(client["user"]) or "(no valid key)", printable(client["host"])] += client["count"]
+        clients[client["user"] or "(no valid key)", client["host"]] += client["count"]
     if clients and limit:
         parts.append(table(("user", "from", "requests"), [(*who, count) for who, count in clients.most_common(limit)]))
     now_ms = real_env().clock.wall_ms()

@@ -6,14 +6,13 @@ import os
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 from zlib import crc32
 
 import click
 
 from quorate.cli.exits import CHECK_FAILED, CLUSTER_ANSWERED_ERROR, NOBODY_REACHED, USAGE, Failure, print_json
-from quorate.cli.output import number, printable, table
+from quorate.cli.output import number, printable, show_progress, table
 from quorate.cli.run import run
 from quorate.cli.target import (
     config_of,
@@ -347,7 +346,7 @@ class _Copy:
         self.copied += nbytes
         if self._is_shown and self.copied // (16 * MIB) != self._shown:
             self._shown = self.copied // (16 * MIB)
-            click.echo(f"\r{self.copied // MIB:,} of {self._total // MIB:,} MiB ", nl=False, err=True)
+            show_progress(f"{self.copied // MIB:,} of {self._total // MIB:,} MiB")
         return data
 
 
@@ -398,8 +397,7 @@ def verify(folder: str, as_json: bool) -> None:
         print_json({**document, "warnings": list(contents.warnings)})
         return
     rows = [
-        (printable(name), number(kept.last_index), local_time(datetime.fromtimestamp(kept.made_ms / 1000, UTC)))
-        for name, (_path, kept) in contents.groups.items()
+        (name, number(kept.last_index), local_time(kept.made_ms)) for name, (_path, kept) in contents.groups.items()
     ]
     click.echo(f"{table(('Raft group', 'last entry', 'taken'), rows)}\n{_control_text(control)}\n{folder} is intact")
     _warn(contents.warnings)

@@ -12,6 +12,7 @@ import click
 import trio
 
 from quorate._admin.dead_letters import CLOCKS_DIFFER_MS
+from quorate._admin.lookup import stored_reader
 from quorate._admin.requests import map_concurrently
 from quorate.errors import CertificateError, NoRoute, Unavailable
 
@@ -19,19 +20,20 @@ if TYPE_CHECKING:
     import quorate
     from quorate.remoting.message import MessageExt, MessageQueue
 
-READER_GROUP: Final = "TOOLS_CONSUMER"
-"""A pull must name a consumer group. Every broker has this one, and it gets no offsets."""
 LONG_POLL_S: Final = 15.0
 NEW_QUEUES_EVERY_S: Final = 5.0
 RETRY_AFTER_S: Final = 1.0
 
 
 class Browser:
-    """Reads a topic's queues with plain pulls, and passes each message that matches `expression` to `show`."""
+    """Reads a topic's queues with plain pulls, and passes each message that matches `expression` to `show`.
+
+    Bodies are not decompressed.
+    """
 
     def __init__(self, mq: quorate.Client, topic: str, expression: str, show: Callable[[MessageExt], None]) -> None:
         self._clock = mq.clock
-        self._consumer = mq.pull_consumer(group=READER_GROUP)
+        self._consumer = stored_reader(mq.admin)
         self._topic = topic
         self._expression = expression
         self._show = show

@@ -10,15 +10,17 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 import trio
 
+from quorate._admin.stored_bodies import json_pieces, text_of_body
 from quorate.cli.connect import Target, check_reachable, connected
-from quorate.cli.exits import GAVE_UP_WAITING, Failure, print_json
+from quorate.cli.exits import GAVE_UP_WAITING, Failure
 from quorate.cli.group import queue_of
-from quorate.cli.output import printable
+from quorate.cli.output import print_pieces, printable
 from quorate.cli.run import run
 from quorate.cli.target import given, remote_options
 from quorate.cli.times import TIME
 from quorate.cli.unavailable import fail_if_incomplete, incomplete_text, unregistered_groups
 from quorate.runtime.env import Clock
+from quorate.runtime.escaping import unescaped
 from quorate.runtime.real import real_env
 
 if TYPE_CHECKING:
@@ -225,8 +227,8 @@ async def explained_silence(clock: Clock, start: str, as_json: bool) -> AsyncIte
 
 
 def message_document(message: MessageExt) -> dict[str, Any]:
-    """Return a message as JSON fields. A body that is not UTF-8 becomes `body_hex` instead of `body`."""
-    document = {
+    """Return the JSON fields of a message, except for its body."""
+    return {
         "topic": message.topic,
         "broker_name": message.broker_name,
         "queue_id": message.queue_id,
@@ -238,19 +240,14 @@ def message_document(message: MessageExt) -> dict[str, Any]:
         "store_timestamp_ms": message.store_timestamp,
         "properties": dict(message.properties),
     }
-    try:
-        return {**document, "body": bytes(message.body).decode("utf-8")}
-    except UnicodeDecodeError:
-        return {**document, "body_hex": bytes(message.body).hex()}
 
 
 def _print(message: MessageExt, as_json: bool) -> None:
     """Print a message. Control characters in its body are escaped on a terminal, and unchanged in a pipe or file."""
-    document = message_document(message)
     if as_json:
-        print_json(document)
+        print_pieces(json_pieces(message_document(message), message))
         return
-    body = document["body" if "body" in document else "body_hex"]
-    where = f"{message.broker_name} queue {message.queue_id} offset {message.queue_offset}"
-    # Without `color`, click would remove whatever looks like a terminal's escape sequence from the body.
-    click.echo(f"{where}  {printable(body) if sys.stdout.isatty() else body}", color=True)
+    _, pieces = text_of_body(message)
+    sys.stdout.write(f"{message.broker_name} queue {message.queue_id} offset {message.queue_offset}  ")
+    unescaped(sys.stdout).writelines(map(printable, pieces) if sys.stdout.isatty() else pieces)
+    click.echo()

@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from datetime import datetime
+from contextlib import aclosing
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
+from quorate._admin.stored_bodies import head_of, json_pieces, text_of_body
 from quorate.cli.connect import Target, connected
 from quorate.cli.exits import USAGE, Failure, confirm, print_json
 from quorate.cli.lazy import LazyGroup
-from quorate.cli.output import number, table
+from quorate.cli.output import number, print_array, print_pieces, printable, table
 from quorate.cli.run import run
 from quorate.cli.target import given, json_option, remote_options
 from quorate.cli.times import TIME, local_time
@@ -19,7 +20,7 @@ from quorate.cli.unavailable import fail_if_incomplete, unregistered_groups
 from quorate.cluster.hints import command
 
 if TYPE_CHECKING:
-    import quorate
+    from quorate._admin.dead_letters import StoredLetter
 
 Decorated = TypeVar("Decorated", bound=Callable[..., Any])
 
@@ -91,13 +92,14 @@ def list_letters(
 
 
 async def _list(group: str, options: Mapping[str, Any], target: Target, as_json: bool) -> None:
-    from quorate._admin.dead_letters import letter_document
+    from quorate._admin.dead_letters import letter_document, stored_letters
 
     async with connected(target) as mq:
         unavailable = await unregistered_groups(mq, target)
-        letters = await mq.admin.dead_letters(group, **options, unavailable=unavailable)
+        async with aclosing(stored_letters(mq.admin, group, **options, unavailable=unavailable)) as stored:
+            letters = [each async for each in stored]
     if as_json:
-        print_json([letter_document(letter) for letter in letters])
+        print_array(json_pieces(letter_document(letter), raw) for letter, raw in letters)
     elif letters:
         _print_letters(group, letters, options["max_messages"])
     elif not unavailable:
@@ -105,25 +107,25 @@ async def _list(group: str, options: Mapping[str, Any], target: Target, as_json:
     fail_if_incomplete(unavailable)
 
 
-def _print_letters(group: str, letters: list[quorate.DeadLetter], limit: int) -> None:
+def _print_letters(group: str, letters: list[StoredLetter], limit: int) -> None:
     rows = [
         (
             letter.message_id,
-            local_time(letter.died_at),
+            local_time(raw.store_timestamp),
             letter.topic,
             " ".join(letter.keys) or "-",
             letter.reconsume_times,
-            number(len(letter.body)),
+            head_of(raw).size_text,
             "yes" if letter.is_resent else "no",
         )
-        for letter in letters
+        for letter, raw in letters
     ]
     click.echo(table(("message id", "given up", "topic", "keys", "tries", "bytes", "sent again"), rows))
     if len(letters) == limit:
-        click.echo(f"for more, add --after {letters[-1].message_id}")
-    unsent = [letter.message_id for letter in letters if not letter.is_resent]
+        click.echo(f"for more, add --after {printable(letters[-1][0].message_id)}")
+    unsent = [letter.message_id for letter, _ in letters if not letter.is_resent]
     if unsent:
-        click.echo(f"to resend the first: {command('dlq', 'resend', group, unsent[0])}")
+        click.echo(f"to resend the first: {command('dlq', 'resend', group, printable(unsent[0]))}")
 
 
 @dlq.command()
@@ -139,24 +141,28 @@ def show(
 
 
 async def _show(group: str, message_id: str, target: Target, as_json: bool) -> None:
-    from quorate._admin.dead_letters import letter_document
+    from quorate._admin.dead_letters import letter_document, stored_letter
 
     async with connected(target) as mq:
-        document = letter_document(await mq.admin.dead_letter(group, message_id))
+        letter, raw = await stored_letter(mq.admin, group, message_id)
+    document = letter_document(letter)
     if as_json:
-        print_json(document)
+        print_pieces(json_pieces(document, raw))
         return
-    content = document.pop("body", None) or document.pop("body_hex", "")
     properties = document.pop("properties")
-    for name, value in [*document.items(), *properties.items()]:
-        if name.endswith("_ms"):
-            name, value = name.removesuffix("_ms"), local_time(datetime.fromtimestamp(value / 1000).astimezone())
-        elif isinstance(value, bool):
-            value = "yes" if value else "no"
-        elif isinstance(value, list):
-            value = " ".join(value)
-        click.echo(f"{name.replace('_', ' '):22}{value}".rstrip())
-    click.echo(f"\n{content}")
+    for name, value in [*(_field(*each) for each in document.items()), *properties.items()]:
+        click.echo(f"{printable(name).replace('_', ' '):21} {printable(value)}".rstrip())
+    click.echo()
+    print_pieces(text_of_body(raw)[1])
+
+
+def _field(name: str, value: Any) -> tuple[str, str]:
+    """Return the label and the text of one of a dead letter's JSON fields."""
+    if name.endswith("_ms"):
+        return name.removesuffix("_ms"), local_time(value)
+    if isinstance(value, bool):
+        return name, "yes" if value else "no"
+    return name, " ".join(value) if isinstance(value, list) else str(value)
 
 
 @dlq.command()

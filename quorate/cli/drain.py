@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Final
 
 import click
@@ -237,8 +236,7 @@ def _print_remaining(report: DrainReport) -> None:
     ]
     click.echo(table(("remaining", "topic", "consumer group", "messages"), rows) if rows else "no unfinished messages")
     if report.status.last_due_ms is not None:
-        due = datetime.fromtimestamp(report.status.last_due_ms / 1000, UTC)
-        click.echo(f"the last scheduled message is due at {local_time(due)}")
+        click.echo(f"the last scheduled message is due at {local_time(report.status.last_due_ms)}")
 
 
 def _document(report: DrainReport, options: _Options, *, can_remove: bool) -> dict[str, Any]:

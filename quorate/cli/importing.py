@@ -14,6 +14,7 @@ from quorate.cli.output import number, paragraph, printable, table
 from quorate.cli.target import config_option, folder_argument, given, json_option, load_config
 from quorate.cluster.config import ConfigError
 from quorate.runtime.clock import Stopwatch
+from quorate.runtime.escaping import unescaped
 from quorate.runtime.real import real_env
 from quorate.runtime.system.processes import absolute_path
 from quorate.runtime.system.stdio import decode_text, encoding_of
@@ -151,9 +152,9 @@ def import_store(
     env = real_env()
     destination = _destination(env.files, absolute_path(target), group_name, config_path)
     stopwatch = Stopwatch()
-    is_hidden = as_json or not sys.stderr.isatty()
+    stream, is_hidden = unescaped(sys.stderr), as_json or not sys.stderr.isatty()
     try:
-        with click.progressbar(length=_PROGRESS_STEPS, label="importing", file=sys.stderr, hidden=is_hidden) as bar:
+        with click.progressbar(length=_PROGRESS_STEPS, label="importing", file=stream, hidden=is_hidden) as bar:
             report = convert.import_store(
                 env,
                 absolute_path(folder),

@@ -11,6 +11,7 @@ from typing import Any
 import click
 
 from quorate.cli import exits
+from quorate.runtime.escaping import escaped_output
 
 NO_ROOM = frozenset({errno.ENOSPC, errno.EDQUOT})
 
@@ -95,11 +96,12 @@ class LazyGroup(click.Group):
             return super().main(args, prog_name, standalone_mode=False, **extra)
         code: Any
         arguments = list(sys.argv[1:] if args is None else args)
-        try:
-            code = super().main(arguments, prog_name, standalone_mode=False, **extra)
-        except click.ClickException as error:
-            exits.show(error, as_json="--json" in arguments)
-            code = error.exit_code
-        except (click.Abort, KeyboardInterrupt):
-            code = exits.INTERRUPTED
+        with escaped_output():
+            try:
+                code = super().main(arguments, prog_name, standalone_mode=False, **extra)
+            except click.ClickException as error:
+                exits.show(error, as_json="--json" in arguments)
+                code = error.exit_code
+            except (click.Abort, KeyboardInterrupt):
+                code = exits.INTERRUPTED
         sys.exit(code if isinstance(code, int) else exits.DONE)

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import sys
 from collections import deque
 from collections.abc import Mapping, Sequence
 from typing import Final
 
-from attrs import define, field, frozen
+from attrs import define, evolve, field, frozen
 from rich.console import Console, Group, RenderableType
 from rich.live import Live
 from rich.padding import Padding
@@ -22,6 +23,7 @@ from quorate.cluster.layout import RunningNode
 from quorate.cluster.status import NodeStatus, StatusReader
 from quorate.cluster.supervisor import Event, Supervisor
 from quorate.runtime.env import Env
+from quorate.runtime.escaping import printable, unescaped
 
 REFRESH_S = 0.25
 ASK_WITHIN_S = 0.2
@@ -75,7 +77,7 @@ class LiveView:
         """Create the view. `head` is printed first, and the suggested commands in `steps` once the cluster is ready."""
         self._env = env
         self._config = config
-        self._console = Console(highlight=False, markup=False, emoji=False)
+        self._console = Console(file=unescaped(sys.stdout), highlight=False, markup=False, emoji=False)
         self._head = head
         self._steps = steps
         self._ready = ""
@@ -85,6 +87,7 @@ class LiveView:
         self._rates: dict[tuple[str, str], _Rate] = {}
 
     def show(self, event: Event) -> None:
+        event = evolve(event, text=printable(event.text, keep="\n"))  # rich needs the stream that does not escape
         if self._started_ms is None:
             self._started_ms = event.at_ms
             self._print(self._head)
@@ -200,7 +203,7 @@ class LiveView:
         return _Row(
             group=status.group,
             name=name,
-            role="  down" if is_down else f"{'★' if is_leader else ' '} {status.standing}",
+            role="  down" if is_down else f"{'★' if is_leader else ' '} {printable(status.standing)}",
             figures={heading: number(figure) for heading, figure in zip(HEADINGS, figures, strict=True)},
             style="red" if is_down else "bold green" if is_leader else "" if is_whole else "yellow",
         )

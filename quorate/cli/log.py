@@ -12,7 +12,7 @@ import click
 
 from quorate.cli.exits import CHECK_FAILED, DONE, USAGE, Failure, print_json
 from quorate.cli.lazy import LazyGroup
-from quorate.cli.output import number, table
+from quorate.cli.output import number, printable, show_progress, table
 from quorate.cli.target import folder_argument, json_option
 from quorate.runtime.real import real_env
 from quorate.runtime.system.processes import absolute_path
@@ -67,7 +67,7 @@ def _progress() -> Callable[[int], None] | None:
         taken += nbytes
         if taken - shown >= PROGRESS_STEP:
             shown = taken
-            click.echo(f"\r{taken >> 20:,} MiB read ", nl=False, err=True)
+            show_progress(f"{taken >> 20:,} MiB read")
 
     return on_read
 
@@ -236,7 +236,7 @@ def dump(folder: str, from_index: int, count: int, with_messages: bool, as_json:
             for detail in details:
                 click.echo(
                     f"{'':12}{detail['topic']} queue {detail['queue_id']} offset {detail['queue_offset']}  "
-                    f"{detail['physical_offset']}  {detail['body']}"
+                    f"{detail['physical_offset']}  {printable(detail['body'])}"
                 )
 
 

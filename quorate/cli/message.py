@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
-from datetime import UTC, datetime
+import codecs
 from typing import TYPE_CHECKING, Any, Final
 
 import attrs
 import click
 
+from quorate._admin.stored_bodies import head_of, json_pieces
 from quorate.cli.connect import Target, check_reachable, connected
 from quorate.cli.consume import message_document
-from quorate.cli.exits import Failure, print_json
+from quorate.cli.exits import Failure
 from quorate.cli.lazy import LazyGroup
-from quorate.cli.output import number, printable, table
+from quorate.cli.output import print_array, printable, table
 from quorate.cli.run import run
 from quorate.cli.target import given, json_option, remote_options
 from quorate.cli.times import TIME, local_time
@@ -95,7 +96,7 @@ async def _find(
         end_ms = FOREVER_MS if until is None else until
         found = await search.find(text, topics, begin_ms=since or 0, end_ms=end_ms, limit=limit)
     if as_json:
-        print_json([_document(each) for each in found])
+        print_array(json_pieces(_document(each), each.message) for each in found)
     elif found:
         click.echo("\n\n".join(map(_text, found)))
     if search.has_more:
@@ -121,21 +122,24 @@ def _document(found: FoundMessage) -> dict[str, Any]:
 
 
 def _text(found: FoundMessage) -> str:
-    raw, document = found.message, _document(found)
-    body = document["body" if "body" in document else "body_hex"]
+    raw, head = found.message, head_of(found.message)
+    try:
+        body = codecs.getincrementaldecoder("utf-8")().decode(head.data, final=head.is_whole)
+    except UnicodeDecodeError:
+        body = head.data[:BODY_SHOWN].hex()
     place = "" if found.held else f" queue {raw.queue_id} offset {raw.queue_offset}"
     fields = {
         "message id": raw.message_id,
         "offset id": raw.offset_message_id,
         "topic": f"{found.topic}, {raw.broker_name}{place}",
-        "stored": local_time(datetime.fromtimestamp(raw.store_timestamp / 1000, UTC)),
+        "stored": local_time(raw.store_timestamp),
         "tag": raw.tags,
         "keys": raw.keys,
-        "body": body if len(body) <= BODY_SHOWN else f"{body[:BODY_SHOWN]}... ({number(len(raw.body))} bytes)",
+        "body": body if len(body) <= BODY_SHOWN else f"{body[:BODY_SHOWN]}... ({head.size_text} bytes)",
     }
     lines = [f"{name:12}{printable(value)}" for name, value in fields.items() if value]
     if found.held is not None:
         return "\n".join([*lines, _HELD[found.held]])
-    rows = [(printable(each.group), each.state.replace("_", " "), each.reconsume_times) for each in found.groups]
+    rows = [(each.group, each.state.replace("_", " "), each.reconsume_times) for each in found.groups]
     states = table(("group", "state", "failures"), rows) if rows else "no consumer group reads this topic"
     return "\n".join([*lines, "", states])

@@ -2,9 +2,15 @@
 
 from __future__ import annotations
 
+import sys
 import textwrap
 from collections.abc import Iterable, Sequence
+from itertools import chain
 
+import click
+
+from quorate.runtime.escaping import printable as printable
+from quorate.runtime.escaping import unescaped
 from quorate.runtime.system.processes import terminal_columns
 
 
@@ -14,7 +20,7 @@ def table(headings: Sequence[str], rows: Iterable[Sequence[object]], columns: in
     `columns` is the maximum width in characters, by default the terminal's. A wider table is split into several tables,
     one below the other, and each repeats the first column.
     """
-    cells = [[str(cell) for cell in row] for row in rows]
+    cells = [[printable(str(cell)) for cell in row] for row in rows]
     widths = [max(len(h), *(len(row[i]) for row in cells)) if cells else len(h) for i, h in enumerate(headings)]
     right = [bool(cells) and all(_is_number(row[i]) for row in cells) for i in range(len(headings))]
 
@@ -67,6 +73,19 @@ def ago(elapsed_ms: int) -> str:
     return f"{seconds // 3600} h"
 
 
-def printable(text: str) -> str:
-    """Escape control characters, so that text from a client or a file is safe to print."""
-    return "".join(character if character.isprintable() else ascii(character)[1:-1] for character in text)
+def print_pieces(pieces: Iterable[str]) -> None:
+    """Print a text that may be too long to hold in memory, and a line feed."""
+    for piece in pieces:
+        sys.stdout.write(piece)
+    click.echo()
+
+
+def print_array(elements: Iterable[Iterable[str]]) -> None:
+    """Print a JSON array on one line, given the pieces of each element."""
+    separated = (chain(", " if index else "", pieces) for index, pieces in enumerate(elements))
+    print_pieces(chain("[", chain.from_iterable(separated), "]"))
+
+
+def show_progress(text: str) -> None:
+    """Replace the current line of stderr, which must be a terminal."""
+    click.echo(f"\r{text} ", nl=False, file=unescaped(sys.stderr))

@@ -5,14 +5,15 @@ from __future__ import annotations
 import json
 import shlex
 from collections.abc import Sequence
-from datetime import datetime
 from typing import Any
 
 import attrs
 import click
 import trio
 
+from quorate._admin.times import format_time
 from quorate._native import IS_COMPILED
+from quorate.cli.output import printable
 from quorate.cluster.config import ClusterConfig, promise_of
 from quorate.cluster.hints import command
 from quorate.cluster.security import access_config
@@ -26,7 +27,7 @@ SELF_SIGNED = "          gRPC clients that use TLS get a self-signed certificate
 
 def clock_time(at_ms: int) -> str:
     """Format a timestamp as a local time of day, such as 12:04:11."""
-    return datetime.fromtimestamp(at_ms / 1000).astimezone().strftime("%H:%M:%S")
+    return format_time(at_ms, "%H:%M:%S")
 
 
 def promises(config: ClusterConfig) -> list[str]:
@@ -160,7 +161,7 @@ class LogView:
         self._file = RotatingFile(path)
 
     def show(self, event: Event) -> None:
-        self._file.write_line(json.dumps(attrs.asdict(event), ensure_ascii=False))
+        self._file.write_line(printable(json.dumps(attrs.asdict(event), ensure_ascii=False)))
 
     async def watch(self, supervisor: Supervisor) -> None:
         await trio.lowlevel.checkpoint()

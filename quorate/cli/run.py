@@ -8,6 +8,7 @@ from typing import Any, TypeVar
 import trio
 
 from quorate.cli.exits import CLUSTER_ANSWERED_ERROR, GAVE_UP_WAITING, NOBODY_REACHED, USAGE, Failure
+from quorate.cli.output import printable
 
 T = TypeVar("T")
 
@@ -62,7 +63,7 @@ def as_failure(error: BaseException) -> Failure | None:
         Unavailable,
     )
 
-    text = str(error)
+    text = printable(str(error)) if isinstance(error, RequestRefused | AccessDenied) else str(error)
     match error:
         case NotReadyInTime():
             return Failure(text, GAVE_UP_WAITING)

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from quorate._admin.times import SECONDS as SECONDS  # a released name
-from quorate._admin.times import parse_time
+from quorate._admin.times import format_time, parse_time
 from quorate.runtime.real import real_env
 
 if TYPE_CHECKING:
@@ -34,6 +34,6 @@ class TimeType(_ParamType):
 TIME = TimeType()
 
 
-def local_time(moment: datetime) -> str:
-    """Format a time in the local time zone, such as 2026-03-01 14:30:00."""
-    return f"{moment.astimezone():%Y-%m-%d %H:%M:%S}"
+def local_time(moment: datetime | int) -> str:
+    """Format a time, or Unix time in milliseconds, in the local time zone, such as 2026-03-01 14:30:00."""
+    return format_time(moment.timestamp() * 1000 if isinstance(moment, datetime) else moment)

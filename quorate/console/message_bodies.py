@@ -18,9 +18,9 @@ from typing import Final
 import msgspec
 from attrs import frozen
 
-from quorate.remoting.errors import BodyError
-from quorate.remoting.inflate import inflate_body
-from quorate.remoting.message import SYSFLAG_COMPRESSED, MessageExt
+from quorate._admin.stored_bodies import head_of
+from quorate.remoting.message import MessageExt
+from quorate.runtime.escaping import printable
 
 FORMATS: Final = ("text", "json", "cbor", "hex")
 SHOWN_CHARACTERS: Final = 64 * 1024
@@ -28,10 +28,7 @@ SHOWN_TOKENS: Final = 10_000
 SHOWN_HEX_BYTES: Final = 8 * 1024
 DEPTH_MAX: Final = 64
 PREVIEW_CHARACTERS: Final = 120
-PREVIEW_INFLATED_BYTES: Final = 1024 * 1024
 
-_HIDDEN: Final = re.compile("[\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069]")
-"""Control characters, and those that reorder the text around them. They are shown as escapes."""
 _BINARY: Final = re.compile("[\x00-\x08\x0e-\x1a\x1c-\x1f]")
 _JSON_TOKEN: Final = re.compile(r'("(?:[^"\\]+|\\.)*+"?)(\s*:)?|([][{},])|([^][{},\s]+)')
 _CBOR_FLOATS: Final = {25: ">e", 26: ">f", 27: ">d"}
@@ -78,16 +75,13 @@ def view_of(body: bytes, wanted: str = "") -> BodyView:
 
 def preview_of(message: MessageExt) -> str:
     """Return the beginning of a message's body on one line. The work does not grow with the size of the body."""
-    body = message.body
-    if message.sys_flag & SYSFLAG_COMPRESSED:
-        try:
-            body = inflate_body(body, message.sys_flag, PREVIEW_INFLATED_BYTES)
-        except BodyError:
-            return "(compressed)"
-    head = bytes(body[: 4 * PREVIEW_CHARACTERS])
+    body = head_of(message, 4 * PREVIEW_CHARACTERS)
+    if body.is_compressed:
+        return "(compressed)"
+    head = body.data
     text = _text_or_none(head)
-    line = head.hex(" ") if text is None else _visible(" ".join(text.split()))
-    is_whole = len(line) <= PREVIEW_CHARACTERS and len(head) == len(body)
+    line = head.hex(" ") if text is None else printable(" ".join(text.split()))
+    is_whole = len(line) <= PREVIEW_CHARACTERS and body.is_whole
     return line if is_whole else line[:PREVIEW_CHARACTERS] + "…"
 
 
@@ -111,7 +105,7 @@ def _formatted(body: bytes, name: str) -> BodyView:
     is_truncated = len(body) > SHOWN_CHARACTERS
     text = codecs.getincrementaldecoder("utf-8")("replace").decode(body[:SHOWN_CHARACTERS], final=not is_truncated)
     if name == "text":
-        return BodyView(name, [("", _visible(text))], is_truncated)
+        return BodyView(name, [("", printable(text, keep="\t\n\r"))], is_truncated)
     try:
         msgspec.json.decode(body, type=msgspec.Raw)  # validates without building the values
     except RecursionError:
@@ -128,10 +122,6 @@ def _text_or_none(head: bytes) -> str | None:
     except UnicodeDecodeError:
         return None
     return None if _BINARY.search(text) else text
-
-
-def _visible(text: str) -> str:
-    return _HIDDEN.sub(lambda match: f"\\u{ord(match[0]):04x}", text)
 
 
 def _hex_dump(data: bytes) -> str:
@@ -158,7 +148,7 @@ def _indented(name: str, tokens: Iterator[Token], *, is_truncated: bool) -> Body
         if previous == "," or was_opened != is_closing:
             shown.append(("", "\n" + "  " * depth))
             characters += 2 * depth
-        shown.append((kind, _visible(text[:SHOWN_CHARACTERS])))
+        shown.append((kind, printable(text[:SHOWN_CHARACTERS])))
         if len(text) > SHOWN_CHARACTERS:
             return BodyView(name, shown, True)
         characters, previous = characters + len(text), mark

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Sequence
-from datetime import datetime
 from functools import cache
 from typing import Any, Final
 
@@ -20,7 +19,9 @@ import jinja2
 import msgspec
 from jinja2.runtime import Context
 
+from quorate._admin.times import format_time
 from quorate.console.page import Data, Visit, url
+from quorate.runtime.escaping import printable
 
 UNKNOWN: Final = "–"
 _DURATION_UNITS: Final = (("d", 86_400_000, 2), ("h", 3_600_000, 2), ("min", 60_000, 2), ("s", 1000, 10))
@@ -51,14 +52,6 @@ def duration(ms: float) -> str:
     return f"{round(ms / 1000, 1):g} s" if ms >= 1000 else f"{ms:.0f} ms"
 
 
-def local_time(unix_ms: float, pattern: str = "%Y-%m-%d %H:%M:%S") -> str:
-    """Format a Unix time in the console's time zone. Clients choose some timestamps, so it may be out of range."""
-    try:
-        return datetime.fromtimestamp(unix_ms / 1000).astimezone().strftime(pattern)
-    except (ValueError, OverflowError, OSError):
-        return f"{unix_ms:.0f}"
-
-
 def plural(count: int, noun: str, nouns: str = "") -> str:
     return f"{count:,} {noun if count == 1 else nouns or noun + 's'}"
 
@@ -70,7 +63,7 @@ def _age(context: Context, unix_ms: float | None) -> str:
     elapsed_ms = context["now_ms"] - unix_ms
     if abs(elapsed_ms) < 1000:
         return "just now"
-    text = duration(abs(elapsed_ms) // 1000 * 1000)
+    text = _for_any_value(duration)(abs(elapsed_ms) // 1000 * 1000)
     return f"{text} ago" if elapsed_ms > 0 else f"in {text}"
 
 
@@ -85,8 +78,16 @@ def _spark_points(values: Sequence[float | None], width: int, height: int) -> st
     )
 
 
-def _or_unknown(format_value: Callable[..., str]) -> Callable[..., str]:
-    return lambda value, *arguments: UNKNOWN if value is None else format_value(value, *arguments)
+def _for_any_value(format_value: Callable[..., str]) -> Callable[..., str]:
+    """Wrap a filter, so that it shows None as a dash, and a number that it cannot format as it is."""
+
+    def format_any(value: object, *arguments: object) -> str:
+        try:
+            return UNKNOWN if value is None else format_value(value, *arguments)
+        except (OverflowError, ValueError):
+            return str(value)
+
+    return format_any
 
 
 @cache
@@ -104,21 +105,25 @@ def _templates() -> jinja2.Environment:
         "rate": rate,
         "bytes": size,
         "duration": duration,
-        "time": local_time,
-        "clock": lambda unix_ms: local_time(unix_ms, "%H:%M:%S"),
+        "time": format_time,
+        "clock": lambda unix_ms: format_time(unix_ms, "%H:%M:%S"),
         "plural": plural,
         "client_version": lambda name: name.removeprefix("V").replace("_", "."),
     }
-    templates.filters.update({name: _or_unknown(each) for name, each in formats.items()}, age=_age)
+    templates.filters.update({name: _for_any_value(each) for name, each in formats.items()}, age=_age)
     templates.globals.update(url=url, spark_points=_spark_points)
     return templates
 
 
 def render_html(template: str, visit: Visit, data: Data, frame: Data) -> str:
-    """Render a template with a page's `data`. `frame` holds the values that only the layout uses."""
+    """Render a template with a page's `data`. `frame` holds the values that only the layout uses.
+
+    Jinja escapes markup. Control and formatting characters are escaped here, in the whole page at once.
+    """
     common: dict[str, Any] = {"visit": visit, "now_ms": visit.env.clock.wall_ms()}
     ui = _templates().get_template("ui.html").make_module(common)
-    return _templates().get_template(template).render({**data, **common, "ui": ui, "frame": frame})
+    page = _templates().get_template(template).render({**data, **common, "ui": ui, "frame": frame})
+    return printable(page, keep="\t\n\r")
 
 
 def render_json(visit: Visit, data: Data) -> str:

@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 import zlib
+from collections.abc import Iterator
 from importlib import import_module
-from typing import Final
+from typing import Any, Final
 
 from quorate.remoting.errors import BodyError
 from quorate.remoting.message import SYSFLAG_COMPRESSION_MASK, SYSFLAG_LZ4, SYSFLAG_ZSTD
 
 _ZLIB_OR_GZIP: Final = zlib.MAX_WBITS | 32
 """Remoting producers write the zlib format, and gRPC producers may write the gzip format under the same flag."""
+_NEEDS_EXTRA: Final = "the body is compressed: install 'quorate-mq[compression]' with `pip install` or `uv pip install`"
+PIECE_BYTES: Final = 64 * 1024
+_ZSTANDARD_INPUT_BYTES: Final = 64
+"""Zstandard's streaming decoder has no limit on its output, but this much input gives at most about 2 MiB."""
 
 
 def inflate_body(body: bytes, sys_flag: int, limit_bytes: int) -> bytes:
@@ -27,8 +32,7 @@ def inflate_body(body: bytes, sys_flag: int, limit_bytes: int) -> bytes:
         inflater = import_module("lz4.frame").LZ4FrameDecompressor() if is_lz4 else zlib.decompressobj(_ZLIB_OR_GZIP)
         inflated: bytes = inflater.decompress(body, limit_bytes + 1)
     except ImportError as error:
-        hint = "install 'quorate-mq[compression]' with `pip install` or `uv pip install`"
-        raise BodyError(f"the body is compressed: {hint}") from error
+        raise BodyError(_NEEDS_EXTRA) from error
     except (zlib.error, RuntimeError, ValueError) as error:
         raise BodyError(f"body cannot be decompressed: {error}") from error
     if not inflater.eof or len(inflated) > limit_bytes:
@@ -45,3 +49,51 @@ def _zstandard_inflated(data: bytes, limit_bytes: int) -> bytes:
         return bytes(zstandard.ZstdDecompressor().decompress(data, max_output_size=limit_bytes))
     except zstandard.ZstdError as error:
         raise ValueError(str(error)) from error
+
+
+def inflated_pieces(body: bytes, sys_flag: int, limit_bytes: int) -> Iterator[bytes]:
+    """Like `inflate_body`, but yield the result in small pieces. An error is raised only when it is reached."""
+    kind = sys_flag & SYSFLAG_COMPRESSION_MASK
+    pieces = {SYSFLAG_ZSTD: _zstandard_pieces, SYSFLAG_LZ4: _lz4_pieces}.get(kind, _zlib_pieces)
+    try:
+        for piece in pieces(body):
+            if (limit_bytes := limit_bytes - len(piece)) < 0:
+                raise ValueError("it is too large")
+            yield piece
+    except ImportError as error:
+        raise BodyError(_NEEDS_EXTRA) from error
+    except (zlib.error, RuntimeError, ValueError) as error:
+        raise BodyError(f"body cannot be decompressed: {error}") from error
+
+
+def _zlib_pieces(data: bytes) -> Iterator[bytes]:
+    inflater = zlib.decompressobj(_ZLIB_OR_GZIP)
+    while not inflater.eof and (piece := inflater.decompress(data, PIECE_BYTES)):
+        data = inflater.unconsumed_tail
+        yield piece
+    _check_ended(inflater)
+
+
+def _lz4_pieces(data: bytes) -> Iterator[bytes]:
+    inflater = import_module("lz4.frame").LZ4FrameDecompressor()
+    while not inflater.eof and (piece := inflater.decompress(data, PIECE_BYTES)):
+        data = b""
+        yield piece
+    _check_ended(inflater)
+
+
+def _zstandard_pieces(data: bytes) -> Iterator[bytes]:
+    zstandard = import_module("zstandard")
+    inflater = zstandard.ZstdDecompressor().decompressobj()
+    try:
+        for at in range(0, len(data), _ZSTANDARD_INPUT_BYTES):
+            if not inflater.eof and (piece := inflater.decompress(data[at : at + _ZSTANDARD_INPUT_BYTES])):
+                yield piece
+    except zstandard.ZstdError as error:
+        raise ValueError(str(error)) from error
+    _check_ended(inflater)
+
+
+def _check_ended(inflater: Any) -> None:
+    if not inflater.eof:
+        raise ValueError("it is truncated")

@@ -11,8 +11,11 @@ import sys
 import threading
 from collections.abc import Callable
 from functools import lru_cache
+from math import isfinite
+from traceback import format_exc
 from typing import Any
 
+from quorate.runtime.escaping import printable, unescaped
 from quorate.runtime.file_modes import LOG_FILE_MODE, make_directories
 
 _LEVELS = {"debug": 10, "info": 20, "warning": 30, "error": 40, "critical": 50}
@@ -22,9 +25,11 @@ _STDLIB_STACKLEVEL = 4
 
 ROTATE_BYTES = 10 * 1024 * 1024
 ROTATE_KEEP = 5
+FIELD_CHARACTERS_MAX = 8192
+"""Longer texts are truncated, so that a client cannot rotate the other events out of the log with a few requests."""
 
-_Renderer = Callable[[dict[str, Any], bool], str]
-"""Turns an event's fields into a line. If the second argument is true, it adds the exception being handled."""
+_Renderer = Callable[[dict[str, Any], str], str]
+"""Turns an event's fields, and a traceback or "", into text in which no foreign character acts."""
 
 
 class RotatingFile:
@@ -86,7 +91,7 @@ def _write_stderr(line: str) -> None:
     """Write a line to stderr. Errors such as a full disk or a broken pipe drop the line instead of stopping the
     node."""
     try:
-        sys.stderr.write(line + "\n")
+        unescaped(sys.stderr).write(line + "\n")  # the line is already escaped, but may have colours
         sys.stderr.flush()
     except (OSError, ValueError):  # ValueError: stderr is closed
         return
@@ -175,15 +180,28 @@ def _import_structlog() -> Any:
     return structlog
 
 
+def _loggable(value: Any) -> Any:
+    """Return a field's value as JSON can hold it, with texts of bounded length."""
+    if isinstance(value, dict):
+        return {str(key): _loggable(each) for key, each in value.items()}
+    if isinstance(value, list | tuple):
+        return [_loggable(each) for each in value]
+    if value is None or isinstance(value, int) or (isinstance(value, float) and isfinite(value)):
+        return value
+    text = value if isinstance(value, str) else str(value)
+    return text if len(text) <= FIELD_CHARACTERS_MAX else f"{text[:FIELD_CHARACTERS_MAX]}... ({len(text)} characters)"
+
+
 def _console_renderer(*, has_colors: bool) -> _Renderer:
     structlog = _import_structlog()
     stamp = structlog.processors.TimeStamper(fmt="iso", utc=True)
-    renderer = structlog.dev.ConsoleRenderer(colors=has_colors, exception_formatter=structlog.dev.plain_traceback)
+    renderer = structlog.dev.ConsoleRenderer(colors=has_colors)
 
-    def render(values: dict[str, Any], traceback: bool) -> str:
-        if traceback:
-            values["exc_info"] = True
-        return str(renderer(None, values["level"], stamp(None, values["level"], values)))
+    def render(values: dict[str, Any], exception: str) -> str:
+        texts = {name: printable(value) if isinstance(value, str) else value for name, value in values.items()}
+        line = str(renderer(None, values["level"], stamp(None, values["level"], texts)))
+        # An exception's text may hold line feeds. Indented, its lines cannot pass for events.
+        return "\n  ".join([line, *map(printable, exception.split("\n"))]) if exception else line
 
     return render
 
@@ -192,13 +210,12 @@ def _json_renderer() -> _Renderer:
     """Return a renderer of JSON lines. It does without structlog, whose import is a tenth of a node's startup time."""
     from datetime import UTC, datetime
     from json import dumps
-    from traceback import format_exc
 
-    def render(values: dict[str, Any], traceback: bool) -> str:
+    def render(values: dict[str, Any], exception: str) -> str:
         values["timestamp"] = datetime.now(UTC).isoformat().replace("+00:00", "Z")
-        if traceback and sys.exception() is not None:
-            values["exception"] = format_exc().removesuffix("\n")
-        return dumps(values, default=str)
+        if exception:
+            values["exception"] = exception
+        return dumps(values)
 
     return render
 
@@ -216,7 +233,9 @@ def configure_logging(
     render = _json_renderer() if json else _console_renderer(has_colors=path is None and sys.stderr.isatty())
 
     def emit(level: str, name: str, event: str, fields: dict[str, Any], traceback: bool) -> None:
-        write(render({**fields, "event": event, "level": level, "logger": name}, traceback))
+        values = {key: _loggable(value) for key, value in fields.items()}
+        exception = format_exc().removesuffix("\n") if traceback and sys.exception() is not None else ""
+        write(render({**values, "event": event, "level": level, "logger": name}, exception))
 
     _sink.threshold = threshold
     _sink.emit = emit

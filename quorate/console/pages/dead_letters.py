@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import AsyncGenerator
-from contextlib import suppress
+from contextlib import aclosing, suppress
 from functools import partial
 from typing import Any, Final
 
 from attrs import frozen
 
-from quorate._admin.dead_letters import DeadLetter, letter_at, letter_document, place_of
+from quorate._admin.dead_letters import DeadLetter, letter_at, letter_document, place_of, stored_letters
 from quorate._admin.message_pages import MessagePager
 from quorate._admin.requests import map_concurrently
+from quorate._admin.stored_bodies import json_pieces
 from quorate.console.message_bodies import preview_of
 from quorate.console.page import Area, Data, Done, Download, Paged, Rejected, Visit, url
 from quorate.console.pages.messages import BAD_LINK, open_tracer
@@ -25,7 +25,6 @@ area = Area()
 
 LETTERS_PER_PAGE: Final = 25
 """Finding out whether a dead letter was resent takes a search by key, so these pages are short."""
-EXPORTED_AT_ONCE: Final = 32
 
 
 @frozen
@@ -68,22 +67,21 @@ async def _queue_of(pager: MessagePager, group: str) -> DeadLetterQueue:
 async def _letters(visit: Visit, pager: MessagePager, group: str) -> Data:
     await _check_readable(visit, group)
     after = _letter_at(group, place) if (place := visit.query.get("after")) else None
-    letters = await visit.admin.dead_letters(
-        group, max_messages=LETTERS_PER_PAGE + 1, after=after, unavailable=visit.unavailable, **_listed(visit)
-    )
+    options = {"max_messages": LETTERS_PER_PAGE + 1, "after": after, "unavailable": visit.unavailable, **_listed(visit)}
+    async with aclosing(stored_letters(visit.admin, group, **options)) as stored:
+        letters = [_row(*each) async for each in stored]
     return {
         "group": group,
         "queue": await _queue_of(pager, group),
-        "letters": list(map(_row, letters[:LETTERS_PER_PAGE])),
-        "more": visit.link(after=place_of(letters[LETTERS_PER_PAGE - 1])) if len(letters) > LETTERS_PER_PAGE else None,
+        "letters": letters[:LETTERS_PER_PAGE],
+        "more": visit.link(after=letters[LETTERS_PER_PAGE - 1]["place"]) if len(letters) > LETTERS_PER_PAGE else None,
         "export": url("/dead-letters/export", **{**visit.query, "after": None, "format": None}),
     }
 
 
-def _row(letter: DeadLetter) -> dict[str, Any]:
+def _row(letter: DeadLetter, raw: MessageExt) -> dict[str, Any]:
     """Return the fields of `quorate dlq list --json`, with the beginning of the body instead of the body."""
-    preview = preview_of(MessageExt(topic=letter.topic, body=letter.body))
-    return {**letter_document(letter, with_body=False), "place": place_of(letter), "preview": preview}
+    return {**letter_document(letter), "place": place_of(letter), "preview": preview_of(raw)}
 
 
 def _filters(visit: Visit) -> dict[str, Any]:
@@ -120,15 +118,11 @@ async def export(visit: Visit) -> Download:
 
 async def _lines(visit: Visit, group: str) -> AsyncGenerator[bytes, None]:
     """Yield the matching dead letters as JSON lines. A Raft group that is down fails the export, so none is missing."""
-    after = None
-    while letters := await visit.admin.dead_letters(
-        group, max_messages=EXPORTED_AT_ONCE, after=after, **_listed(visit)
-    ):
-        for letter in letters:
-            yield json.dumps(letter_document(letter)).encode() + b"\n"
-        if len(letters) < EXPORTED_AT_ONCE:
-            return
-        after = letters[-1]
+    async with aclosing(stored_letters(visit.admin, group, **_listed(visit))) as stored:
+        async for letter, raw in stored:
+            for piece in json_pieces(letter_document(letter), raw):
+                yield piece.encode()
+            yield b"\n"
 
 
 @area.action("/dead-letters/resend")

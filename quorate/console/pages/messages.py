@@ -3,20 +3,20 @@
 from __future__ import annotations
 
 import re
+from collections.abc import AsyncGenerator
 from contextlib import suppress
 from typing import Any, Final
 
 from quorate._admin.message_pages import Cursors, MessageQuery, PendingPlace, without_delivered
 from quorate._admin.message_trace import MessageTracer, original_of
 from quorate._admin.requests import unregistered_of
+from quorate._admin.stored_bodies import head_of, pieces_of
 from quorate._admin.times import parse_time
-from quorate._session.compression import inflate_if_whole
-from quorate.console.context import log
 from quorate.console.message_bodies import FORMATS, view_of
 from quorate.console.message_rows import row_of
 from quorate.console.page import PAGE_ROWS, Area, Data, Download, NotFound, Paged, Rejected, Visit
 from quorate.errors import AccessDenied, NoTopic
-from quorate.remoting.message import PROPERTIES_LIMIT_BYTES, SYSFLAG_COMPRESSED, MessageExt
+from quorate.remoting.message import PROPERTIES_LIMIT_BYTES, MessageExt
 
 area = Area()
 
@@ -128,12 +128,12 @@ async def _cursors(visit: Visit) -> Cursors | None:
 
 
 async def _locate(visit: Visit, tracer: MessageTracer) -> MessageExt:
-    """Return the message that the page's parameters name, decompressed if possible. Raises NotFound."""
+    """Return the message that the page's parameters name. Its body may be compressed. Raises NotFound."""
     message_id = visit.parameter("id")
     is_valid = len(message_id) <= PROPERTIES_LIMIT_BYTES
     message = await tracer.locate(message_id, visit.query.get("topic", "")) if is_valid else None
     if message is not None:
-        return inflate_if_whole(message, log)
+        return message
     reason = "Retention may have deleted it."
     if unasked := sorted({*visit.unavailable, *tracer.outdated}):
         reason = f"It may be in a Raft group that could not be searched: {', '.join(unasked)}."
@@ -155,7 +155,8 @@ async def message_page(visit: Visit) -> Data:
         with suppress(AccessDenied):
             states, total = await tracer.consumption(original, trace, first, GROUPS_PER_PAGE, may_read_all=may_read_all)
             groups = Paged(states, total, number, GROUPS_PER_PAGE)
-    view = view_of(bytes(message.body), wanted)
+    body = head_of(message)
+    view = view_of(body.data, wanted)
     return {
         "message": row_of(message),
         "born_timestamp_ms": message.born_timestamp,
@@ -164,8 +165,9 @@ async def message_page(visit: Visit) -> Data:
         "properties": dict(sorted(message.properties.items())),
         "stored": {"topic": message.topic, "host": message.store_host, "position": message.physical_offset},
         "body": {
-            "bytes": len(message.body),
-            "is_compressed": bool(message.sys_flag & SYSFLAG_COMPRESSED),
+            "bytes": len(body.data),
+            "is_whole": body.is_whole,
+            "is_compressed": body.is_compressed,
             "format": view.format,
             "text": view.text,
             "is_truncated": view.is_truncated,
@@ -181,7 +183,12 @@ async def message_page(visit: Visit) -> Data:
 @area.page("/message/body")
 async def download_body(visit: Visit) -> Download:
     message = await _locate(visit, await open_tracer(visit))
-    return Download(f"{message.offset_message_id}.bin", bytes(message.body))
+
+    async def pieces() -> AsyncGenerator[bytes, None]:
+        for piece in pieces_of(message):
+            yield piece
+
+    return Download(f"{message.offset_message_id}.bin", pieces())
 
 
 # --- pending messages ---

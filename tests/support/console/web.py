@@ -122,7 +122,7 @@ class Web:
 
         async def stream() -> None:
             with sender:
-                await self._call("GET", f"/events?{urlencode({'page': url})}", b"", {}, send)
+                await self.call("GET", f"/events?{urlencode({'page': url})}", b"", {}, send)
 
         async with background_nursery() as nursery:
             nursery.start_soon(stream)
@@ -135,7 +135,7 @@ class Web:
         async def send(message: Any) -> None:
             messages.append(message)
 
-        await self._call(method, url, body, headers, send)
+        await self.call(method, url, body, headers, send)
         received = {name.decode(): value.decode() for name, value in messages[0]["headers"]}
         self.cookie = received.get("set-cookie", self.cookie).partition(";")[0]
         return Reply(url, messages[0]["status"], received, b"".join(each.get("body", b"") for each in messages))
@@ -143,7 +143,8 @@ class Web:
     async def _follow(self, reply: Reply) -> Reply:
         return await self.get(reply.headers["location"]) if reply.status == 303 else reply
 
-    async def _call(self, method: str, url: str, body: bytes, headers: Mapping[str, str], send: Any) -> None:
+    async def call(self, method: str, url: str, body: bytes, headers: Mapping[str, str], send: Any) -> None:
+        """Send one request, and pass each ASGI message of its response to `send`."""
         path, _, query = url.partition("?")
         sent = {"host": self.host, "cookie": self.cookie, **headers}
         scope = {"type": "http", "method": method, "scheme": "http", "path": path, "query_string": query.encode()}

@@ -68,7 +68,7 @@ async def test_a_body_is_escaped_on_a_terminal_and_unchanged_in_a_pipe(
         await mq.send("jobs", "a\x1b[31mb")
         target = (namesrv, None, None)
         capsys.readouterr()
-        for group, is_terminal, shown in (("piped", False, "a\x1b[31mb"), ("watched", True, r"a\x1b[31mb")):
+        for group, is_terminal, shown in (("piped", False, "a\x1b[31mb"), ("watched", True, r"a\u001b[31mb")):
             monkeypatch.setattr(sys.stdout, "isatty", lambda answer=is_terminal: answer)
             await consume._browse("jobs", "*", "first", False, (1, None), target, False)
             await consume._consume("jobs", group, {"start": "first"}, (1, None), target, False)

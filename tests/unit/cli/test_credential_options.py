@@ -88,4 +88,4 @@ def test_secrets_are_exported_from_the_newest_local_copy(used: list[quorate.Cred
 
 
 def test_audit_events_cannot_control_the_terminal() -> None:
-    assert printable("订单\x1b[2J\n") == "订单\\x1b[2J\\n"
+    assert printable("订单\x1b[2J\n") == "订单\\u001b[2J\\n"

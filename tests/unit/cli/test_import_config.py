@@ -112,7 +112,7 @@ def test_the_output_never_replaces_another_file() -> None:
     for _ in range(2):
         result = invoke("import", "config", "broker.conf", "-o", "cluster.toml")
         assert result.exit_code == 0
-        assert r"\x1b[2Jodd" in result.stderr
+        assert r"\u001b[2Jodd" in result.stderr
     assert invoke("import", "config", "broker.conf", "-o", "broker.conf").exit_code == USAGE
     assert Path("broker.conf").read_text().startswith("brokerName")
 

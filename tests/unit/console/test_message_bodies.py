@@ -78,4 +78,5 @@ def test_a_preview_is_one_short_line() -> None:
 
     assert [preview(b"a\n  b"), preview(b"\x00\xff"), preview("€".encode() * 999)] == ["a b", "00 ff", "€" * 120 + "…"]
     assert preview(zlib.compress(b"abc"), SYSFLAG_COMPRESSED) == "abc"
-    assert preview(zlib.compress(bytes(2 * MIB)), SYSFLAG_COMPRESSED) == "(compressed)"
+    assert preview(zlib.compress(bytes(2 * MIB)), SYSFLAG_COMPRESSED).startswith("00 00 ")
+    assert preview(b"corrupt", SYSFLAG_COMPRESSED) == "(compressed)"

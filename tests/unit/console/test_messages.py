@@ -24,7 +24,6 @@ from tests.support.env import wait_until
 def _short_pages(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(messages, "PAGE_ROWS", 2)
     monkeypatch.setattr(dead_letters, "LETTERS_PER_PAGE", 2)
-    monkeypatch.setattr(dead_letters, "EXPORTED_AT_ONCE", 2)
 
 
 async def found(web: Web, text: str) -> list[str]:
@@ -130,7 +129,9 @@ async def test_dead_letters_are_exported_and_resent(tmp_path: Path) -> None:
         assert "Resent 1 dead letter to the consumer group g. Skipped 1" in await resend(letter=[one, two])
         letters = await mq.admin.dead_letters("g")
         exported = (await web.get(first["export"])).html.splitlines()
-        assert [json.loads(line) for line in exported] == list(map(letter_document, letters))
+        bodies = [{"body": "a"}, {"body_hex": "ff"}, {"body": "\u2028"}, {"body": "d"}, {"body": "e"}]
+        documents = [letter_document(letter) | body for letter, body in zip(letters, bodies, strict=True)]
+        assert [json.loads(line) for line in exported] == documents
         assert [letter.is_resent for letter in letters] == [True, True, False, False, False]
         assert len((await web.get("/dead-letters/export?group=g&unsent=on")).html.splitlines()) == 3
         for address, result in ((f"{page}&q=k4", "Resent 1 dead"), (page, "Resent 2 dead"), (page, "Nothing was")):

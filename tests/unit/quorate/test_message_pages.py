@@ -12,7 +12,7 @@ import quorate
 from broker.monitoring import search
 from broker.storage.key_index import KeyIndex, index_key
 from quorate._admin.message_pages import MessagePager, MessageQuery, without_delivered
-from quorate._admin.message_trace import MessageTracer, client_events, original_of
+from quorate._admin.message_trace import MessageTracer, client_events, original_of, trace_lines
 from quorate.remoting.bodies import PendingMessage
 from quorate.remoting.codes import TRACE_TOPIC, RequestCode
 from quorate.remoting.message import MessageExt
@@ -154,7 +154,7 @@ def test_trace_lines_of_other_messages_and_malformed_ones_are_skipped() -> None:
         "ID",
     ]
     record = MessageExt(topic=TRACE_TOPIC, body="\x02".join(lines).replace("|", "\x01").encode())
-    assert [(each.time_ms, each.kind, each.group) for each in client_events([record], "ID")] == [
+    assert [(each.time_ms, each.kind, each.group) for each in client_events(trace_lines([record], "ID"))] == [
         (1004, "send_succeeded", "shop"),
         (1010, "committed", "shop"),
         (1020, "received", "billing"),

@@ -9,6 +9,7 @@ from unittest import mock
 import pytest
 
 from quorate.runtime import logs
+from tests.support.client.foreign import ESCAPED, HOSTILE
 
 
 @pytest.fixture(autouse=True)
@@ -143,3 +144,19 @@ def test_a_full_disk_costs_lines_and_no_line_runs_into_another(tmp_path: Path) -
             file.write_line(line)
     file.close()
     assert path.read_text() == "first \nthird\nfourth\n"
+
+
+@pytest.mark.parametrize("as_json", [True, False])
+def test_no_foreign_value_acts_or_hides_the_other_fields(as_json: bool, tmp_path: Path) -> None:
+    logs.configure_logging(str(tmp_path / "log"), json=as_json)
+    try:
+        raise ValueError(f"{HOSTILE}\nforged event")
+    except ValueError as error:
+        fields = {"client": HOSTILE, "long": "x" * 10**6, "nested": {(1, 2): [HOSTILE]}, "rate": float("nan")}
+        logs.get_logger("test").exception("failed", reason=error, **fields)
+    text = (tmp_path / "log").read_text()
+    assert text.replace("\n", "").isprintable()
+    assert "\nforged" not in text
+    assert text.count(ESCAPED) >= 2
+    assert "xxx... (1000000 characters)" in text
+    assert not as_json or json.loads(text)["rate"] == "nan"
