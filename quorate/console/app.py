@@ -24,9 +24,9 @@ from starlette.requests import ClientDisconnect, Request
 from starlette.responses import PlainTextResponse, RedirectResponse, Response
 from starlette.types import Message, Receive, Scope, Send
 
+from quorate import _limits as limits
 from quorate.client import background_nursery
 from quorate.cluster.layout import ClusterError
-from quorate.console import limits
 from quorate.console.context import Console, Settings, log
 from quorate.console.page import (
     Area,

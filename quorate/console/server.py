@@ -18,8 +18,8 @@ import trio
 from starlette.responses import PlainTextResponse
 from starlette.types import Message, Scope
 
+from quorate import _limits as limits
 from quorate.client import background_nursery
-from quorate.console import limits
 from quorate.console.app import App, open_app
 from quorate.console.context import Settings
 from quorate.runtime.env import Env
@@ -133,7 +133,7 @@ class _Connection:
 
     async def _next_event(self) -> object:
         while (event := self._http.next_event()) is h11.NEED_DATA:
-            self._http.receive_data(await self._stream.receive_some(RECEIVE_BYTES))
+            self._http.receive_data(bytes(await self._stream.receive_some(RECEIVE_BYTES)))
             self._slot.refresh()
         return event
 
@@ -156,7 +156,7 @@ class _Connection:
             return {"type": "http.request", "body": body}
         with suppress(trio.BrokenResourceError):
             if data := await self._stream.receive_some(RECEIVE_BYTES):
-                self._http.receive_data(data)  # a pipelined request, which has to wait for this response
+                self._http.receive_data(bytes(data))  # a pipelined request, which has to wait for this response
                 await trio.sleep_forever()
         return {"type": "http.disconnect"}
 

@@ -9,8 +9,8 @@ from typing import Final
 import trio
 from attrs import define
 
+from quorate import _limits as limits
 from quorate.access.credentials import Credentials
-from quorate.console import limits
 from quorate.console.context import Console
 from quorate.console.page import Rejected
 from quorate.console.viewers import Viewer

@@ -14,7 +14,7 @@ from urllib.parse import urlsplit
 import pytest
 from playwright.sync_api import Browser, Page, expect
 
-from quorate.console import limits
+from quorate import _limits as limits
 from tests.support.certificates import Certificates
 from tests.support.cluster.harness import QUORATE, Cluster
 from tests.support.console.chromium import page_of

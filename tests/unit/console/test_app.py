@@ -11,8 +11,9 @@ import jinja2
 import pytest
 import trio
 
+from quorate import _limits as limits
 from quorate._admin.access import AccessAdmin, Identity
-from quorate.console import app, limits, render
+from quorate.console import app, render
 from quorate.console.page import Area, Data, Done, Download, NotFound, Visit
 from quorate.errors import Unavailable
 from tests.support.console.web import Web, console_of

@@ -9,9 +9,10 @@ import pytest
 import trio
 import trio.testing
 
+from quorate import _limits as limits
 from quorate._admin.access import AccessAdmin, Identity
 from quorate.client import background_nursery
-from quorate.console import limits, server
+from quorate.console import server
 from quorate.console.page import Area, Download, Visit
 from quorate.console.server import Server
 from quorate.runtime.boundaries import observe_contained

@@ -7,8 +7,9 @@ from pathlib import Path
 import pytest
 import trio
 
+from quorate import _limits as limits
 from quorate._admin.access import AccessAdmin, Identity
-from quorate.console import limits, sessions
+from quorate.console import sessions
 from tests.support.client.secured import secured_cluster
 from tests.support.client.whole_cluster import whole_cluster
 from tests.support.console.web import Web, console_of
