@@ -115,7 +115,7 @@ static Py_ssize_t send_vector(int descriptor, struct iovec *parts, size_t count)
     if (taken >= 0)
         return taken;
     /* After EFAULT, the slow path reads the messages one by one and finds the cause. */
-    if (problem == EAGAIN || problem == EWOULDBLOCK || problem == EINTR || problem == EFAULT)
+    if (would_block(problem) || problem == EFAULT)
         return 0;
     errno = problem;
     PyErr_SetFromErrno(PyExc_OSError);

@@ -469,7 +469,7 @@ static int serve_plain_client(Service *service, Client *client)
 {
     uint8_t data[READ_BYTES];
     ssize_t length = recv(client->descriptor, data, sizeof data, MSG_DONTWAIT);
-    if (length < 0 && (errno == EAGAIN || errno == EWOULDBLOCK || errno == EINTR))
+    if (length < 0 && would_block(errno))
         return 1;
     return serve_input(service, client, (Input){data, data + (length < 0 ? 0 : length)});
 }

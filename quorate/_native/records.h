@@ -5,6 +5,7 @@
 
 #define PY_SSIZE_T_CLEAN
 #include <Python.h>
+#include <errno.h>
 #include <stdint.h>
 #include <string.h>
 
@@ -19,6 +20,12 @@
 #define TLS_RECORD_BYTES_MAX (5 + 16384 + 2048)
 
 #pragma GCC visibility push(hidden)
+
+/* Return whether the `errno` of a call on a non-blocking socket only means that the call must be repeated later. */
+static inline int would_block(int error)
+{
+    return error == EAGAIN || error == EWOULDBLOCK || error == EINTR;
+}
 
 static inline uint32_t read_u32(const uint8_t *at)
 {

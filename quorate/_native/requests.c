@@ -385,13 +385,16 @@ static int convert_values(const Values *values, Request *request)
         && !(IS(value_of(values, BATCH), "1") && has_empty_option(values));
 }
 
+/* As in quorate/_limits.py. Larger headers are left to `FrameReader`, which knows the limit of the connection. */
+#define UNAUTHENTICATED_HEADER_BYTES 65536
+
 int read_frame(Input *input, Frame *frame)
 {
     Text whole;
     if (!read_counted(input, 4, &whole) || whole.length < 4)
         return 0;
     size_t header_length = read_u32(whole.start) & 0xFFFFFF;
-    if (header_length > whole.length - 4)
+    if (header_length > whole.length - 4 || header_length > UNAUTHENTICATED_HEADER_BYTES)
         return 0;
     frame->serialization = whole.start[0];
     frame->header = (Text){whole.start + 4, header_length};

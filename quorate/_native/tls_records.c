@@ -27,11 +27,6 @@ typedef struct {
 
 static PyObject *name_pending, *record_bytes_max;
 
-static int would_block(void)
-{
-    return errno == EAGAIN || errno == EWOULDBLOCK || errno == EINTR;
-}
-
 /* Pass bytes to a method of the `ssl` module that consumes all of them. Returns -1 on error. */
 static int pass_bytes(PyObject *method, const uint8_t *data, size_t length)
 {
@@ -71,7 +66,7 @@ typedef struct {
 static Py_ssize_t write_parts(int descriptor, const struct iovec *parts, int count)
 {
     ssize_t sent = writev(descriptor, parts, count);
-    if (sent >= 0 || would_block())
+    if (sent >= 0 || would_block(errno))
         return Py_MAX(sent, 0);
     PyErr_SetFromErrno(PyExc_OSError);
     return -1;
@@ -240,7 +235,7 @@ static PyObject *receive_into(RecordLayer *layer, int descriptor, const Py_buffe
         return PyErr_Format(PyExc_ValueError, "the buffers are too small");
     Py_ssize_t length = layer->has_ended ? 0 : read(descriptor, encrypted->buf, encrypted->len), size = 0;
     if (length < 0)
-        return would_block() ? Py_NewRef(Py_None) : PyErr_SetFromErrno(PyExc_OSError);
+        return would_block(errno) ? Py_NewRef(Py_None) : PyErr_SetFromErrno(PyExc_OSError);
     for (Py_ssize_t at = 0; at < length && !layer->has_ended; at += STEP_BYTES) {
         /* Reading an incomplete record raises an exception, which is slow, so a step leaves its end to the next one. */
         Py_ssize_t left = length - at > STEP_BYTES ? TLS_RECORD_BYTES_MAX : 0;

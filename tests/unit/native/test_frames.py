@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from quorate import _native as native
+from quorate._limits import UNAUTHENTICATED_HEADER_BYTES
 from quorate.remoting.frames import FrameReader, RefusedFrame, encode_frames
 
 pytestmark = pytest.mark.skipif(
@@ -82,3 +83,9 @@ def test_python_sees_no_complete_frame() -> None:
     assert native.hot is not None
     data = (6).to_bytes(4) + (1).to_bytes(4) + b"hb"
     assert native.hot.cut_frames(data * 3 + data[:9], LIMIT) == ([(0, b"h", b"b")] * 3, 30)
+
+
+def test_a_header_that_may_exceed_a_limit_is_left_to_python() -> None:
+    assert native.hot is not None
+    allowed, large = ((0, bytes(UNAUTHENTICATED_HEADER_BYTES + more), b"") for more in (0, 1))
+    assert native.hot.cut_frames(encode_frames([allowed, large]), 1 << 30)[0] == [allowed]
