@@ -165,7 +165,9 @@ def _connect_to_self(tls: NodeTls, dialling: ssl.SSLContext, accepting: ssl.SSLC
     Returns the client end of the connection. Raises TlsFileError if the handshake fails.
     """
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
-    client = dialling.wrap_bio(to_client, to_server, server_hostname=tls.host)  # None verifies only the chain
+    dialling.check_hostname = tls.host is not None  # a node that does not know its address verifies only the chain
+    client = dialling.wrap_bio(to_client, to_server, server_hostname=tls.host)
+    dialling.check_hostname = True
     server = accepting.wrap_bio(to_server, to_client, server_side=True)
     try:
         for side in (client, server) * _HANDSHAKE_ROUNDS:

@@ -95,6 +95,11 @@ def test_old_versions_renegotiation_and_tickets_are_off(tmp_path: Path) -> None:
     assert round((contexts.expires_at - time.time()) / 86_400) == 30
 
 
+def test_a_node_without_a_known_address_still_verifies_the_names_of_its_peers(tmp_path: Path) -> None:
+    dialling = load_node_contexts(Certificates(tmp_path).node(host=None)).for_dialling
+    assert (dialling.check_hostname, dialling.verify_mode) == (True, ssl.CERT_REQUIRED)
+
+
 async def test_bad_files_are_logged_once_and_the_previous_ones_stay(tmp_path: Path) -> None:
     certificates = Certificates(tmp_path)
     config = certificates.node()
