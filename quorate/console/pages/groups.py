@@ -7,11 +7,10 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final
 
-from attrs import frozen
-
 from quorate._admin.group_progress import GroupLag, GroupProgress
 from quorate._admin.groups import OffsetReset, ResetTo
 from quorate._admin.times import parse_time
+from quorate.console.group_totals import GroupTotals, Totals, pairs_of
 from quorate.console.page import (
     PAGE_ROWS,
     RESPONDS_WITHIN_S,
@@ -53,53 +52,43 @@ SORT_KEYS: Final[dict[str, Callable[[GroupLag], float | None]]] = {
 """The list is sorted by one of these figures in descending order, and then by name."""
 
 
-@frozen
-class _Totals:
-    """The totals of all consumer groups, and the Raft groups whose figures they lack."""
-
-    rows: list[GroupLag]
-    unavailable: dict[str, str]
-
-
 @area.page("/groups", "groups/list.html", every_s=EVERY_S)
 async def groups(visit: Visit) -> Data:
-    totals = await visit.shared("group lags", visit.reuse_s("all", EVERY_S), _all_lags)
-    visit.unavailable.update(totals.unavailable)
+    totals = await visit.console.state(GroupTotals).get(visit)
+    if totals is None:
+        return {"groups": None, "summary": None, "has_older_brokers": False}
     figure = SORT_KEYS.get(visit.query.get("sort", ""), SORT_KEYS["lag"])
-    matching = [row for row in totals.rows if visit.matches(row.group, *row.topics)]
-    paged = visit.paginate(sorted(matching, key=lambda row: -(figure(row) or 0)))
-    # Only the lagging groups of this page get an age, because the brokers must read a message for each.
-    names = tuple(sorted(row.group for row in paged.rows if row.lag))
-    load = partial(_aged, names, totals.unavailable)
+    key = "group list", totals.as_of_ms, *(visit.query.get(name) for name in ("sort", "q", "page"))
+    paged, summary = await visit.shared(key, totals.reuse_s, partial(_page_of, totals, figure))
+    # Only the groups of this page get an age, because the brokers must read a message for each that lags. Their
+    # figures are thus current even if the totals are minutes old.
+    names = tuple(sorted(row.group for row in paged.rows if row.lag or totals.reuse_s > EVERY_S))
+    load = partial(_aged, names, dict(visit.unavailable))
     aged = await visit.shared(("group ages", names), visit.reuse_s("aged", EVERY_S), load) if names else {}
     rows = sorted((aged.get(row.group, row) for row in paged.rows), key=lambda row: -(figure(row) or 0))
-    visit.memory.update(all=_pairs(totals.rows), aged=AGES_COST * _pairs(list(aged.values())))
+    visit.memory["aged"] = AGES_COST * pairs_of(list(aged.values()))
     return {
         "groups": Paged(rows, paged.total, paged.number),
-        "summary": {
-            "groups": len(totals.rows),
-            "online": sum(bool(row.members) for row in totals.rows),
-            "lagging": sum(bool(row.lag) for row in totals.rows),
-            "lag": sum(row.lag or 0 for row in totals.rows),
-            "abandoned": sum(bool(row.lag) and row.members == 0 for row in totals.rows),
-            "dead_letters": sum(row.dead_letters or 0 for row in totals.rows),
-        },
+        "summary": summary,
         "has_older_brokers": any(row.members is None for row in totals.rows),
         "_behind_ms": BEHIND_MS,
         "_many_retries": MANY_RETRIES,
     }
 
 
-def _pairs(rows: Sequence[GroupLag]) -> int:
-    return sum(len(row.topics) + 1 for row in rows)  # the additional one is the retry topic
-
-
-async def _all_lags(visit: Visit) -> _Totals:
-    # An empty query finds the unresponsive Raft groups quickly, so that the others have time for the long one. They are
-    # not recorded in the visit, because that would repeat the long query at every update.
-    unavailable = await visit.unregistered()
-    await visit.admin.group_lags([], unavailable=unavailable, timeout=RESPONDS_WITHIN_S)
-    return _Totals(await visit.admin.group_lags(unavailable=unavailable), unavailable)
+async def _page_of(
+    totals: Totals, figure: Callable[[GroupLag], float | None], visit: Visit
+) -> tuple[Paged[GroupLag], dict[str, int]]:
+    """Return the requested page of the list, and the summary of all groups."""
+    matching = [row for row in totals.rows if visit.matches(row.group, *row.topics)]
+    return visit.paginate(sorted(matching, key=lambda row: -(figure(row) or 0))), {
+        "groups": len(totals.rows),
+        "online": sum(bool(row.members) for row in totals.rows),
+        "lagging": sum(bool(row.lag) for row in totals.rows),
+        "lag": sum(row.lag or 0 for row in totals.rows),
+        "abandoned": sum(bool(row.lag) and row.members == 0 for row in totals.rows),
+        "dead_letters": sum(row.dead_letters or 0 for row in totals.rows),
+    }
 
 
 async def _aged(names: Sequence[str], down: dict[str, str], visit: Visit) -> dict[str, GroupLag]:

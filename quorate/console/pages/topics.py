@@ -71,7 +71,9 @@ async def topics(visit: Visit) -> Data:
     by_kind, raft_groups = await visit.shared("topics by kind", names_age_s, _names)
     visit.memory["topic count"] = sum(map(len, by_kind.values()))
     kind = kind if (kind := visit.query.get("kind", "")) in KINDS else "application"
-    matching = {each: [name for name in names if visit.matches(name)] for each, names in by_kind.items()}
+    matching = by_kind
+    if visit.query.get("q"):
+        matching = {each: list(filter(visit.matches, names)) for each, names in by_kind.items()}
     names = matching[kind]
     if visit.query.get("sort") == "rate":
         busiest = await visit.shared("busiest topics", BUSIEST_EVERY_S, lambda inner: _reader(inner).busiest(PAGE_ROWS))

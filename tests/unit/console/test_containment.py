@@ -13,6 +13,7 @@ from attrs import evolve
 
 import quorate.console
 from chaos.live.doctor import Examination
+from quorate.admin import Admin
 from quorate.console import chaos_runs, sessions
 from quorate.console.demo_traffic import DemoTraffic
 from quorate.console.page import Area
@@ -30,6 +31,7 @@ TASKS: dict[str, tuple[type, str]] = {
     "cluster client": (Viewer, "_wait_until_idle"),
     "key check": (sessions.Sessions, "_check_key"),
     "demo traffic": (DemoTraffic, "_keep_checking"),
+    "group totals": (Admin, "group_lags"),
     "chaos run": (chaos_runs.ChaosRuns, "_follow"),
 }
 """A method that each background task calls."""
@@ -75,10 +77,12 @@ async def test_an_exception_in_a_background_task_ends_only_that_run(
 ) -> None:
     owner, method = TASKS[name]
 
-    async def fail_once(*_: object) -> None:
+    async def fail_once(*arguments: object, **options: object) -> object:
+        if "timeout" in options:  # a page's own query of the consumer groups
+            return await original(*arguments, **options)
         monkeypatch.setattr(owner, method, original)
         await trio.sleep(0.001)
-        await fail()
+        return await fail()
 
     async def examine(*_: object) -> Examination:
         return Examination(())
@@ -97,6 +101,9 @@ async def test_an_exception_in_a_background_task_ends_only_that_run(
         with observe_contained() as contained:
             await web.post("/cluster/traffic/start")
             await web.post("/chaos/start", {"scenario": "calm"})
+            await web.get("/groups")
             await wait_until(lambda: contained)
         assert await counter(web, "task") == 1
+        await trio.sleep(2)
+        assert (await web.json("/groups"))["summary"]
         assert (await web.json("/"))["raft_groups"]["total"] == 1

@@ -6,15 +6,20 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import trio
 from attrs import evolve
 
 import quorate
 from quorate._admin.group_progress import GroupLag, GroupProgress, MemberProgress, QueueProgress, TopicProgress
+from quorate.admin import Admin
+from quorate.console.app import PAGE_WITHIN_S
 from quorate.console.pages.group_diagnosis import diagnose
 from quorate.remoting.codes import RequestCode
 from tests.support.client.jobs import fill, receive
+from tests.support.client.secured import secured_cluster
 from tests.support.client.whole_cluster import whole_cluster
-from tests.support.console.web import console_of
+from tests.support.console.web import Web, console_of
+from tests.support.env import wait_until
 
 QUEUES = [quorate.MessageQueue("jobs", "broker-a", number) for number in range(2)]
 STUCK = {"lag": 900, "age_ms": 90_000, "idle_ms": 90_000}
@@ -124,3 +129,40 @@ async def test_a_member_that_holds_a_message_is_named(tmp_path: Path) -> None:
             member = found["members"]["rows"][0]["client_id"]
             titles = [finding["title"] for finding in found["findings"]]
             assert titles == [f"Member {member} does not advance in queue broker-a/0 of jobs."]
+
+
+async def test_a_list_that_takes_long_to_read_arrives_later_and_is_read_once_for_all_users(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    group_lags, readings = Admin.group_lags, []
+
+    async def read_slowly(self: Admin, groups: Any = None, **options: Any) -> list[GroupLag]:
+        rows = await group_lags(self, groups, **options)
+        if groups is None:
+            readings.append(rows)
+            await trio.sleep(PAGE_WITHIN_S + 5)
+            return [*rows, *(evolve(rows[0], group=f"more-{number}") for number in range(30_000))]
+        return rows
+
+    monkeypatch.setattr(Admin, "group_lags", read_slowly)
+    async with secured_cluster(tmp_path) as (mq, namesrv, _), console_of(mq.env, namesrv) as web:
+        await mq.admin.create_group("g")
+        other, secret = Web(web.app), await mq.admin.access.create_user("ann")
+        await web.log_in("admin", "admin-secret")
+        await other.log_in("ann", secret)
+        assert "Reading the consumer groups" in (await web.get("/groups")).text
+        async with web.watch("/groups") as updates:
+            while "Reading" in (shown := await updates.receive()).text:
+                pass
+        assert "1–50 of 30,001" in shown.text
+        assert (await other.get("/groups")).status == 403
+        await mq.admin.access.grant("ann", "Cluster:*", ["Get"])
+        await mq.admin.create_group("g", consume_enable=False)
+        await trio.sleep(3)
+        rows = (await other.json("/groups"))["groups"]["rows"]
+        assert (rows[0]["group"], rows[0]["is_enabled"], len(readings)) == ("g", False, 1)
+        await mq.admin.access.revoke("ann", "Cluster:*")
+        await trio.sleep(20)
+        assert (await other.get("/groups")).status == 403
+        assert "of 30,001" in (await web.get("/groups")).text
+        await wait_until(lambda: len(readings) == 2)
