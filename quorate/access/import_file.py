@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter
+from itertools import chain
 from typing import Final
 
 import yaml
@@ -16,10 +17,18 @@ from yaml import MappingNode, Node, ScalarNode, SequenceNode
 from quorate.access.bodies import Export, UserInfo, decode_export
 from quorate.access.model import RULES_PER_USER_MAX, USERS_MAX, User, validate_user_name
 from quorate.access.plain_acl import rules_of_account
+from quorate.access.table import TABLE_BYTES_MAX
 from quorate.runtime.system.stdio import decode_text
 
 FILE_BYTES_MAX: Final = 15 * 1024 * 1024
 """A larger import would not fit into one request."""
+YAML_CHARS_MAX: Final = 2 * TABLE_BYTES_MAX
+YAML_ENTRIES_MAX: Final = 2 * USERS_MAX
+"""The limits of a `plain_acl.yml` with its aliases expanded: its text, and the entries of all its lists.
+
+More would not fit into the access table.
+"""
+_PUNCTUATION_CHARS: Final = 2
 
 _FILE_KEYS: Final = ("accounts", "globalWhiteRemoteAddresses", "dataVersion")
 _ACCOUNT_KEYS: Final = (
@@ -78,6 +87,8 @@ def parse_import(data: bytes) -> ImportFile:
 
 
 def _parse_plain_acl(text: str) -> ImportFile:
+    if len(text) > YAML_CHARS_MAX:
+        raise ValueError(f"the file is larger than {YAML_CHARS_MAX >> 20} MiB, more than a cluster can store")
     try:
         # Unlike loaded values, nodes keep a secret key such as 0123456 as it was written, and know their line.
         root = yaml.compose(text, yaml.SafeLoader)
@@ -87,6 +98,7 @@ def _parse_plain_acl(text: str) -> ImportFile:
         raise ValueError(f"{where}invalid YAML; indent with spaces, and put values such as * in quotes") from None
     if not isinstance(root, MappingNode):
         raise ValueError("this is neither an export nor a plain_acl.yml with a list of accounts")
+    _check_expanded_size(root)
     fields = _mapping(root, _FILE_KEYS)
     white_lists = [WhiteList(None, each) for each in _texts(fields, "globalWhiteRemoteAddresses") if each]
     users = []
@@ -96,6 +108,24 @@ def _parse_plain_acl(text: str) -> ImportFile:
         if addresses := _text(account.get("whiteRemoteAddress"), "whiteRemoteAddress"):
             white_lists.append(WhiteList(users[-1].name, addresses))
     return ImportFile(Export(tuple(users)), tuple(white_lists))
+
+
+def _check_expanded_size(root: Node) -> None:
+    """Raise ValueError if the file is too large once each alias is replaced by what it refers to."""
+    waiting, chars, entries = [root], 0, 0
+    while waiting:
+        node = waiting.pop()
+        chars += len(node.value) + _PUNCTUATION_CHARS
+        if isinstance(node, SequenceNode):
+            entries += len(node.value)
+            waiting += node.value
+        elif isinstance(node, MappingNode):
+            waiting += chain.from_iterable(node.value)
+        if chars > YAML_CHARS_MAX or entries > YAML_ENTRIES_MAX:
+            raise ValueError(
+                f"with its aliases expanded, the file has more than {YAML_ENTRIES_MAX} list entries or"
+                f" {YAML_CHARS_MAX >> 20} MiB, more than a cluster can store; use prefix rules (`quorate acl grant`)"
+            )
 
 
 def _user(node: Node, account: dict[str, Node]) -> UserInfo:

@@ -37,11 +37,14 @@ def _rules_of_kind(
         named = list({rule.resource: rule for rule in (_named_rule(kind, entry) for entry in entries)}.values())
     # In ACL 1.0 a named entry replaces the default. Rules apply per action, so what the entry omits must be denied.
     by_default = _actions_of(rule for rule in defaults if rule.is_allowed)
-    denials = []
-    for resource in dict.fromkeys(rule.resource for rule in named if not rule.resource.is_prefix):
-        omitted = by_default & ~_actions_of(rule for rule in named if rule.resource == resource)
-        if omitted:
-            denials.append(Rule(resource, omitted, is_allowed=False))
+    covered: dict[Resource, Action] = {}
+    for rule in named:
+        covered[rule.resource] = covered.get(rule.resource, Action(0)) | rule.actions
+    denials = [
+        Rule(resource, by_default & ~actions, is_allowed=False)
+        for resource, actions in covered.items()
+        if by_default & ~actions and not resource.is_prefix
+    ]
     return [*defaults, *named, *denials]
 
 
