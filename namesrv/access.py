@@ -24,6 +24,7 @@ from quorate.remoting.codes import ResponseCode
 from quorate.remoting.command import Command, encode_response
 from quorate.remoting.connection import Connection
 from quorate.remoting.errors import BodyError
+from quorate.remoting.signature import ACCESS_KEY
 from quorate.runtime.env import Env
 from quorate.runtime.logs import Logger
 
@@ -88,7 +89,7 @@ class NamesrvAccess:
             if node_principal(connection) is not None:
                 return None
             reason = f"only a node of the cluster may send request {request.code}"
-            control.audit.record("rejected", "", connection.peer[0], reason)
+            control.audit.record("rejected", request.ext.get(ACCESS_KEY, ""), connection.peer[0], reason)
             return reason
         if not control.is_on or permission is Permission.ANYONE:
             return None

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Iterator
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from broker.pop.retry_topics import holds_pull_retries, pop_readers_of, split_names
 from broker.service import ErrorCode, Failure
@@ -26,6 +26,16 @@ if TYPE_CHECKING:
 Right = tuple[Action, Kind, str]
 """A right that a request needs: any one of the actions, on the resource with this type and name."""
 
+
+class _Implied(NamedTuple):
+    """A `Right` that needs no Allow rule, but that a Deny rule can withdraw."""
+
+    any_of: Action
+    kind: Kind
+    name: str
+
+
+_TRACING: Final = _Implied(Action.PUB, Kind.TOPIC, TRACE_TOPIC)
 READ: Final = Action.SUB | Action.GET
 INSPECT: Final = Action.PUB | Action.SUB | Action.GET
 """The actions that allow a user to see a topic's offsets and configuration."""
@@ -72,10 +82,10 @@ class AccessService:
         """Check that the principal is an administrator. The error message says "has no permission to <what>"."""
         return _failure(self.control.check_super(principal or _NOBODY, what, also_in_audit=also_in_audit))
 
-    def _reject(self, principal: Principal, reason: str) -> Failure | None:
+    def _reject(self, principal: Principal, reason: str, action: Action | str = "") -> Failure | None:
         if not self.is_enforcing and not principal.user:
             return None  # audit mode has already recorded the missing signature
-        return _failure(self.control.reject(principal, reason))
+        return _failure(self.control.reject(principal, reason, action=action))
 
     # ------------------------------------------------------------------------------------------------------- rights
 
@@ -84,20 +94,24 @@ class AccessService:
         if not self.is_on:
             return None
         principal = principal or _NOBODY
-        reason = self._denial(principal, rights)
-        return None if reason is None else self._reject(principal, reason)
+        denial = self._denial(principal, rights)
+        return None if denial is None else self._reject(principal, *denial)
 
     def allows(self, principal: Principal | None, rights: Iterable[Right]) -> bool:
         """Return whether the principal has all of the rights. This logs nothing, and works the same in audit mode."""
         return self._denial(principal or _NOBODY, rights) is None
 
-    def _denial(self, principal: Principal, rights: Iterable[Right]) -> str | None:
+    def _denial(self, principal: Principal, rights: Iterable[Right]) -> tuple[str, Action] | None:
+        """Return an error message and the actions for the first of the rights that the principal lacks."""
         for right in rights:
-            reason = self.control.denial(principal, *right)
+            if isinstance(right, _Implied):
+                reason = self.control.explicit_denial(principal, right.any_of, right.name)
+            else:
+                reason = self.control.denial(principal, *right)
             if reason is None and right in _READING_ALL_TOPICS:
                 reason = self._prefix_denial(principal, right)
             if reason is not None:
-                return reason
+                return reason, right[0]
         return None
 
     def _prefix_denial(self, principal: Principal, right: Right) -> str | None:
@@ -119,6 +133,7 @@ class AccessService:
         if not topic.startswith(RETRY_TOPIC_PREFIX):
             yield any_of, Kind.TOPIC, topic
             return
+        yield _Implied(any_of, Kind.TOPIC, topic)
         if Action.PUB in any_of:
             any_of = any_of & ~Action.PUB | Action.SUB
         owner, plus, origin = topic.removeprefix(RETRY_TOPIC_PREFIX).partition("+")
@@ -151,7 +166,7 @@ class AccessService:
         `template` is the topic whose configuration is copied if this send creates `topic`.
         """
         if topic == TRACE_TOPIC:
-            return self.check_user(principal)
+            return self.check_user(principal) or self.check(principal, [_TRACING])
         return self.check(principal, self._send_rights(topic, template))
 
     def _send_rights(self, topic: str, template: str) -> Iterator[Right]:
@@ -185,7 +200,7 @@ class AccessService:
         """
         if topic.startswith(RETRY_TOPIC_PREFIX) or not self.is_user(principal):
             return False
-        return topic == TRACE_TOPIC or self.allows(principal, self.topic_rights(Action.PUB, topic))
+        return self.allows(principal, [_TRACING] if topic == TRACE_TOPIC else self.topic_rights(Action.PUB, topic))
 
     def can_cache_consume(self, principal: Principal, group: str, topic: str) -> bool:
         """Return whether the principal may consume `topic` as a member of `group`, and that permission may be cached.

@@ -40,7 +40,8 @@ class Gate:
         if self._access.is_enforcing and control.table is None and name and name not in control.local.users:
             rpc.reject(pb.Code.HA_NOT_AVAILABLE, _NO_TABLE)
             return False
-        found = Principal(sender.user, sender.host) if sender.user else authenticate(control, signature, sender.host)
+        host = sender.host
+        found = Principal(sender.user, host) if sender.user else authenticate(control, signature, host, rpc.method)
         if isinstance(found, str):
             rpc.reject(pb.Code.UNAUTHORIZED, found)
             return False

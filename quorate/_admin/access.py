@@ -23,6 +23,7 @@ from quorate.access.model import (
     Rule,
     User,
     deciding_rule,
+    explicit_denial,
     parse_actions,
     validate_user_name,
 )
@@ -237,7 +238,10 @@ class AccessAdmin:
             rule = Rule(Resource.parse(resource), parse_actions(_listed(actions)), is_allowed, tuple(_listed(sources)))
         kept: list[Rule] = []
         merged = rule.actions
-        for old in (await self.user(name)).rules:
+        user = await self.user(name)
+        if user.is_super and not is_allowed:
+            raise InvalidArgument(f"{name} is an administrator, to whom no rule applies; make it a normal user first")
+        for old in user.rules:
             if old.resource != rule.resource:
                 continue
             has_same_sources = set(old.sources) == set(rule.sources)
@@ -289,9 +293,13 @@ class AccessAdmin:
         if user.is_super:
             return Decision(True, "the user is an administrator")
         kind, resource_name = target.kind, target.name
-        if kind is Kind.TOPIC and resource_name == TRACE_TOPIC and wanted is Action.PUB:
-            return Decision(True, "every user may send traces")
-        if kind is Kind.TOPIC and resource_name.startswith(RETRY_TOPIC_PREFIX) and wanted in Action.PUB | Action.SUB:
+        is_trace = kind is Kind.TOPIC and resource_name == TRACE_TOPIC and wanted is Action.PUB
+        is_retry = kind is Kind.TOPIC and resource_name.startswith(RETRY_TOPIC_PREFIX)
+        if (is_trace or is_retry) and (rule := explicit_denial(user.rules, wanted, resource_name, host)) is not None:
+            return Decision(False, f"by the rule `{rule}`", rule)
+        if is_trace:
+            return Decision(True, "every user may send traces, unless a rule denies it")
+        if is_retry and wanted in Action.PUB | Action.SUB:
             kind, resource_name, wanted = Kind.GROUP, resource_name.removeprefix(RETRY_TOPIC_PREFIX), Action.SUB
         rule = deciding_rule(user.rules, wanted, kind, resource_name, host)
         if rule is not None:

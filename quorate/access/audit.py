@@ -18,6 +18,8 @@ LINES_PER_WINDOW: Final[dict[Outcome, int]] = {"changed": 2_000, "rejected": 50,
 RECENT_MAX: Final = 200
 CLIENTS_MAX: Final = 1_000
 TEXT_LENGTH_MAX: Final = 400
+USER_LENGTH_MAX: Final = 128
+"""No user has a longer name, but a request may claim one."""
 
 
 @frozen
@@ -27,7 +29,7 @@ class AuditEvent:
     time_ms: int
     outcome: Outcome
     user: str
-    """The user's name, or "" if the request had no valid signature."""
+    """The user's name, or "" for an unsigned request. After a failed signature check, it is only a claim."""
     host: str
     detail: str
 
@@ -50,6 +52,7 @@ class AuditLog:
     def record(self, outcome: Outcome, user: str, host: str, detail: str) -> None:
         """Count an event, and log it unless it is over the rate limit. `detail` must not contain a secret."""
         self.totals[outcome] += 1
+        user = user[:USER_LENGTH_MAX]
         if outcome != "changed":
             self.by_client[user, host] = self.by_client.pop((user, host), 0) + 1
             if len(self.by_client) > CLIENTS_MAX:

@@ -5,10 +5,12 @@ from __future__ import annotations
 from typing import Final
 
 from quorate.access.control import BAD_SIGNATURE, AccessControl, Principal
+from quorate.remoting.codes import RequestCode
 from quorate.remoting.command import Command
 from quorate.remoting.signature import ACCESS_KEY, is_signed_by
 
 NO_KEY: Final = "username cannot be null."
+_REQUEST_NAMES: Final = {int(code): code.name for code in RequestCode}
 
 
 def identify(access: AccessControl, request: Command, host: str) -> Principal | str:
@@ -32,5 +34,5 @@ def authenticate(access: AccessControl, request: Command, host: str) -> Principa
     found = identify(access, request, host)
     if isinstance(found, Principal):
         return found
-    anonymous = Principal("", host)
-    return access.reject(anonymous, found) or anonymous
+    name = _REQUEST_NAMES.get(request.code, f"request {request.code}")
+    return access.reject_unidentified(request.ext.get(ACCESS_KEY, ""), host, found, name)

@@ -9,7 +9,7 @@ from attrs import field, frozen
 
 from quorate.access.audit import AuditLog
 from quorate.access.config import AccessMode
-from quorate.access.model import Action, Kind, User
+from quorate.access.model import Action, Kind, User, action_names, explicit_denial
 from quorate.access.table import AccessTable
 
 DECISIONS_MAX: Final = 50_000
@@ -125,9 +125,15 @@ class AccessControl:
         rules = [] if user is None else [user.deciding_rule(one, kind, name, principal.host) for one in any_of]
         if any(rule is not None and rule.is_allowed for rule in rules):
             return None
-        why = "the decision is deny" if any(rules) else "no matched policies"
-        resource = f"{kind.value}:{name[:NAME_LENGTH_MAX]}"
-        return f"User:{principal.user} has no permission to access {resource} from {principal.host}, {why}."
+        return _no_permission(principal, kind, name, "the decision is deny" if any(rules) else "no matched policies")
+
+    def explicit_denial(self, principal: Principal, any_of: Action, topic: str) -> str | None:
+        """Like `denial`, for actions on a topic that are allowed unless a rule denies them (`explicit_denial`)."""
+        user = self.user(principal.user)
+        if user is None or user.is_super:
+            return None
+        is_denied = all(explicit_denial(user.rules, one, topic, principal.host) for one in any_of)
+        return _no_permission(principal, Kind.TOPIC, topic, "the decision is deny") if is_denied else None
 
     def check(self, principal: Principal, any_of: Action, kind: Kind, name: str) -> str | None:
         """Check that the principal may perform at least one of the actions on a resource.
@@ -137,7 +143,7 @@ class AccessControl:
         if not self.is_on or self._is_already_audited(principal):
             return None
         reason = self.denial(principal, any_of, kind, name)
-        return None if reason is None else self.reject(principal, reason)
+        return None if reason is None else self.reject(principal, reason, action=any_of)
 
     def check_super(self, principal: Principal, what: str, *, also_in_audit: bool = False) -> str | None:
         """Check that the principal is an administrator. Return an error message to reject the request, else None.
@@ -156,11 +162,28 @@ class AccessControl:
         """
         return self.mode is AccessMode.AUDIT and not principal.user
 
-    def reject(self, principal: Principal, reason: str, *, also_in_audit: bool = False) -> str | None:
+    def reject(
+        self, principal: Principal, reason: str, *, action: Action | str = "", also_in_audit: bool = False
+    ) -> str | None:
         """Write a failed check to the audit log. Return `reason` if the request must be rejected, else None.
 
-        The request is rejected if access control is enforced or `also_in_audit` is set.
+        The request is rejected if access control is enforced or `also_in_audit` is set. `action` is what the principal
+        attempted: the missing right, or the name of the request. The log shows it before the reason.
         """
         is_rejected = self.mode is AccessMode.ENFORCE or also_in_audit
-        self.audit.record("rejected" if is_rejected else "would_reject", principal.user, principal.host, reason)
+        attempted = " or ".join(action_names(action)) if isinstance(action, Action) else action
+        detail = f"{attempted}: {reason}" if attempted else reason
+        self.audit.record("rejected" if is_rejected else "would_reject", principal.user, principal.host, detail)
         return reason if is_rejected else None
+
+    def reject_unidentified(self, claimed: str, host: str, reason: str, request: str) -> Principal | str:
+        """Write a failed authentication to the audit log, under the user name that the request has claimed.
+
+        Returns `reason` if the request must be rejected. Audit mode serves it, and gets an anonymous principal.
+        """
+        return self.reject(Principal(claimed, host), reason, action=request) or Principal("", host)
+
+
+def _no_permission(principal: Principal, kind: Kind, name: str, why: str) -> str:
+    resource = f"{kind.value}:{name[:NAME_LENGTH_MAX]}"
+    return f"User:{principal.user} has no permission to access {resource} from {principal.host}, {why}."

@@ -11,6 +11,8 @@ from typing import Final
 
 from attrs import field, frozen
 
+from quorate.remoting.codes import RETRY_TOPIC_PREFIX
+
 USERS_MAX: Final = 10_000
 RULES_PER_USER_MAX: Final = 1_000
 SOURCES_PER_RULE_MAX: Final = 100
@@ -192,3 +194,15 @@ def deciding_rule(rules: Iterable[Rule], action: Action, kind: Kind, name: str, 
         rule for rule in rules if action & rule.actions and rule.resource.matches(kind, name) and rule.applies_to(host)
     )
     return max(matching, key=lambda rule: (rule.resource.specificity, not rule.is_allowed), default=None)
+
+
+def explicit_denial(rules: Iterable[Rule], action: Action, topic: str, host: str) -> Rule | None:
+    """Return the Deny rule that withdraws a right which needs no Allow rule on `topic`, or None.
+
+    Every user may send traces, and a retry topic goes with its consumer group. Default rules do not change that. For a
+    retry topic, only a rule that names retry topics does, because `Topic:*` would stop the retries of allowed topics.
+    """
+    named = RETRY_TOPIC_PREFIX if topic.startswith(RETRY_TOPIC_PREFIX) else ""
+    explicit = (rule for rule in rules if not rule.is_default and rule.resource.name.startswith(named))
+    rule = deciding_rule(explicit, action, Kind.TOPIC, topic, host)
+    return None if rule is None or rule.is_allowed else rule

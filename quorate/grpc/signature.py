@@ -66,8 +66,8 @@ def identify(access: AccessControl, signature: Signature, host: str) -> Principa
     return Principal(name, host, False, user.key_id) if access.is_active(user) else f"User:{name} is disabled."
 
 
-def authenticate(access: AccessControl, signature: Signature, host: str) -> Principal | str:
-    """Return the principal who made a call, or an error message if authentication fails.
+def authenticate(access: AccessControl, signature: Signature, host: str, method: str = "") -> Principal | str:
+    """Return the principal who made a call of `method`, or an error message if authentication fails.
 
     Failures are written to the audit log. Audit mode only logs failures, so in that mode an anonymous principal is
     returned instead of the error.
@@ -75,5 +75,4 @@ def authenticate(access: AccessControl, signature: Signature, host: str) -> Prin
     found = identify(access, signature, host)
     if isinstance(found, Principal):
         return found
-    anonymous = Principal("", host)
-    return access.reject(anonymous, found) or anonymous
+    return access.reject_unidentified(signature.user, host, found, method)

@@ -106,7 +106,7 @@ async def test_only_a_right_signature_identifies_a_user(tmp_path: Path) -> None:
     assert authenticate(access, Command(code=26, opaque=1), HOST) == NO_KEY
     for name, secret in (("alice", "root-secret"), ("unknown", "alice-secret"), ("unknown", "")):
         assert authenticate(access, request_of(name, secret), HOST) == BAD_SIGNATURE
-    assert access.audit.by_client == {("", HOST): 4}
+    assert access.audit.by_client == {("", HOST): 1, ("alice", HOST): 1, ("unknown", HOST): 2}
     access.set_local(LocalUsers({"alice": User("alice", "from-the-file")}))
     assert identify(access, request_of("alice", "alice-secret"), HOST) == BAD_SIGNATURE
 

@@ -320,7 +320,7 @@ async def test_audit_mode_serves_and_counts(tmp_path: Path) -> None:
         await rig.rejected(NO_KEY, Request(Code.ACCESS_DESCRIBE))
         report = json.loads(bytes((await rig.ok("root", Request(Code.ACCESS_DESCRIBE))).body))
         assert (report["mode"], report["totals"]["would_reject"], report["totals"]["rejected"]) == ("audit", 11, 1)
-        assert {client["user"]: client["count"] for client in report["clients"]} == {"": 9, "other": 3}
+        assert {client["user"]: client["count"] for client in report["clients"]} == {"": 6, "root": 3, "other": 3}
 
 
 async def test_the_vip_port_is_checked(tmp_path: Path) -> None:
