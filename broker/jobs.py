@@ -7,8 +7,8 @@ from typing import Final
 
 import trio
 
-from broker.errors import UNEXPECTED, FailureLog
 from broker.service import ErrorCode, Failure
+from quorate.runtime.boundaries import Boundaries
 
 JOBS_MAX: Final = 256
 TOO_MANY_READS: Final = Failure(ErrorCode.OVERLOADED, "[OVERLOAD]too many queries wait for the disk")
@@ -21,7 +21,7 @@ class Jobs:
     `flush` is called after each job, to send the responses that the job has queued.
     """
 
-    def __init__(self, failures: FailureLog, flush: Callable[[], None], limit: int = JOBS_MAX) -> None:
+    def __init__(self, failures: Boundaries, flush: Callable[[], None], limit: int = JOBS_MAX) -> None:
         self._failures = failures
         self._flush = flush
         self._nursery: trio.Nursery | None = None
@@ -49,9 +49,8 @@ class Jobs:
         self, job: Callable[[], Awaitable[None]], on_error: Callable[[Failure], None], peer: str, code: int
     ) -> None:
         try:
-            await job()
-        except UNEXPECTED as error:
-            on_error(Failure(ErrorCode.INTERNAL, self._failures.note(code, peer, error)))
+            with self._failures.request(code, peer, lambda text: on_error(Failure(ErrorCode.INTERNAL, text))):
+                await job()
         finally:
             self.running -= 1
         self._flush()

@@ -6,7 +6,7 @@ await nursery.start(node.run)  # the task ends after node.stop(drain_s)
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import ExitStack
 from functools import partial
 from importlib import import_module
@@ -58,6 +58,8 @@ TRANSFER_POLL_S: Final = 0.01
 RECOVERY_STATES: Final = frozenset({"repairing", "installing"})
 RECOVERY_POLL_S: Final = 0.05
 
+Task = Callable[[], Awaitable[None]]
+
 
 class BrokerNode:
     """One member of a broker's Raft group. Call all methods from the trio thread.
@@ -97,7 +99,9 @@ class BrokerNode:
             env,
             evolve(config, advertised=(store_host or host, port)),
             self.log,
-            lambda machine: RaftGroup(peer_env, config.group, machine, self.log, listener=peer_listener),
+            lambda machine: RaftGroup(
+                peer_env, config.group, machine, self.log, listener=peer_listener, boundaries=machine.failures
+            ),
             self._when_registered,
         )
         self.group = self.state.group
@@ -132,6 +136,7 @@ class BrokerNode:
         self._drain = Drain(self.broker, lambda: self.router.open_connections > 0)
         self._step_back: Callable[[], Awaitable[None]] = partial(self._step_back_for, 0.0)
         self._stopped = trio.Event()
+        self._statistics_boundary = self.state.failures.task("statistics")
         self.state.on_dispatch.append(self._dispatched)
         self.state.on_role.append(self._role_changed)
         self.state.on_topics_changed.append(self._topics_changed)
@@ -243,37 +248,46 @@ class BrokerNode:
         self.address = listener.address
         async with trio.open_nursery() as nursery:
             self.broker.jobs.attach(nursery)
-            if self.broker.tls is not None:
-                nursery.start_soon(self.broker.tls.run)
-            if self._admin_file is not None:
-                nursery.start_soon(self._admin_file.run)
-                await nursery.start(self.broker.access_mirror.run)
+            self._start_all(nursery, self._security_tasks())
             await self._start_group(nursery)
             await nursery.start(Maintenance(self.state).run)
-            await nursery.start(DelayService(self.state).run)
-            nursery.start_soon(CheckBackScheduler(self.broker, self.check_backs).run)
-            nursery.start_soon(self.check_backs.run)
-            nursery.start_soon(PopReviver(self.broker).run)
-            nursery.start_soon(self.broker.leases.run)
-            await nursery.start(TimerService(self.state).run)
-            nursery.start_soon(self.broker.forwarder.run)
             nursery.start_soon(self.broker.grpc.run, self._build_grpc_front)
-            await nursery.start(self.broker.replies.relay.run)
-            for _ in range(COLD_READERS):
-                nursery.start_soon(self.broker.pulls.run_cold_reader)
-            nursery.start_soon(self.broker.lost_pulls.run)
-            nursery.start_soon(self._housekeeping)
+            self._start_all(nursery, self._service_tasks())
             if self._serve_metrics is not None:
                 await nursery.start(self._serve_metrics)
             server = await nursery.start(self._serve, listener)
-            nursery.start_soon(self.registration.run)
-            if self._first_start is not None:
-                nursery.start_soon(self._first_start.run)
-            nursery.start_soon(self.broker.cluster_topics.run, self.registration.route, self.registration.invoke)
+            self._start_all(nursery, self._cluster_tasks())
             running()
             await self._stop_wanted.wait()
             await self._leave(server)
             nursery.cancel_scope.cancel()
+
+    def _start_all(self, nursery: trio.Nursery, tasks: Iterable[Task]) -> None:
+        """Start background tasks that are restarted after an exception. The log and its checkpoints are not such."""
+        for task in tasks:
+            self.state.failures.start_soon(nursery, task)
+
+    def _security_tasks(self) -> Iterator[Task]:
+        if self.broker.tls is not None:
+            yield self.broker.tls.run
+        if self._admin_file is not None:
+            yield from (self._admin_file.run, self.broker.access_mirror.run)
+
+    def _service_tasks(self) -> Iterator[Task]:
+        broker = self.broker
+        yield from (DelayService(self.state).run, TimerService(self.state).run)
+        yield from (CheckBackScheduler(broker, self.check_backs).run, self.check_backs.run)
+        yield from (PopReviver(broker).run, broker.leases.run)
+        yield from (broker.forwarder.run, broker.replies.relay.run, broker.lost_pulls.run, self._housekeeping)
+        yield from [broker.pulls.run_cold_reader] * COLD_READERS
+
+    def _cluster_tasks(self) -> Iterator[Task]:
+        yield from (self.registration.run, self._announce_topics)
+        if self._first_start is not None:
+            yield self._first_start.run
+
+    async def _announce_topics(self) -> None:
+        await self.broker.cluster_topics.run(self.registration.route, self.registration.invoke)
 
     async def _start_group(self, nursery: trio.Nursery) -> None:
         """Start the Raft group, and wait until its log is ready or a log repair begins.
@@ -325,6 +339,7 @@ class BrokerNode:
             grpc=self._load_grpc if self.config.grpc else None,
             # Clients of a group address are still sending when the node leaves, and can retry on another member.
             closes_with_reset=self.config.group_address is not None,
+            boundaries=self.state.failures,
             task_status=task_status,
         )
 
@@ -360,6 +375,7 @@ class BrokerNode:
                 self.log,
                 health=self.broker.health,
                 metrics_need_tls=self.broker.tls is not None and self.broker.tls.metrics_need_tls,
+                boundaries=self.state.failures,
                 task_status=task_status,
             )
 
@@ -418,7 +434,8 @@ class BrokerNode:
     def _dispatched(self, topic: str, queue_id: int, max_offset: int, units: bytes) -> None:
         """Count the newly committed messages of one queue, and notify the pulls that wait for them."""
         if self.state.ready:
-            self.broker.stats.count_put(topic, len(units) // UNIT_BYTES, bytes_of_messages(units))
+            with self._statistics_boundary:
+                self.broker.stats.count_put(topic, len(units) // UNIT_BYTES, bytes_of_messages(units))
         if self.broker.long_poll:
             self.broker.long_poll.notify(topic, queue_id, max_offset, units)
 
@@ -430,7 +447,8 @@ class BrokerNode:
             self.broker.offsets.resets.clear()
             self.broker.pop_waits.end_all()
         self._drain.role_changed(ready)
-        self.broker.forwarder.leadership_changed()
+        with self.state.failures.request("requests that waited for a leader"):
+            self.broker.forwarder.leadership_changed()
         self.registration.wake()
 
     def _topics_changed(self, names: list[str]) -> None:
@@ -453,8 +471,9 @@ class BrokerNode:
         while True:
             await clock.sleep_until(next_tick(clock, SWEEP_INTERVAL_S))
             now = clock.monotonic()
-            broker.stats.sample(now, clock.wall_ms())
-            broker.group_drain.sample()
+            with self._statistics_boundary:
+                broker.stats.sample(now, clock.wall_ms())
+                broker.group_drain.sample()
             broker.long_poll.sweep(now)
             broker.pop_waits.sweep(now)
             if now >= next_scan:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from quorate.runtime.boundaries import FailStop
+
 
 class LedgerError(Exception):
     """The base class of this package's exceptions."""
@@ -38,12 +40,12 @@ class MetaDamaged(LedgerError):
     twice in one term."""
 
 
-class LogDamaged(LedgerError):
+class LogDamaged(LedgerError, FailStop):
     """An entry that was once on stable storage is unreadable. The entry may have been acknowledged, so the node neither
     truncates the log nor serves from it."""
 
 
-class StoreFailed(LedgerError):
+class StoreFailed(LedgerError, FailStop):
     """A write or sync failed. This is fatal: the state of the page cache is unknown, so fsync is never retried."""
 
 
@@ -52,10 +54,10 @@ class NoSpace(StoreFailed):
     be retried."""
 
 
-class CoreStopped(LedgerError):
+class CoreStopped(LedgerError, FailStop):
     """The Raft core detected a safety violation and has stopped."""
 
 
-class Reopen(LedgerError):
+class Reopen(LedgerError, FailStop):
     """Signals that the log must be closed and opened again, because damage was found or a peer's segments replace it.
     The node handles this error itself, without a process restart."""

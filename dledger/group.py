@@ -26,6 +26,7 @@ from dledger.machine import EntryView, GroupStatistics, StateMachine
 from dledger.store.checkpoint import write_checkpoint
 from dledger.store.manifest import Manifest
 from dledger.transport.peers import Refused
+from quorate.runtime.boundaries import Boundaries
 from quorate.runtime.env import Env, Listener
 from quorate.runtime.logs import Logger
 
@@ -63,7 +64,14 @@ class RaftGroup:
     """
 
     def __init__(
-        self, env: Env, config: GroupConfig, machine: StateMachine, log: Logger, *, listener: Listener | None = None
+        self,
+        env: Env,
+        config: GroupConfig,
+        machine: StateMachine,
+        log: Logger,
+        *,
+        listener: Listener | None = None,
+        boundaries: Boundaries | None = None,
     ) -> None:
         """If `listener` is given, the node accepts peers on it instead of binding the configured address (for tests and
         socket activation)."""
@@ -96,6 +104,7 @@ class RaftGroup:
             machine,
             log.bind(group=config.group, node=config.node_id),
             self._batch,
+            boundaries=boundaries,
             listener=listener,
             serving=self._serve_through,
             before_reopen=self._checkpoint_written,

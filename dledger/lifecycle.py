@@ -48,7 +48,9 @@ from dledger.store.options import StoreOptions
 from dledger.store.recovery import RecoveredLog
 from dledger.store.rows import DISK_FULL
 from dledger.store.walk import LastEntry
+from dledger.transport.link import PeerEvents, PlaceOf, nowhere
 from dledger.transport.peers import Peers
+from quorate.runtime.boundaries import Boundaries
 from quorate.runtime.env import Env, Listener
 from quorate.runtime.logs import Logger
 
@@ -83,6 +85,7 @@ class LifeCycle:
         listener: Listener | None,
         serving: Callable[[Driver | None], None],
         before_reopen: Callable[[], Awaitable[None]],
+        boundaries: Boundaries | None = None,
     ) -> None:
         """Store the node's settings and callbacks.
 
@@ -95,6 +98,7 @@ class LifeCycle:
         self._machine = machine
         self._log = log
         self._batch = batch
+        self._boundaries = boundaries
         self._listener = listener
         self._listen_address = config.listen_address
         self._serving = serving
@@ -361,7 +365,7 @@ class LifeCycle:
             faults=log.recovered.faults,
         )
         server = FetchServer(env, source, config.fetch_bytes_per_second)
-        peers = Peers(env, config, log.identity, self._log, NullPeerEvents(), FetchEndpoint(server, client))
+        peers = self._new_peers(log, NullPeerEvents(), FetchEndpoint(server, client), nowhere)
         peers.set_members({**config.peers, **(members.addresses if members is not None else {})})
         client.peers = peers
         phase = self.phase = RepairPhase(
@@ -477,9 +481,7 @@ class LifeCycle:
             meta=meta,
             batch=self._batch,
             make_core=partial(self._new_core, log, replay.applied_index, configs),
-            make_peers=lambda driver: Peers(
-                env, config, log.identity, self._log, driver, FetchEndpoint(server, client), place_of=store.place_of
-            ),
+            make_peers=lambda driver: self._new_peers(log, driver, FetchEndpoint(server, client), store.place_of),
             replay=replay,
             segment_bytes=segment_bytes,
             need_segments=catch_up.need,
@@ -510,6 +512,10 @@ class LifeCycle:
         await store.close()
         await meta.save_mark(store.durable_index, clean=True)
         self._lost_writes.end()
+
+    def _new_peers(self, log: OpenLog, events: PeerEvents, fetching: FetchEndpoint, place_of: PlaceOf) -> Peers:
+        env, config, boundaries = self._env, self._config, self._boundaries
+        return Peers(env, config, log.identity, self._log, events, fetching, place_of=place_of, boundaries=boundaries)
 
     def _new_core(
         self, log: OpenLog, commit_index: int, configs: Sequence[tuple[int, Members]], now: float, view: LogView

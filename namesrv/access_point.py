@@ -7,7 +7,7 @@ broker also checks the call's signature and the user's rights.
 from __future__ import annotations
 
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 
 import trio
 from google.protobuf.message import DecodeError
@@ -17,6 +17,7 @@ from namesrv.config import NamesrvConfig
 from namesrv.route_manager import RouteManager
 from quorate.access.config import AccessMode
 from quorate.access.control import Principal
+from quorate.access.model import Action, Kind
 from quorate.grpc import messages as pb
 from quorate.grpc.http2 import GrpcCode
 from quorate.grpc.relay import RelayedCall, Sender, decode_responses, relay_request
@@ -27,6 +28,7 @@ from quorate.remoting.codes import ResponseCode
 from quorate.remoting.connection import Connection
 from quorate.remoting.errors import RemotingError
 from quorate.remoting.pool import Client
+from quorate.runtime.boundaries import Boundaries
 from quorate.runtime.env import Env
 from quorate.runtime.logs import Logger
 
@@ -47,21 +49,35 @@ _UNARY: Final = frozenset({*_WITH_TOPIC, "Heartbeat", "NotifyClientTermination"}
 """The RPCs besides Telemetry that clients send to their access point. All of them are safe to repeat."""
 
 
+_Admitted: TypeAlias = tuple[Principal, list[tuple[Action, Kind, str]]]
+"""The user of a Telemetry stream, and those of the user's rights that the stream's settings rely on."""
+
+
 class AccessPoint:
     """The name server's implementation of `quorate.grpc.server.CallHandler`. Start `run` before use."""
 
     streaming_methods = frozenset({_TELEMETRY})
 
     def __init__(
-        self, env: Env, config: NamesrvConfig, routes: RouteManager, access: NamesrvAccess, log: Logger
+        self,
+        env: Env,
+        config: NamesrvConfig,
+        routes: RouteManager,
+        access: NamesrvAccess,
+        log: Logger,
+        failures: Boundaries,
     ) -> None:
         self._clock = env.clock
+        self._failures = failures
         self._routes = routes
         self._access = access
         self._is_enforcing = config.access.mode is AccessMode.ENFORCE
         self._client = Client(env, log=log, on_connect=self._prove if config.secrets.accepted else None)
         self._nursery: trio.Nursery
         self._waiting = 0
+        self._streams: dict[Call, _Admitted] = {}
+        """The open Telemetry streams of users, if access control is enforced."""
+        access.control.on_changed.append(self._rights_changed)
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Keep the connections to brokers, and run the relayed calls, until cancelled."""
@@ -77,9 +93,12 @@ class AccessPoint:
 
     def on_calls(self, connection: GrpcConnection, calls: list[Call]) -> None:
         for call in calls:
-            if not connection.is_authenticated:
+            if self._is_enforcing and (call.method == _TELEMETRY or not connection.is_authenticated):
                 found = identify(self._access.control, Signature.of(call.headers), connection.peer[0])
-                connection.is_authenticated = isinstance(found, Principal)
+                connection.is_authenticated |= isinstance(found, Principal)
+                if isinstance(found, Principal) and call.method == _TELEMETRY:
+                    self._streams[call] = found, []
+                    call.on_cancel = partial(self._forget, call)
             if call.method == _TELEMETRY:
                 call.on_message = partial(self._start, call)
             elif call.method in _UNARY:
@@ -91,7 +110,31 @@ class AccessPoint:
         """Do nothing: a name server does not batch calls."""
 
     def on_close(self, connection: GrpcConnection) -> None:
-        """Do nothing: a name server keeps no state about gRPC clients."""
+        """Do nothing: the connection's streams have been cancelled."""
+
+    def _forget(self, call: Call) -> None:
+        self._streams.pop(call, None)
+
+    def _note_rights(self, call: Call, settings: Any) -> None:
+        """Remember which rules allow what a stream's settings announce. The broker decides whether they suffice."""
+        if call not in self._streams:
+            return
+        principal, subscription = self._streams[call][0], settings.subscription
+        rights = [(Action.SUB, Kind.GROUP, subscription.group.name)]
+        rights += [(Action.SUB, Kind.TOPIC, entry.topic.name) for entry in subscription.subscriptions]
+        rights += [(Action.PUB, Kind.TOPIC, topic.name) for topic in settings.publishing.topics]
+        denial = self._access.control.denial
+        self._streams[call] = principal, [right for right in dict.fromkeys(rights) if not denial(principal, *right)]
+
+    def _rights_changed(self) -> None:
+        """End the streams whose user is gone or has a new key, or has lost a right that they rely on."""
+        control = self._access.control
+        for call, (principal, rights) in list(self._streams.items()):
+            denials = (control.denial(principal, *right) for right in rights)
+            if reason := control.revocation(principal) or next(filter(None, denials), None):
+                control.reject(principal, reason, action=_TELEMETRY)
+                call.cancel(stream_error(pb.Code.FORBIDDEN), reason)
+                call.connection.flush()
 
     def _start(self, call: Call, body: bytes) -> None:
         """Begin to relay a request, or one message of a Telemetry stream."""
@@ -102,15 +145,21 @@ class AccessPoint:
             text = "too many calls wait for a broker: try again later"
             _respond(call, [status_response(pb.Code.TOO_MANY_REQUESTS, text)])
         elif call.method != _TELEMETRY or _parse(pb.TelemetryCommand, body).HasField("settings"):
+            if call.method == _TELEMETRY:
+                self._note_rights(call, _parse(pb.TelemetryCommand, body).settings)
             self._waiting += 1
             self._nursery.start_soon(self._relay, call, body)
 
     async def _relay(self, call: Call, body: bytes) -> None:
-        try:
-            responses = await self._ask_brokers(call, body)
-        finally:
-            self._waiting -= 1
-        _respond(call, responses)
+        def fail(description: str) -> None:
+            _respond(call, [status_response(pb.Code.INTERNAL_SERVER_ERROR, description)])
+
+        with self._failures.request(call.method, call.connection.peer_text, fail):
+            try:
+                responses = await self._ask_brokers(call, body)
+            finally:
+                self._waiting -= 1
+            _respond(call, responses)
         call.connection.flush()
 
     async def _ask_brokers(self, call: Call, body: bytes) -> list[bytes]:
@@ -166,4 +215,4 @@ def _respond(call: Call, responses: list[bytes]) -> None:
         if command.HasField("settings"):
             call.write(response)
         else:
-            call.finish(stream_error(command.status.code), command.status.message)
+            call.cancel(stream_error(command.status.code), command.status.message)

@@ -8,7 +8,15 @@ from typing import TYPE_CHECKING
 
 from quorate.access.metrics import access_families
 from quorate.remoting.codes import MASTER_ID, RequestCode
-from quorate.runtime.exposition import by_label, counters, gauge, gauges, render_in_steps, tls_families
+from quorate.runtime.exposition import (
+    by_label,
+    contained_family,
+    counters,
+    gauge,
+    gauges,
+    render_in_steps,
+    tls_families,
+)
 
 if TYPE_CHECKING:
     from prometheus_client.core import Metric
@@ -18,6 +26,7 @@ if TYPE_CHECKING:
     from namesrv.processors import Processors
     from namesrv.registry import Registry
     from namesrv.route_manager import RouteManager
+    from quorate.runtime.boundaries import Boundaries
     from quorate.runtime.tls import NodeSecurity
 
 
@@ -28,6 +37,7 @@ async def metrics_page(
     processors: Processors,
     access: NamesrvAccess,
     tls: NodeSecurity | None,
+    failures: Boundaries,
 ) -> bytes:
     """Render all metrics of a name server in the Prometheus text format."""
     labels = {"cluster": config.cluster, "node_id": config.name, "node_type": "nameserver"}
@@ -48,6 +58,7 @@ async def metrics_page(
         requests = by_label({RequestCode(code).name.lower(): count for code, count in processors.requests.items()})
         text = "Remoting requests since startup."
         yield counters("quorate_namesrv_requests", text, labels, ["request_code"], requests)
+        yield contained_family(failures, labels)
         yield from access_families(access.control, labels)
         if tls is not None:
             yield from tls_families(tls, labels)

@@ -24,6 +24,8 @@ from quorate.remoting.command import Command, encode_response
 from quorate.remoting.connection import Connection
 from quorate.remoting.frames import Frame, decode_frame
 from quorate.remoting.server import GrpcService, ServerResources, serve
+from quorate.remoting.time_slices import SOFT_LIMIT_S
+from quorate.runtime.boundaries import Boundaries
 from quorate.runtime.env import Env
 
 CHANGES_WAITING_MAX = 1_000
@@ -37,6 +39,7 @@ class NameServer:
         self._env = env
         self._config = config
         self._log = config.log.bind(node=config.name)
+        self.failures = Boundaries(env.clock, self._log)
         self.tls = None
         """The node's TLS state, or None if TLS is not configured."""
         if config.tls is not None:
@@ -84,17 +87,20 @@ class NameServer:
                 self.access.follow(registry)
                 async with trio.open_nursery() as nursery:
                     await nursery.start(registry.run)
+                    keep_running = partial(self.failures.start_soon, nursery)
                     if self.tls is not None:
-                        nursery.start_soon(self.tls.run)
+                        keep_running(self.tls.run)
                     if self._config.secrets.accepted:
-                        nursery.start_soon(self.access.run)
+                        keep_running(self.access.run)
                     if admin_file is not None:
-                        nursery.start_soon(admin_file.run)
-                    nursery.start_soon(self._drop_silent_brokers, processors)
-                    nursery.start_soon(self._change_control_plane, registry)
-                    handler = _Frames(processors, self.routes, self._submit, self._log.info, self._config.access.mode)
+                        keep_running(admin_file.run)
+                    keep_running(self._drop_silent_brokers, processors)
+                    keep_running(self._change_control_plane, registry)
+                    handler = _Frames(self._env, self._config, self.failures, processors, self.routes, self._submit)
                     grpc = partial(self._start_access_point, nursery) if self._config.grpc else None
-                    await nursery.start(partial(serve, self._env, listener, handler, log=self._log, grpc=grpc))
+                    await nursery.start(
+                        partial(serve, self._env, listener, handler, log=self._log, grpc=grpc, boundaries=self.failures)
+                    )
                     if self._config.metrics is not None:
                         await nursery.start(self._serve_http, self._config.metrics, health, registry, processors)
                     self.address = listener.address
@@ -122,10 +128,11 @@ class NameServer:
         await serve_metrics(
             self._env,
             listener,
-            partial(metrics_page, self._config, self.routes, registry, processors, self.access, tls),
+            partial(metrics_page, self._config, self.routes, registry, processors, self.access, tls, self.failures),
             self._log,
             health=health,
             metrics_need_tls=tls is not None and tls.metrics_need_tls,
+            boundaries=self.failures,
             task_status=task_status,
         )
 
@@ -135,7 +142,7 @@ class NameServer:
         from namesrv.access_point import AccessPoint
         from quorate.grpc.server import GrpcServer
 
-        access_point = AccessPoint(self._env, self._config, self.routes, self.access, self._log)
+        access_point = AccessPoint(self._env, self._config, self.routes, self.access, self._log, self.failures)
         await nursery.start(access_point.run)
         return GrpcServer(access_point, resources)
 
@@ -193,19 +200,30 @@ class NameServer:
 
     async def _change_control_plane(self, registry: Registry) -> None:
         async for connection, request, change in self._changes:
-            try:
-                await registry.propose(change.command)
-                response = change.respond()
-            except OutcomeUnknown as error:
-                remark = f"outcome unknown, read the current value before retrying: {error}"
-                response = encode_response(request, ResponseCode.SYSTEM_ERROR, remark=remark)
-            except RegistryUnavailable as error:
-                response = encode_response(request, ResponseCode.SYSTEM_ERROR, remark=f"nothing was changed: {error}")
-            except CommandRejected as error:
-                response = encode_response(request, change.rejection_code, remark=str(error))
-            if not request.is_oneway:
-                connection.write(response)
-                connection.flush()
+            with self.failures.request(request.code, connection.peer_text, partial(_reject, connection, request)):
+                response = await _propose(registry, request, change)
+                if not request.is_oneway:
+                    connection.write(response)
+            connection.flush()
+
+
+async def _propose(registry: Registry, request: Command, change: Change) -> bytes:
+    """Replicate a change of the control plane, and return the response to its request."""
+    try:
+        await registry.propose(change.command)
+        return change.respond()
+    except OutcomeUnknown as error:
+        remark = f"outcome unknown, read the current value before retrying: {error}"
+        return encode_response(request, ResponseCode.SYSTEM_ERROR, remark=remark)
+    except RegistryUnavailable as error:
+        return encode_response(request, ResponseCode.SYSTEM_ERROR, remark=f"nothing was changed: {error}")
+    except CommandRejected as error:
+        return encode_response(request, change.rejection_code, remark=str(error))
+
+
+def _reject(connection: Connection, request: Command, remark: str) -> None:
+    if not request.is_oneway:
+        connection.write(encode_response(request, ResponseCode.SYSTEM_ERROR, remark=remark))
 
 
 class _Frames:
@@ -213,32 +231,40 @@ class _Frames:
 
     def __init__(
         self,
+        env: Env,
+        config: NamesrvConfig,
+        failures: Boundaries,
         processors: Processors,
         routes: RouteManager,
         submit: Callable[[Connection, Command, Change], bytes | None],
-        log_info: Callable[..., None],
-        access_mode: AccessMode,
     ) -> None:
-        self._access_mode = access_mode
+        self._monotonic = env.clock.monotonic
+        self._access_mode = config.access.mode
+        self._log = config.log.bind(node=config.name)
+        self._failures = failures
         self._processors = processors
         self._routes = routes
         self._submit = submit
-        self._log_info = log_info
 
     def on_open(self, connection: Connection) -> None:
         """If access control is enforced, mark a new connection as unauthenticated, so that it may buffer less input."""
         connection.is_authenticated = self._access_mode is not AccessMode.ENFORCE
 
-    def on_frames(self, connection: Connection, frames: list[Frame]) -> None:
-        for frame in frames:
+    def on_frames(self, connection: Connection, frames: list[Frame]) -> list[Frame] | None:
+        until = self._monotonic() + SOFT_LIMIT_S
+        for at, frame in enumerate(frames):
+            if at and (self._monotonic() > until or connection.is_behind):
+                return frames[at:]
             request = decode_frame(frame)
             if request.is_response:
                 continue
-            response: bytes | Change | None = self._processors.handle(request, connection)
-            if isinstance(response, Change):
-                response = self._submit(connection, request, response)
-            if response is not None and not request.is_oneway:
-                connection.write(response)
+            with self._failures.request(request.code, connection.peer_text, partial(_reject, connection, request)):
+                response: bytes | Change | None = self._processors.handle(request, connection)
+                if isinstance(response, Change):
+                    response = self._submit(connection, request, response)
+                if response is not None and not request.is_oneway:
+                    connection.write(response)
+        return None
 
     def on_read_done(self) -> None:
         """Do nothing: a name server does not batch requests."""
@@ -246,6 +272,6 @@ class _Frames:
     def on_close(self, connection: Connection) -> None:
         """Immediately remove the brokers that registered over the closed connection, as RocketMQ does."""
         for broker in self._routes.connection_lost(connection):
-            self._log_info(
+            self._log.info(
                 "broker lost", broker=broker.broker_name, address=broker.address, reason=connection.closed_reason
             )

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, settings
 
-from quorate.runtime.boundaries import REPORT_VARIABLE
+from quorate.runtime.boundaries import REPORT_VARIABLE, observe_contained
 
 # Property tests draw the same examples in every run, and none fails because the machine is slow.
 settings.register_profile("repeatable", derandomize=True, deadline=None, suppress_health_check=[HealthCheck.too_slow])
@@ -43,12 +43,20 @@ def contained_report(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]
 
 @pytest.fixture(autouse=True)
 def no_contained_exception(contained_report: Path) -> Iterator[None]:
-    """Fail a test in which a failure boundary contained an exception. `observe_contained` marks the expected ones."""
+    """Fail a test in which a failure boundary contained an exception. See `contained` for expected ones."""
     yield
     if contained_report.exists():
         lines = contained_report.read_text()
         contained_report.unlink()
         pytest.fail(f"a failure boundary contained an exception:\n{lines}", pytrace=False)
+
+
+@pytest.fixture
+def contained() -> Iterator[list[str]]:
+    """Collects the exceptions that a test provokes on purpose. The test fails if it provokes none."""
+    with observe_contained() as seen:
+        yield seen
+    assert seen, "no exception was contained"
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

@@ -55,7 +55,7 @@ class Drain:
         routes, but only until `wait_s` have passed since the call.
         """
         clock, health, log = self._clock, self._broker.health, self._broker.log
-        rng, started = self._broker.env.rng("drain"), clock.monotonic()
+        rng, started = self._broker.env.rng(f"drain/{self._group.node_id}"), clock.monotonic()
         logged = None
         while True:
             is_drained = clock.monotonic() - started >= drain_s

@@ -23,7 +23,6 @@ from broker.consume.leader_checks import WAIT_MS_MAX, LeaderChecks, Move, Positi
 from broker.consume.long_poll import SHORT_POLLING_MS, SUSPEND_MAX_MS, LongPollTable, Parked
 from broker.consume.offsets import LOG_UNAVAILABLE, OffsetService
 from broker.consume.subscriptions import ALL, SQL92, Subscription, is_tag_type, tag_hashes
-from broker.errors import UNEXPECTED
 from broker.monitoring.stats import BrokerStats
 from broker.service import Callback, Caller, ErrorCode, Failure
 from broker.settings import BrokerSettings
@@ -34,6 +33,7 @@ from broker.storage.records import UNIT, UNIT_BYTES, Ranges, bytes_of_messages, 
 from quorate.access.control import Principal
 from quorate.remoting.bodies import SubscriptionGroupConfig
 from quorate.remoting.codes import PERM_READ
+from quorate.runtime.boundaries import Boundary
 from quorate.runtime.env import Buffer
 
 COLD_READERS: Final = 2
@@ -398,7 +398,7 @@ class PullService:
 
     def _resume(self, pull: _Pull) -> None:
         """Run a waiting pull again, because a message has arrived or its wait has expired."""
-        try:
+        with self._boundary(pull):
             failure = None
             if pull.principal is not None:
                 failure = self._access.recheck_consume(pull.principal, pull.request.group, [pull.request.topic])
@@ -407,9 +407,6 @@ class PullService:
                 self._attempt(pull)
             else:
                 pull.done(failure)
-        except UNEXPECTED as error:
-            # This runs in the Raft driver's iteration, which must survive the failure of one request.
-            pull.done(self._failed(pull, error))
 
     # ------------------------------------------------------------------------------------------------------ reading
 
@@ -527,13 +524,12 @@ class PullService:
         low, high = self._queues.offsets_of(request.topic, request.queue_id)
         if not low <= request.offset < high:
             return True
-        try:
+        with self._state.failures.request("pull", parked.caller.peer_text):
             scan = self._start_scan(request, sql92, 1, 0)
             is_complete = scan.run(self._raft.read_cached)
-        except UNEXPECTED:
-            return True  # `_resume` meets the same error and reports it
-        request.offset = parked.offset = scan.next_offset - len(scan.found)
-        return not is_complete or request.offset < high
+            request.offset = parked.offset = scan.next_offset - len(scan.found)
+            return not is_complete or request.offset < high
+        return True  # `_resume` meets the same error, and responds
 
     # ---------------------------------------------------------------------------------------------------- cold data
 
@@ -543,13 +539,11 @@ class PullService:
         This runs as a background task, so that pulls served from memory never wait for the disk.
         """
         async for pull, read in self._cold_receive:
-            try:
+            with self._boundary(pull):
                 result = await read()
-            except UNEXPECTED as error:
-                result = self._failed(pull, error)
-            if not pull.caller.is_closed:
-                pull.done(result)
-                self._state.flush_responses()
+                if not pull.caller.is_closed:
+                    pull.done(result)
+            self._state.flush_responses()
 
     def _read_later(self, pull: _Pull, read: Callable[[], Awaitable[PullResult | Failure]]) -> None:
         try:
@@ -618,8 +612,11 @@ class PullService:
         pull.low, pull.high = low, max(low, pull.high)
         return self._empty(pull, PullStatus.RETRY, "MESSAGE_WAS_REMOVING", low)
 
-    def _failed(self, pull: _Pull, error: BaseException) -> Failure:
-        return Failure(ErrorCode.INTERNAL, self._state.failures.note(0, pull.caller.peer_text, error))
+    def _boundary(self, pull: _Pull) -> Boundary:
+        def respond(description: str) -> None:
+            pull.done(Failure(ErrorCode.INTERNAL, description))
+
+        return self._state.failures.request("pull", pull.caller.peer_text, respond)
 
 
 def _forbidden(scope: Scope, message: str) -> Forbidden:

@@ -15,7 +15,6 @@ import msgspec
 import trio
 from google.protobuf.message import DecodeError
 
-from broker.errors import UNEXPECTED
 from broker.grpc.calls import ClientRpc, RelayedRpc, StreamRpc, WaitingRpc
 from broker.grpc.forward import LeaderForwarder
 from broker.grpc.gate import Gate
@@ -24,11 +23,13 @@ from broker.grpc.methods import ANY, CONFIRMED, Handlers, Method
 from broker.grpc.other_groups import OtherGroups
 from broker.grpc.rpc import Rpc
 from broker.service import NOT_LEADER, ErrorCode, Failure, failure_of
-from dledger.errors import LedgerError
+from dledger.errors import NotLeader, Overloaded, TooLarge
+from quorate._limits import GRPC_METADATA_BYTES
 from quorate.grpc import messages as pb
 from quorate.grpc.http2 import GrpcCode
 from quorate.grpc.relay import RelayedCall, Sender
 from quorate.grpc.signature import AUTHORIZATION, CLIENT_ID, DATE, LANGUAGE
+from quorate.grpc.wire import exceeds_metadata_limit
 
 if TYPE_CHECKING:
     from broker.cluster.registration import Registration
@@ -42,6 +43,7 @@ CLIENT_ID_LENGTH_MAX: Final = 512
 STOP_WAIT_S: Final = 1.0
 """How long a stopping node waits for its clients' unfinished calls."""
 _STOP_POLL_S: Final = 0.01
+_INTERNAL: Final = pb.Code.INTERNAL_SERVER_ERROR
 _TELEMETRY: Final = "Telemetry"
 _KINDS: Final[dict[str, type[ClientRpc]]] = {_TELEMETRY: StreamRpc, "ReceiveMessage": WaitingRpc}
 _STOPPING: Final = "this broker is stopping"
@@ -71,7 +73,7 @@ class Front:
         self.handlers = handlers = Handlers(broker)
         self._methods = methods = handlers.methods
         self._gate = Gate(broker, methods) if broker.access.is_on else None
-        self.forwarder = LeaderForwarder(state, self, methods, self._withdrawn, self._admit, self._serve)
+        self.forwarder = LeaderForwarder(state, self, methods, self._withdrawn, self._admit, self._serve_held)
         self._held = self.forwarder.backlog.held
         self._other_groups = OtherGroups(state, registration, nursery, methods, self._withdrawn)
         self.connections: dict[GrpcConnection, _Client] = {}
@@ -82,7 +84,7 @@ class Front:
             # First, so that a long poll is rejected before the services end it with an empty result.
             broker.access.on_changed.insert(0, self._rights_changed)
         for task in (self.forwarder.run, *handlers.tasks):
-            nursery.start_soon(task)
+            broker.failures.start_soon(nursery, task)
 
     def statistics(self) -> FrontStatistics:
         calls = tuple(sorted(self._counts.items()))
@@ -121,12 +123,15 @@ class Front:
             rpc = kind(self, call, client.sender, client.principal, call.deadline or default_deadline, flush_later)
             if kind is not ClientRpc:  # `isinstance` is slow for an abstract class
                 cast(WaitingRpc, rpc).track(self._waiting)
-            if client.principal is None and not self._identify(rpc, method, client):
-                continue
-            if name == _TELEMETRY:
-                call.on_message = partial(self._streamed, rpc, method)
-            else:
-                self._dispatch(rpc, method, connection)
+            self._contain(rpc, self._take, rpc, method, client)
+
+    def _take(self, rpc: ClientRpc, method: Method, client: _Client) -> None:
+        if client.principal is None and not self._identify(rpc, method, client):
+            return
+        if rpc.method == _TELEMETRY:
+            rpc.call.on_message = partial(self._contain, rpc, self._streamed, rpc, method)
+        else:
+            self._dispatch(rpc, method, rpc.call.connection)
 
     def on_read_done(self) -> None:
         """Propose the sends of this socket read as one log entry, and flush the responses and the forwarded calls."""
@@ -170,15 +175,16 @@ class Front:
         method = self._methods.get(rpc.method)
         if method is None:
             rpc.reject(pb.Code.NOT_IMPLEMENTED, f"the RPC {rpc.method} is not supported")
-        elif self._identify(rpc, method):
+        else:
+            self._contain(rpc, self._take_passed_on, rpc, method)
+
+    def _take_passed_on(self, rpc: Rpc, method: Method) -> None:
+        if self._identify(rpc, method):
             self._dispatch(rpc, method, None)
 
     def _streamed(self, rpc: Rpc, method: Method, body: bytes) -> None:
         """Handle one message of a Telemetry stream."""
-        try:
-            command = method.request.FromString(body)
-        except DecodeError:
-            rpc.interrupt(pb.Code.BAD_REQUEST, "a message of the Telemetry stream is not a valid TelemetryCommand")
+        if (command := _decode(rpc, method, body)) is None:
             return
         if self._gate is None or self._gate.authorize(rpc, method, command):
             if command.HasField("settings"):
@@ -191,7 +197,7 @@ class Front:
         """Check the call's rights, and serve or forward it. `connection` is None if another node passed it on."""
         request, gate = None, self._gate
         if gate is not None and not gate.is_open(method):
-            request = _decode(rpc, method)
+            request = _decode(rpc, method, rpc.body)
             if request is None or not gate.authorize(rpc, method, request):
                 return
         if connection is not None:
@@ -217,24 +223,31 @@ class Front:
 
     # -------------------------------------------------------------------------------------------------------- serving
 
-    def _serve(self, rpc: Rpc, request: Any = None) -> None:
+    def _serve_held(self, rpc: Rpc) -> None:
+        self._contain(rpc, self._serve, rpc, None)
+
+    def _serve(self, rpc: Rpc, request: Any) -> None:
         method = self._methods[rpc.method]
-        if request is None and (request := _decode(rpc, method)) is None:
+        if request is None and (request := _decode(rpc, method, rpc.body)) is None:
             return
         if method.node is CONFIRMED:
             self.confirm_leader(rpc, partial(method.handler, rpc, request))
         else:
-            self.run(rpc, method.handler, rpc, request)
+            rpc.caller.principal = rpc.principal
+            method.handler(rpc, request)
 
     def run(self, rpc: Rpc, handler: Callable[..., None], *arguments: Any) -> None:
         """Call a handler, and end the call with an error if the handler raises one."""
         rpc.caller.principal = rpc.principal  # one connection may carry the calls of several users
-        try:
-            handler(*arguments)
-        except LedgerError as error:
-            rpc.fail(failure_of(error))
-        except UNEXPECTED as error:
-            rpc.interrupt(pb.Code.INTERNAL_SERVER_ERROR, self._broker.failures.note(0, rpc.peer_text, error))
+        self._contain(rpc, handler, *arguments)
+
+    def _contain(self, rpc: Rpc, step: Callable[..., None], *arguments: Any) -> None:
+        """Run one step of a call inside the call's failure boundary."""
+        with self._broker.failures.request(rpc.method, rpc.peer_text, partial(rpc.interrupt, _INTERNAL)):
+            try:
+                step(*arguments)
+            except (NotLeader, Overloaded, TooLarge) as error:
+                rpc.fail(failure_of(error))
 
     def confirm_leader(self, rpc: Rpc, then: Callable[[], None]) -> None:
         """Call `then` once a quorum has confirmed that this node leads (ReadIndex, Raft paper, section 8)."""
@@ -251,7 +264,7 @@ class Front:
                 rpc.fail(NOT_LEADER)
             self._group.schedule_iteration()
 
-        self._group.read_index(checked)
+        self._group.read_index(partial(self._contain, rpc, checked))
 
     def to_leader(self, rpc: Rpc) -> None:
         self.forwarder.submit(rpc)
@@ -286,10 +299,14 @@ class Front:
                 await self._clock.sleep(_STOP_POLL_S)
 
 
-def _decode(rpc: Rpc, method: Method) -> Any:
-    """Return the call's request message. Reject the call and return None if the message is malformed."""
+def _decode(rpc: Rpc, method: Method, body: bytes) -> Any:
+    """Return a request message of the call. Reject the call and return None if it is malformed or too large."""
+    if exceeds_metadata_limit(rpc.method, body):
+        text = f"the request, not counting message bodies, is over the limit of {GRPC_METADATA_BYTES} bytes"
+        rpc.interrupt(pb.Code.BAD_REQUEST, text)
+        return None
     try:
-        return method.request.FromString(rpc.body)
+        return method.request.FromString(body)
     except DecodeError:
-        rpc.reject(pb.Code.BAD_REQUEST, f"the request is not a valid {method.request.DESCRIPTOR.name}")
+        rpc.interrupt(pb.Code.BAD_REQUEST, f"the request is not a valid {method.request.DESCRIPTOR.name}")
         return None

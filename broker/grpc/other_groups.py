@@ -219,7 +219,7 @@ class OtherGroups:
                 return
             backlog = Backlog(self._methods, self._withdrawn)
             link = self._links[broker_name] = _Link(self._state, self._registration, broker_name, backlog)
-            self._nursery.start_soon(self._run, broker_name, link)
+            self._state.failures.start_soon(self._nursery, self._run, broker_name, link)
         link.backlog.add(rpc)
         link.wake.set()
         if rpc.method == _SEND:

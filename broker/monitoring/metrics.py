@@ -19,6 +19,7 @@ from quorate.access.metrics import access_families
 from quorate.runtime.exposition import (
     Labels,
     by_label,
+    contained_family,
     counter,
     counters,
     gauge,
@@ -81,6 +82,7 @@ def _families(broker: BrokerContext, messages: MessageMetrics) -> Iterator[Metri
     yield _request_paths(broker, labels)
     yield from access_families(broker.access, labels)
     yield from _grpc_families(broker, labels)
+    yield contained_family(broker.failures, labels)
     text = "1 for each weakness in the configuration: open, short_secret or no_secret."
     warnings = by_label(dict.fromkeys(broker.config.security_warnings, 1))
     yield gauges("rocketmq_security_warning", text, labels, ["kind"], warnings)

@@ -10,7 +10,6 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from broker.errors import UNEXPECTED
 from broker.pop.table import NO_OFFSET, Batch, BatchKey, QueueKey
 from broker.service import GROUP_DELETED, TOPIC_DELETED, ErrorCode, Failure
 
@@ -249,7 +248,5 @@ class PopBatcher:
 
     def _complete(self, requests: list[_Request], failure: Failure | None) -> None:
         for request in requests:
-            try:
+            with self._state.failures.request("pop"):
                 request.done(failure)
-            except UNEXPECTED as error:
-                self._state.failures.note(0, "-", error)

@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Final
 
 from attrs import define
 
-from broker.errors import UNEXPECTED
 from broker.service import Caller
 
 if TYPE_CHECKING:
@@ -137,13 +136,10 @@ class PopWaits:
                 self._remove(key)
 
     def _try(self, waiting: Waiting) -> bool:
-        try:
+        with self._state.failures.request("waiting pop", waiting.caller.peer_text):
             return waiting.retry()
-        except UNEXPECTED as error:
-            # One failure must neither affect the other waiting requests nor abort the driver iteration.
-            self._state.failures.note(0, waiting.caller.peer_text, error)
-            self._end(waiting)
-            return True
+        self._end(waiting)
+        return True
 
     def _end(self, waiting: Waiting) -> None:
         if not waiting.caller.is_closed:

@@ -11,8 +11,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from broker.errors import UNEXPECTED
 from broker.service import Caller, Failure
+from broker.state.table import PENDING_CHANGE
 from broker.storage.dedup import KeyTable
 from dledger.errors import NotLeader, Overloaded, TooLarge
 from quorate._native import hot
@@ -46,6 +46,7 @@ def native_sender(state: BrokerState, service: SendService, response_end: bytes 
         return None
     take_sends, next_store_ms = hot.take_sends, state.staging.next_store_ms
     group, dedup, quotas = state.group, state.dedup, service.quotas
+    boundary = state.failures.request("fast path for sends")
     fixed = (
         service.plain_topics,
         state.queues.pending_queue,
@@ -73,28 +74,27 @@ def native_sender(state: BrokerState, service: SendService, response_end: bytes 
             store_ms = next_store_ms()  # read anew, because a delay level counts from it
             generations = (dedup.current, dedup.previous) if dedup.enabled else (KeyTable(), KeyTable())
             allowed = (quotas.client_allowance(conn), quotas.topic_allowance) if quotas.are_set else None
-            try:
-                at, taken, count, needed, reason, by_queue, usage, columns = take_sends(
-                    frames, at, fixed, born_host, capacity, store_ms, *generations, grants, allowed
-                )
-            except UNEXPECTED:
-                if not stored:
-                    raise
-                return at, stored, "special"  # otherwise the caller would store the earlier sends again
+            result = None
+            with boundary:
+                result = take_sends(frames, at, fixed, born_host, capacity, store_ms, *generations, grants, allowed)
+            if result is None:
+                return at, stored, "special"  # the send service tries the next send, and responds to it
+            at, taken, count, needed, reason, by_queue, usage, columns = result
             if taken:
                 stored += taken
                 records, responses, opaques, hashes, positions, dedup_rows = columns
-                if staged is None:
-                    staged = state.proposer.open_staged(capacity[0])
-                staged.store_ms = store_ms
-                group.add_packed(records, count)
-                staged.count += count
-                staged.add_rows(by_queue, hashes, positions)
-                if dedup.enabled:
-                    staged.dedup_rows.frombytes(dedup_rows)
-                if opaques:
-                    staged.callbacks.append(partial(respond, responses, opaques))
-                    staged.has_encoded_response = True
+                with PENDING_CHANGE:
+                    if staged is None:
+                        staged = state.proposer.open_staged(capacity[0])
+                    staged.store_ms = store_ms
+                    group.add_packed(records, count)
+                    staged.count += count
+                    staged.add_rows(by_queue, hashes, positions)
+                    if dedup.enabled:
+                        staged.dedup_rows.frombytes(dedup_rows)
+                    if opaques:
+                        staged.callbacks.append(partial(respond, responses, opaques))
+                        staged.has_encoded_response = True
                 for topic, messages, nbytes in usage:
                     quotas.count(conn, topic, messages, nbytes)
             if not needed:

@@ -14,6 +14,7 @@ from broker.produce.message_types import priority_queue
 from broker.produce.request import IncomingSend, SendResult
 from broker.produce.spent_properties import pairs_of_send
 from broker.service import ErrorCode, Failure, failure_of
+from broker.state.table import PENDING_CHANGE
 from broker.storage.dedup import dedup_key
 from broker.storage.key_index import topic_seed
 from broker.storage.records import (
@@ -166,9 +167,10 @@ class PlainSender:
         )
         queue = state.queues.pending_queue(topic.name, queue_id)
         first_offset = queue.next_offset
-        positions, dedup_rows = self._append(staged, queue, physical, overhead_bytes, template, messages)
-        if may_repeat and not request.reconsume_times:
-            staged.dedup_rows += dedup.enter(dedup_rows)
+        with PENDING_CHANGE:
+            positions, dedup_rows = self._append(staged, queue, physical, overhead_bytes, template, messages)
+            if may_repeat and not request.reconsume_times:
+                staged.dedup_rows += dedup.enter(dedup_rows)
         unique = "" if request.is_batch else messages[0][3].decode()
         result = SendResult(self._store_host, positions, queue_id, first_offset, unique)
         send.complete_on_commit(staged.callbacks, result)

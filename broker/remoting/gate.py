@@ -14,7 +14,7 @@ from quorate.access.nodes import node_principal
 from quorate.remoting.codes import FLAG_ONEWAY, RequestCode, ResponseCode
 from quorate.remoting.command import Command
 from quorate.remoting.connection import Connection
-from quorate.remoting.errors import RemoteProtocolError
+from quorate.remoting.errors import BodyError, HeaderError, RemoteProtocolError
 from quorate.remoting.frames import Frame, FrameReader, decode_frame
 from quorate.remoting.signature import ACCESS_KEY
 
@@ -86,7 +86,12 @@ class Gate:
 
         def withdrawn() -> Failure | None:
             nonlocal version
-            failure = None if version == control.version else self._check(self._permissions[request.code], attempt)
+            if version == control.version:
+                return None
+            try:
+                failure = self._check(self._permissions[request.code], attempt)
+            except (HeaderError, BodyError) as error:  # the earlier rights may have spared the check this field
+                failure = Failure(ErrorCode.FORBIDDEN, str(error))
             if failure is None:
                 version = control.version
             return failure

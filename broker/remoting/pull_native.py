@@ -23,7 +23,6 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 from broker.consume.filters import UNITS_SCANNED_MAX
 from broker.consume.long_poll import Parked
 from broker.consume.subscriptions import tag_hashes
-from broker.errors import UNEXPECTED
 from broker.remoting.log_ranges import MessagesInLog
 from broker.remoting.native_access import NativeAccess, SignatureCheck
 from broker.remoting.responses import DirectClient
@@ -233,14 +232,13 @@ class NativePulls:
     def _respond(self, conn: DirectClient, cached: CachedPull, opaque: int, offset: int) -> bool:
         """Queue the response to a cached pull, and count it in the statistics. Return False if that is not possible."""
         queue, messages_max, codes = cached.queue, cached.messages_max, cached.codes
-        try:
+        sent = None  # after an exception, the pull service meets the same error, and responds
+        with self._broker.failures.request("cached pull"):
             ahead = None
             if offset < queue.tail_offset:
                 scanned = messages_max if codes is None else max(UNITS_SCANNED_MAX, messages_max)
                 ahead = offset, self._queues.units(queue.topic, queue.queue_id, offset, scanned)
             sent = self.write_response(conn, queue, ahead, offset, (messages_max, codes), opaque)
-        except UNEXPECTED:
-            return False  # the pull service meets the same error and reports it
         if sent is None:
             return False
         if sent[0]:

@@ -153,8 +153,12 @@ def respond_with(
     def done(result: _Result | Failure) -> None:
         if isinstance(result, Failure):
             respond_later(state, request, conn, service_failure_response(request, result, rejection_fields))
-        else:
+            return
+        with state.failures.request(request.code, conn.peer_text, failed):
             respond_later(state, request, conn, encode(result))
+
+    def failed(description: str) -> None:
+        respond_later(state, request, conn, failure_response(request, Failure(ErrorCode.INTERNAL, description), {}))
 
     return done
 

@@ -9,10 +9,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Final, cast
 
 from broker.cluster.forwarding import BATCH_ENCODING, BatchConnection, Payload
-from broker.errors import UNEXPECTED
 from broker.remoting.forward import RemotingOperation, SendBatch, leading_sends, parse_frames, rejection_fields
 from broker.remoting.gate import Gate
 from broker.remoting.overload import PAUSE_S, Overload, is_oneway
@@ -40,6 +40,7 @@ from quorate.remoting.errors import BodyError, HeaderError, RemoteProtocolError
 from quorate.remoting.fast_headers import decode_send
 from quorate.remoting.frames import Frame, decode_frame, peek_code
 from quorate.remoting.headers import require
+from quorate.remoting.time_slices import SOFT_LIMIT_S
 
 if TYPE_CHECKING:
     from broker.context import BrokerContext
@@ -50,22 +51,44 @@ BAD_INPUT: Final = (HeaderError, BodyError)
 PULLED_AT_ONCE_BYTES: Final = 65_536
 """If a client has more than this many bytes of unsent responses, its next pull waits until the socket drains."""
 _SEND_CODE: Final = int(RequestCode.SEND_MESSAGE_V2)
+_QUERY_OFFSET_CODE: Final = int(RequestCode.QUERY_CONSUMER_OFFSET)
 
 
-class _TimeSliceOver(Exception):
-    """Raised to pause a client's pulls, so that its queued responses can be sent and other clients get a turn."""
+class _Postponed(Exception):
+    """Raised to postpone a request and those after it, so that responses can be sent and other clients get a turn."""
+
+
+class _RequestBoundary:
+    """Turns an exception in the handling of one frame into an error response.
+
+    `_Postponed` and RemoteProtocolError concern the whole connection, so they pass.
+    """
+
+    __slots__ = ("_request", "_router")
+
+    def __init__(self, router: Router, code: int, frame: Frame, conn: Client) -> None:
+        self._router, self._request = router, (code, frame, conn)
+
+    def __enter__(self) -> None:
+        return None
+
+    def __exit__(self, _type: object, error: BaseException | None, _trace: object) -> bool:
+        if error is None or isinstance(error, _Postponed | RemoteProtocolError):
+            return False
+        self._router.respond_to_error(*self._request, error)
+        return True
 
 
 def _time_sliced(take_cached: Callable[[Frame, DirectClient], bool] | None, pull: HotHandler) -> HotHandler:
     """Wrap a pull handler so that one client's many pulls cannot delay other clients.
 
-    The wrapper raises `_TimeSliceOver` if the client has used up its time slice or has too many unsent responses. It
+    The wrapper raises `_Postponed` if the client has used up its time slice or has too many unsent responses. It
     calls `pull` only if `take_cached` does not serve the frame.
     """
 
     def pull_time_sliced(frame: Frame, conn: DirectClient) -> None:
         if conn.outbox_bytes > PULLED_AT_ONCE_BYTES or not conn.has_time_slice:
-            raise _TimeSliceOver
+            raise _Postponed
         if take_cached is None or not take_cached(frame, conn):
             pull(frame, conn)
 
@@ -78,6 +101,7 @@ class Router:
     def __init__(self, broker: BrokerContext, routes: Routes, send: SendProcessor) -> None:
         self._broker = broker
         self._group = broker.group
+        self._monotonic = broker.env.clock.monotonic
         # Plain numbers as keys: comparing with an enum member costs a call.
         self._routes = {int(code): route for code, route in routes.items() if isinstance(route, Route)}
         hot = {int(code): route for code, route in routes.items() if isinstance(route, HotRoute)}
@@ -99,7 +123,7 @@ class Router:
         }
         self._counters = broker.sends.counters
         self._send_paths = broker.paths.sends
-        self._overload = Overload(broker.env.clock.monotonic, self._counters, send.responses)
+        self._overload = Overload(self._monotonic, self._counters, send.responses)
         self._hot_in_overload = {**self._hot_on_others, **dict.fromkeys(self._sends, self._overload.reject)}
         self._native = {code: route.take_native for code, route in hot.items() if route.take_native is not None}
         self.open_connections = 0
@@ -120,15 +144,11 @@ class Router:
         return handle_if_admitted
 
     def _admit(self, gate: Gate, code: int, request: Command, frame: Frame, conn: Client) -> bool:
-        """Return whether access control allows the request. If not, the request has been rejected."""
-        try:
-            verdict = gate.admit(code, request, frame, conn)
-        except BAD_INPUT as error:
-            self._reject(frame, conn, ResponseCode.SYSTEM_ERROR, str(error))
-            return False
-        except UNEXPECTED as error:
-            self._respond_to_exception(frame, conn, error)
-            return False
+        """Return whether access control allows the request. If not, the request has been rejected.
+
+        Raises HeaderError or BodyError if the request is malformed.
+        """
+        verdict = gate.admit(code, request, frame, conn)
         if isinstance(verdict, Failure):
             self._reject(frame, conn, RESPONSE_CODES[verdict.code], verdict.message, rejection_fields(code))
         return verdict is True
@@ -169,80 +189,76 @@ class Router:
         The server parses the rest of `data`, and passes it to `on_frames`.
         """
         take = self._native.get(_SEND_CODE)
-        if take is None or not self._group.is_ready_leader or self._counters.busy != self._overload.seen:
+        if take is None or self._hot_handlers() is not self._hot_on_leader:
             return 0
         self._group.defer_iteration()
-        try:
-            size, stored, _reason = take(data, 0, conn)
-        except UNEXPECTED as error:
-            self._broker.failures.note(_SEND_CODE, conn.peer_text, error)
-            return 0  # `on_frames` tries these sends again, and responds to them
+        size, stored, _reason = take(data, 0, conn)
         self._send_paths["immediate"] += stored
         return size
 
-    def _take(self, conn: Client, frames: list[Frame], *, can_pause: bool) -> list[Frame] | None:
-        """Handle frames in order. Return the remaining frames if one of them must wait, else None.
+    def _hot_handlers(self) -> dict[int, HotHandler]:
+        """Return the handlers of sends and pulls that suit this node's role and load."""
+        if not self._group.is_ready_leader:
+            return self._hot_on_others
+        if self._counters.busy != self._overload.seen and self._overload.is_on():
+            return self._hot_in_overload
+        return self._hot_on_leader
 
-        If `can_pause` is set and the broker is too busy for a one-way send, the connection is paused and the send
-        waits. Dropping the send would lose it, because clients do not retry one-way sends.
+    def _take(self, conn: Client, frames: list[Frame], *, can_pause: bool) -> list[Frame] | None:
+        """Handle frames in order. Return the remaining frames if they must wait, else None.
+
+        Frames wait if the read has used up its time, or if the broker is too busy for a one-way send. Dropping that
+        send would lose it, because clients do not retry one-way sends. Both need `can_pause`.
         """
-        counters = self._counters
-        ready = self._group.is_ready_leader
-        hot = self._hot_on_leader if ready else self._hot_on_others
-        if ready and counters.busy != self._overload.seen and self._overload.is_on():
-            hot = self._hot_in_overload
-        native = self._native if hot is self._hot_on_leader else {}
+        hot = self._hot_handlers()
+        until = self._monotonic() + SOFT_LIMIT_S
         following = 0
         while following < len(frames):
             at = following
-            following += 1
-            frame = frames[at]
-            code = peek_code(frame)
-            handler = hot.get(code)
-            if handler is None:
-                if code in self._sends and (sends := leading_sends(frames, at)):
-                    following = at + len(sends)
-                    self._forward_sends(sends, conn)
-                    continue
-                if can_pause and code in self._sends and self._forwarder.is_congested() and is_oneway(frame):
-                    cast(DirectClient, conn).pause(PAUSE_S)
-                    return frames[at:]
-                if ready and code in self._runs and (taken := self._take_run(code, frames, at, conn)) > at:
-                    following = taken
-                    continue
-                self._dispatch(code, frame, conn, ready)
-                continue
-            try:
-                reason = "overload" if hot is self._hot_in_overload else "no_extension"
-                if code in native:
-                    stopped_at, stored, reason = native[code](frames, at, conn)
-                    if stored:
-                        self._send_paths["immediate"] += stored
-                        following = stopped_at
-                        continue
-                busy = counters.busy
-                handler(frame, conn)
-                if counters.busy != busy and can_pause and code in self._sends and is_oneway(frame):
-                    counters.retract_busy_oneway()
-                    cast(DirectClient, conn).pause(PAUSE_S)
-                    return frames[at:]
-                if code in self._sends:
-                    self._send_paths[reason] += 1
-            except _TimeSliceOver:
+            if at and can_pause and self._monotonic() > until:
                 return frames[at:]
-            except BAD_INPUT as error:
-                self._reject(frame, conn, ResponseCode.SYSTEM_ERROR, str(error))
-            except UNEXPECTED as error:
-                self._respond_to_exception(frame, conn, error)
+            following += 1
+            code = peek_code(frames[at])
+            try:
+                with _RequestBoundary(self, code, frames[at], conn):
+                    following = self._take_next(code, frames, at, conn, hot, can_pause)
+            except _Postponed:
+                return frames[at:]
         return None
 
-    def _take_run(self, code: int, frames: list[Frame], at: int, conn: Client) -> int:
-        """Pass the frames from `at` on to the route's `take_run`, and return the index of the first unhandled one."""
-        try:
-            return self._runs[code](frames, at, conn)
-        except UNEXPECTED as error:
-            self._respond_to_exception(frames[at], conn, error)
+    def _take_next(
+        self, code: int, frames: list[Frame], at: int, conn: Client, hot: dict[int, HotHandler], can_pause: bool
+    ) -> int:
+        """Handle `frames[at]`, possibly together with the frames after it. Return the index of the next frame."""
+        frame, handler, is_send = frames[at], hot.get(code), code in self._sends
+        if handler is None:
+            is_ready = hot is not self._hot_on_others
+            if is_send and (sends := leading_sends(frames, at)):
+                self._forward_sends(sends, conn)
+                return at + len(sends)
+            if can_pause and is_send and self._forwarder.is_congested() and is_oneway(frame):
+                cast(DirectClient, conn).pause(PAUSE_S)
+                raise _Postponed
+            if is_ready and code in self._runs and (taken := self._runs[code](frames, at, conn)) > at:
+                return taken
+            self._dispatch(code, frame, conn, is_ready)
             return at + 1
+        reason = "overload" if hot is self._hot_in_overload else "no_extension"
+        if hot is self._hot_on_leader and code in self._native:
+            stopped_at, stored, reason = self._native[code](frames, at, conn)
+            if stored:
+                self._send_paths["immediate"] += stored
+                return stopped_at
+        counters = self._counters
+        busy = counters.busy
+        handler(frame, conn)
+        if is_send:
+            if counters.busy != busy and can_pause and is_oneway(frame):
+                counters.retract_busy_oneway()
+                cast(DirectClient, conn).pause(PAUSE_S)
+                raise _Postponed
+            self._send_paths[reason] += 1
+        return at + 1
 
     def on_read_done(self) -> None:
         """Propose the sends of this socket read as one log entry, and flush the queued responses."""
@@ -294,12 +310,8 @@ class Router:
             return
         for_leader = route.node is LEADER
         if route.node is HOLDER:
-            try:
-                # A message may be acknowledged before this node knows that it is committed.
-                for_leader = require(request.ext, "offset", int) >= self._group.committed_position
-            except BAD_INPUT as error:
-                self._reject(frame, conn, ResponseCode.SYSTEM_ERROR, str(error))
-                return
+            # A message may be acknowledged before this node knows that it is committed.
+            for_leader = require(request.ext, "offset", int) >= self._group.committed_position
         if ready:
             if route.lead is not ASSUMED and (for_leader or route.node is ANY):
                 self._confirm(route, request, frame, conn)
@@ -317,8 +329,11 @@ class Router:
             return
         batches: list[SendBatch] = []
         for opaque, frame in sends.items():
-            request = decode_frame(frame)
-            if self._admit(gate, peek_code(frame), request, frame, conn):
+            code = peek_code(frame)
+            with _RequestBoundary(self, code, frame, conn):
+                request = decode_frame(frame)
+                if not self._admit(gate, code, request, frame, conn):
+                    continue
                 if not batches or batches[-1].principal != conn.principal:
                     batches.append(SendBatch(state, conn, {}))
                 batches[-1].sends[opaque] = frame
@@ -345,32 +360,25 @@ class Router:
         """Serve the request once a quorum has confirmed that this node leads."""
 
         def done(failure: Failure | None) -> None:
-            if failure is None:
-                conn.principal = operation.principal  # another user's request may have arrived meanwhile
-                self._serve(route, request, frame, conn)
-            elif request.code == RequestCode.QUERY_CONSUMER_OFFSET:
-                respond_with_stale_offset(self._broker, request, conn)
-            else:
-                self._reject(frame, conn, RESPONSE_CODES[failure.code], failure.message)
+            with self._broker.failures.connection(conn.peer_text), _RequestBoundary(self, request.code, frame, conn):
+                if failure is None:
+                    conn.principal = operation.principal  # another user's request may have arrived meanwhile
+                    self._serve(route, request, frame, conn)
+                elif request.code == RequestCode.QUERY_CONSUMER_OFFSET:
+                    respond_with_stale_offset(self._broker, request, conn)
+                else:
+                    self._reject(frame, conn, RESPONSE_CODES[failure.code], failure.message)
             self._broker.state.flush_later(conn)
 
         operation = self._operation(route, request, frame, conn)
         self._forwarder.confirm_leader(operation, done, with_offsets=route.lead is WITH_OFFSETS)
 
     def _serve(self, route: Route, request: Command, frame: Frame, conn: Client) -> None:
-        try:
-            if self._gate is not None:
-                conn = self._gate.audited(request, frame, conn)
-            response = route.handler(request, conn)
-            if response is not None and not request.is_oneway:
-                conn.write(response)
-        except BAD_INPUT as error:
-            self._reject(frame, conn, ResponseCode.SYSTEM_ERROR, str(error))
-        except (NotLeader, Overloaded, TooLarge) as error:
-            failure = failure_of(error)
-            self._reject(frame, conn, RESPONSE_CODES[failure.code], failure.message)
-        except UNEXPECTED as error:
-            self._respond_to_exception(frame, conn, error)
+        if self._gate is not None:
+            conn = self._gate.audited(request, frame, conn)
+        response = route.handler(request, conn)
+        if response is not None and not request.is_oneway:
+            conn.write(response)
 
     # ------------------------------------------------------------------------------------------------------ failures
 
@@ -381,8 +389,19 @@ class Router:
         elif request.code in self._sends:
             self._counters.dropped_oneway["rejected"] += 1
 
-    def _respond_to_exception(self, frame: Frame, conn: Client, error: BaseException) -> None:
-        request = decode_frame(frame)
-        remark = self._broker.failures.note(request.code, conn.peer_text, error)
-        if not request.is_oneway:
-            conn.write(encode_response(request, ResponseCode.SYSTEM_ERROR, {}, remark=remark))
+    def respond_to_error(self, code: int, frame: Frame, conn: Client, error: BaseException) -> None:
+        """Respond to a request whose handling raised `error`. Raises the errors that no boundary may contain."""
+        reject = partial(self._reject, frame, conn, ResponseCode.SYSTEM_ERROR)
+        if isinstance(error, BAD_INPUT):
+            reject(str(error))
+        elif isinstance(error, NotLeader | Overloaded | TooLarge):
+            failure = failure_of(error)
+            self._reject(frame, conn, RESPONSE_CODES[failure.code], failure.message)
+        else:
+            respond = partial(self._respond_with_stale_offset, frame, conn) if code == _QUERY_OFFSET_CODE else reject
+            with self._broker.failures.request(code, conn.peer_text, respond):
+                raise error
+
+    def _respond_with_stale_offset(self, frame: Frame, conn: Client, _description: str) -> None:
+        """Clients take any error response to an offset query for "no offset", and might then skip messages."""
+        respond_with_stale_offset(self._broker, decode_frame(frame), conn)

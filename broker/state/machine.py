@@ -17,7 +17,6 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
 from broker.cluster.peer_messages import PeerMessages
-from broker.errors import UNEXPECTED, FailureLog
 from broker.produce.reappend_limit import ReappendLimiter
 from broker.service import OUTCOME_UNKNOWN, TRUNCATED, Done, Failure, Flushable
 from broker.state.changes import Changes
@@ -43,6 +42,7 @@ from broker.storage.store_files import StoreFiles
 from broker.timers.due_times import DueTimes
 from dledger.group import EntryView, RaftGroup, Role
 from quorate.remoting.message import host_to_bytes
+from quorate.runtime.boundaries import Boundaries
 from quorate.runtime.env import Env
 
 if TYPE_CHECKING:
@@ -75,6 +75,7 @@ class BrokerState:
         self.env = env
         self.config = config
         self.log = log
+        self.failures = Boundaries(env.clock, log)
         self.group = group = make_group(self)
         self.reader = MessageReader(group)
         self.store_host = host_to_bytes(*config.advertised)
@@ -100,7 +101,9 @@ class BrokerState:
         self.timers = self.tables.timers
         self.facts = PropertyFacts()
         self.store_files = StoreFiles(env, config.data_dir)
-        self.failures = FailureLog(log)
+        self._callback_boundary = self.failures.request("completion callback")
+        self._flush_boundary = self.failures.request("flush of responses")
+        self._peer_boundary = self.failures.request("peer message")
         self.staging = Staging(self.queues, self.dedup, self.facts, self.store_host, env.clock.wall_ms)
         self.checkpoints = Checkpoints(env, config, group, self.tables, self.indexes, self.staging, log)
         self.broker_permission = config.broker_permission
@@ -165,7 +168,8 @@ class BrokerState:
         if self._unflushed:
             callers, self._unflushed = self._unflushed, {}
             for conn in callers:
-                conn.flush()
+                with self._flush_boundary:
+                    conn.flush()
 
     def statistics(self) -> dict[str, int]:
         """Return counters since the node started, and the sizes of some tables."""
@@ -260,10 +264,8 @@ class BrokerState:
     def _notify(self, waiting: Sequence[Callable[..., None]], *outcome: Any) -> None:
         """Call the completion callbacks in `waiting`. If one raises an exception, log it and continue with the rest."""
         for call in waiting:
-            try:
+            with self._callback_boundary:
                 call(*outcome)
-            except UNEXPECTED as error:
-                self.failures.note(0, "-", error)
 
     def role_changed(self, role: Role, term: int, leader_id: str | None, ready: bool) -> None:
         self.term = term
@@ -277,7 +279,8 @@ class BrokerState:
             listener(role, term, leader_id, ready)
 
     def app_message(self, peer_id: str, payload: bytes) -> None:
-        self.peer_messages.received(peer_id, payload)
+        with self._peer_boundary:
+            self.peer_messages.received(peer_id, payload)
 
     def iteration_done(self) -> None:
         """Run the calls queued by `defer`, and flush responses.
@@ -287,8 +290,7 @@ class BrokerState:
         if self._deferred:
             deferred, self._deferred = self._deferred, []
             self._notify(deferred)
-        for listener in self.on_iteration_done:
-            listener()
+        self._notify(self.on_iteration_done)
         self.flush_responses()
 
     def _warn_of_unread(self, topics: list[str]) -> None:

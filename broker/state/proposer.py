@@ -12,9 +12,11 @@ from broker.service import BUSY, DISK_FULL, NOT_LEADER, Done, Failure, failure_o
 from broker.state.groups import with_retry_queues
 from broker.state.offsets import ROWS_PER_ENTRY, OffsetRow
 from broker.state.staging import Draft, PendingEntries, Staged, Staging
+from broker.state.table import PENDING_CHANGE
 from dledger.errors import NotLeader, Overloaded, TooLarge
 from quorate.remoting.bodies import TopicConfig
 from quorate.remoting.message_codec import record_size
+from quorate.runtime.boundaries import mark_fail_stop
 
 if TYPE_CHECKING:
     from broker.state.replicated import ReplicatedTables
@@ -111,7 +113,8 @@ class Proposer:
             body,
             properties,
         )
-        self._group.add_record(record)
+        with PENDING_CHANGE:
+            self._group.add_record(record)
         return staged, physical, queue_offset
 
     def propose_op(self, op: tuple[Any, ...], done: Done) -> None:
@@ -137,8 +140,9 @@ class Proposer:
         start = self._group.position_for(len(tail))
         staged = Staged(start)
         staged.callbacks.append(done)
-        self._in_flight.append(staged)
-        self._tables.stage(staged, plain)
+        with PENDING_CHANGE:
+            self._in_flight.append(staged)
+            self._tables.stage(staged, plain)
         self._propose(staged, (), tail)
 
     def propose_drafts(self, drafts: Sequence[Draft], ops: Sequence[tuple[Any, ...]], done: Done) -> None:
@@ -155,9 +159,10 @@ class Proposer:
         start = self._group.position_for(total_bytes + len(tail))
         staged = Staged(start)
         staged.callbacks.append(done)
-        self._in_flight.append(staged)
-        records = self._staging.place(staged, drafts)
-        self._tables.stage(staged, plain)
+        with PENDING_CHANGE:
+            self._in_flight.append(staged)
+            records = self._staging.place(staged, drafts)
+            self._tables.stage(staged, plain)
         self._propose(staged, records, tail)
 
     def _propose(self, staged: Staged, records: Sequence[bytes], tail: bytes) -> None:
@@ -165,7 +170,11 @@ class Proposer:
             self._group.propose(records=records, ops=tail, staged=staged)
         except (NotLeader, Overloaded, TooLarge):
             staged.callbacks.clear()
-            self._discard(staged)
+            with PENDING_CHANGE:
+                self._discard(staged)
+            raise
+        except Exception as error:
+            mark_fail_stop(error)  # the entry is staged, and the log may or may not have it
             raise
         self._tables.operation_bytes += len(tail)
         self._group.schedule_iteration()

@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from broker.service import OUTCOME_UNKNOWN, Done
-from broker.state.table import InvariantBroken
+from broker.state.table import PENDING_CHANGE, InvariantBroken
 from broker.storage.dedup import DedupWindow, dedup_key
 from broker.storage.key_index import topic_seed
 from broker.storage.records import (
@@ -253,12 +253,14 @@ class Staging:
             topic,
             properties,
         )
-        queue.next_offset = queue_offset + 1
         tags_code = self._facts.tags_code_of(topic, queue_id, properties, store_ms)
-        staged.by_queue.setdefault(queue, []).append(_pack_unit(physical_offset, len(record), tags_code))
-        staged.count += 1
-        staged.store_ms = store_ms
-        self.stage_keys(staged, topic, properties, physical_offset)
+        unit = _pack_unit(physical_offset, len(record), tags_code)
+        with PENDING_CHANGE:
+            queue.next_offset = queue_offset + 1
+            staged.by_queue.setdefault(queue, []).append(unit)
+            staged.count += 1
+            staged.store_ms = store_ms
+            self.stage_keys(staged, topic, properties, physical_offset)
         return record, queue_offset
 
     def place(self, staged: Staged, drafts: Sequence[Draft]) -> list[bytes]:

@@ -15,21 +15,38 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Final, Generic, Protocol, TypeVar
 
 import msgspec
 from attrs import frozen
 
 from quorate.remoting.bodies import DataVersion
 from quorate.remoting.paging import SortedNames
+from quorate.runtime.boundaries import FailStop
 
 K = TypeVar("K")
 V = TypeVar("V")
 C = TypeVar("C", bound=msgspec.Struct)
 
 
-class InvariantBroken(Exception):
+class InvariantBroken(FailStop):
     """A table's state contradicts the log. The node must stop, with this message as the reason."""
+
+
+class _PendingChange:
+    def __enter__(self) -> None:
+        return None
+
+    def __exit__(self, _type: object, error: BaseException | None, _trace: object) -> None:
+        if isinstance(error, Exception) and not isinstance(error, FailStop):
+            raise InvariantBroken(f"a change to pending state was interrupted by {error!r}") from error
+
+
+PENDING_CHANGE: Final = _PendingChange()
+"""Encloses the steps of a change to pending state. An exception between them stops the node, not only the request.
+
+Validate and encode before the block, so that no input can raise an exception inside it.
+"""
 
 
 def nothing(*_arguments: Any) -> None:

@@ -112,6 +112,13 @@ groups:
           description: >-
             Fix the producer's check-back handler. The undelivered messages are in the topic TRANS_CHECK_MAX_TIME_TOPIC.
 
+      - alert: QuorateExceptionContained
+        expr: increase(quorate_contained_exceptions_total[15m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "An unexpected exception ended a {{ $labels.scope }} on {{ $labels.instance }}. The process keeps running."
+          description: Search its log for "failed unexpectedly". Unless the traceback shows a disk error, report it as a bug.
+
       - alert: QuorateNameServerWithoutQuorum
         expr: quorate_namesrv_quorum == 0
         for: 2m

@@ -69,6 +69,7 @@ from dledger.store.log_store import LogStore
 from dledger.store.meta import MetaFile
 from dledger.transport.peers import Peers
 from dledger.wake_up import WakeUp
+from quorate.runtime.boundaries import mark_fail_stop
 from quorate.runtime.env import Env
 from quorate.runtime.logs import Logger
 
@@ -437,6 +438,9 @@ class Driver:
             self._iterate(started)
         except LogDamaged as error:
             self._break(error)
+        except Exception as error:
+            mark_fail_stop(error)  # an iteration may run inside the failure boundary of a client's connection
+            raise
         finally:
             self._in_iteration = False
         if self.core.deadline < self._ticker_deadline:

@@ -39,10 +39,13 @@ from dledger.transport.wire import (
     is_proof,
     prove,
 )
+from quorate._limits import PEER_HANDSHAKES
+from quorate.runtime.boundaries import Boundaries
 from quorate.runtime.clock import next_tick
 from quorate.runtime.env import Env, Listener, Stream
 from quorate.runtime.logs import Logger
 from quorate.runtime.net import TlsError, channel_binding, give_up_after, negotiate
+from quorate.runtime.slots import Slots
 
 RECONNECT_SECONDS_MIN = 0.020
 RECONNECT_SECONDS_MAX = 1.0
@@ -57,8 +60,7 @@ UNACKED_SECONDS_MAX = 2.0
 """How long sent bytes may stay unacknowledged before the kernel drops the connection."""
 HARD_LOSS_ATTEMPTS = 3
 REJECTION_LOG_SECONDS = 60.0
-INCOMING_MAX = 64
-"""The maximum number of incoming connections that may be in their handshake at once."""
+INCOMING_MAX = PEER_HANDSHAKES
 
 
 class Refused(Exception):
@@ -85,6 +87,7 @@ class Peers:
         *,
         place_of: PlaceOf = nowhere,
         versions: tuple[int, int] = (PROTOCOL_VERSION_MIN, PROTOCOL_VERSION),
+        boundaries: Boundaries | None = None,
     ) -> None:
         """`place_of` returns the file and offset of a written entry, so that large entries can be sent directly from
         the log file. `versions` are the oldest and newest protocol version to offer."""
@@ -116,7 +119,8 @@ class Peers:
         self.handshake_errors: dict[str, str] = {}
         """For each peer whose last handshake was rejected, the reason, such as a wrong secret."""
         self._nursery: trio.Nursery | None = None
-        self._handshakes = trio.CapacityLimiter(INCOMING_MAX)
+        self._handshakes = Slots(INCOMING_MAX)
+        self._boundaries = boundaries or Boundaries(env.clock, log)
         self._place_of = place_of
         self.set_members(dict(config.peers))
 
@@ -288,17 +292,18 @@ class Peers:
             link = handshake_error = None
             places = self._addresses[peer]
             call = self._calls[peer] = trio.Event()
-            try:
-                stream = await self._env.net.dial(*places[attempt % len(places)], timeout=DIAL_SECONDS_MAX)
-                link = await self._introduce(peer, stream)
-            except ConnectionRefusedError:
-                refused = True
-            except (Refused, TlsError) as error:
-                handshake_error = str(error)
-                self._log_rejection(peer, handshake_error)
-                pause = RECONNECT_SECONDS_MAX
-            except (OSError, trio.TooSlowError, trio.BrokenResourceError, WireError) as error:
-                self._log.debug("peer not reached", peer=peer, reason=str(error))
+            with self._boundaries.connection(peer):
+                try:
+                    stream = await self._env.net.dial(*places[attempt % len(places)], timeout=DIAL_SECONDS_MAX)
+                    link = await self._introduce(peer, stream)
+                except ConnectionRefusedError:
+                    refused = True
+                except (Refused, TlsError) as error:
+                    handshake_error = str(error)
+                    self._log_rejection(peer, handshake_error)
+                    pause = RECONNECT_SECONDS_MAX
+                except (OSError, trio.TooSlowError, trio.BrokenResourceError, WireError) as error:
+                    self._log.debug("peer not reached", peer=peer, reason=str(error))
             if handshake_error is None:
                 self.handshake_errors.pop(peer, None)
             else:
@@ -452,21 +457,18 @@ class Peers:
     async def _accept(self, listener: Listener) -> None:
         async with trio.open_nursery() as nursery:
             while True:
-                stream = await listener.accept()
-                if self._handshakes.available_tokens < 1:
-                    stream.abort()
-                    continue
-                nursery.start_soon(self._serve_accepted, stream)
+                nursery.start_soon(self._serve_accepted, await listener.accept())
 
     async def _serve_accepted(self, stream: Stream) -> None:
         link = None
         try:
-            async with self._handshakes:
-                link = await self._admit(stream)
-        except (Refused, WireError) as error:
-            self._log_rejection(f"{stream.peer[0]} (calling)", str(error))
-        except (trio.TooSlowError, trio.BrokenResourceError) as error:
-            self._log.debug("handshake not finished", address=stream.peer, reason=str(error))
+            with self._boundaries.connection(stream.peer[0]), self._handshakes.hold():
+                try:
+                    link = await self._admit(stream)
+                except (Refused, WireError) as error:
+                    self._log_rejection(f"{stream.peer[0]} (calling)", str(error))
+                except (trio.TooSlowError, trio.BrokenResourceError) as error:
+                    self._log.debug("handshake not finished", address=stream.peer, reason=str(error))
         finally:
             if link is None:
                 stream.abort()
@@ -527,17 +529,18 @@ class Peers:
     # Established connections
 
     async def _serve(self, link: Link) -> None:
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(link.write_queued)
-            try:
-                await LinkReader(link, self._events, self._fetching, self._monotonic).run()
-            except trio.BrokenResourceError as error:
-                self._log.debug("peer connection broke", peer=link.peer, reason=str(error))
-            except WireError as error:
-                self._log_rejection(link.peer, str(error))
-            finally:
-                link.close()
-                nursery.cancel_scope.cancel()
+        with self._boundaries.connection(link.peer):
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(link.write_queued)
+                try:
+                    await LinkReader(link, self._events, self._fetching, self._monotonic).run()
+                except trio.BrokenResourceError as error:
+                    self._log.debug("peer connection broke", peer=link.peer, reason=str(error))
+                except WireError as error:
+                    self._log_rejection(link.peer, str(error))
+                finally:
+                    link.close()
+                    nursery.cancel_scope.cancel()
 
     async def _watch(self) -> None:
         """Close the connections that have gone silent, for example because the peer lost power. Pings idle outgoing

@@ -177,11 +177,6 @@ class GrpcConnection:
         """Free-form state that the handler and the services keep about this connection."""
         self.principal: Any = None
         """The authenticated sender of the call that is being handled, or None with access control off."""
-        self.is_authenticated = True
-        """False while a node that enforces access control has seen no valid signature on this connection.
-
-        The handler clears the flag in `on_open`, and sets it later. See `Limits.unauthenticated_bytes`.
-        """
         self.has_cancelled = False
         """Whether a call has been cancelled during the current read."""
         self.http2 = Http2(self)
@@ -206,6 +201,15 @@ class GrpcConnection:
         self._blocked = _Share(self, server.backlog)
         self._next_deadline = math.inf
         """No call of this connection expires before this time."""
+
+    @property
+    def is_authenticated(self) -> bool:
+        """See `Connection.is_authenticated`."""
+        return self.connection.is_authenticated
+
+    @is_authenticated.setter
+    def is_authenticated(self, value: bool) -> None:
+        self.connection.is_authenticated = value
 
     @property
     def is_closed(self) -> bool:
@@ -496,6 +500,7 @@ class GrpcServer:
         self.backlog = resources.backlog
         self.unauthenticated = resources.unauthenticated
         self._clock = resources.clock
+        self._boundaries = resources.boundaries
         self._connections: dict[GrpcConnection, None] = {}
         self._wake_at = self._clock.monotonic()
         self._woken = trio.Event()
@@ -504,8 +509,8 @@ class GrpcServer:
     def open(self, connection: Connection) -> Iterator[GrpcConnection]:
         """Serve gRPC on `connection` while the caller reads from it. Afterwards, close it and cancel its calls."""
         opened = GrpcConnection(self, connection)
-        self._connections[opened] = None
         self.handler.on_open(opened)
+        self._connections[opened] = None
         try:
             yield opened
         finally:
@@ -528,7 +533,8 @@ class GrpcServer:
             if now >= self._wake_at:
                 self._wake_at = now + self.limits.idle_s / 4
                 for connection in list(self._connections):
-                    self.wake_by(connection.expire(now))
+                    with self._boundaries.connection(connection.peer_text, connection.close):
+                        self.wake_by(connection.expire(now))
                 await clock.sleep(DEADLINE_STEP_S)
             self._woken = trio.Event()
             with clock.move_on_at(max(self._wake_at, now + DEADLINE_STEP_S)):

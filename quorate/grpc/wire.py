@@ -1,9 +1,18 @@
-"""Encodes protobuf fields directly, for the few responses that are sent for every message."""
+"""Encodes protobuf fields directly, for the few responses that are sent for every message, and measures
+requests before protobuf parses them."""
 
 from __future__ import annotations
 
 from typing import Final
 
+from quorate._limits import GRPC_METADATA_BYTES
+
+_FIELD_BYTES_MIN: Final = 32
+"""What a field counts at least, which bounds the time that a measurement takes."""
+_MESSAGE_TAG: Final = 1 << 3 | 2
+"""The field `messages` of a SendMessageRequest."""
+_BODY_TAG: Final = 4 << 3 | 2
+"""The field `body` of a Message."""
 _BYTES: Final = [bytes((number,)) for number in range(256)]
 
 
@@ -16,3 +25,36 @@ def field(number: int, value: bytes) -> bytes:
     """Encode a string or a nested message as the field `number`, which must be below 16."""
     length = len(value)
     return b"".join((_BYTES[number << 3 | 2], _BYTES[length] if length < 0x80 else varint(length), value))
+
+
+def exceeds_metadata_limit(method: str, request: bytes) -> bool:
+    """Return whether an encoded request has more than `GRPC_METADATA_BYTES` outside the bodies of its messages.
+
+    Protobuf needs 40 times as much memory for a list of empty entries as their encoding has.
+    """
+    if len(request) <= GRPC_METADATA_BYTES:
+        return False
+    if method != "SendMessage":
+        return True
+    at = message_end = counted = 0
+    while at < len(request) and counted <= GRPC_METADATA_BYTES:
+        is_in_message = at < message_end
+        tag, at = _read_varint(request, at)
+        size, at = _read_varint(request, at)
+        if tag & 7 != 2 or (is_in_message and at + size > message_end):
+            return True  # both kinds of message have only length-delimited fields
+        if not is_in_message and tag == _MESSAGE_TAG:
+            message_end, size = at + size, 0
+        at += size
+        counted += _FIELD_BYTES_MIN if is_in_message and tag == _BODY_TAG else max(size, _FIELD_BYTES_MIN)
+    return counted > GRPC_METADATA_BYTES
+
+
+def _read_varint(data: bytes, at: int) -> tuple[int, int]:
+    """Return the number at `at` and the position after it. A truncated number is returned as far as it goes."""
+    number = size = 0
+    for size, byte in enumerate(data[at : at + 10], 1):
+        number |= (byte & 0x7F) << 7 * (size - 1)
+        if byte < 0x80:
+            break
+    return number, at + size

@@ -190,9 +190,11 @@ class Requests:
                 return
             began = self._clock.monotonic()
             connection.is_scheduled = True
-            self._dispatch(self._rest)
-            connection.is_scheduled = False
-            self._handler.on_read_done()
+            try:
+                self._dispatch(self._rest)
+            finally:
+                connection.is_scheduled = False
+                self._handler.on_read_done()
             connection.flush()
             slices.spent += self._clock.monotonic() - began
         if self._error is not None:

@@ -4,21 +4,24 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractContextManager, suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
 
 import trio
 from attrs import frozen
 
-from quorate.remoting.connection import Connection, Limits, Log
+from quorate.remoting.connection import Connection, Limits, Log, peer_text
 from quorate.remoting.frames import CutFrames, FrameReader
 from quorate.remoting.outbox import Backlog
 from quorate.remoting.requests import FrameHandler, Requests, TakeUnparsed
 from quorate.remoting.shared_reader import Receiver, SharedReader, ShortCut
 from quorate.remoting.time_slices import HARD_LIMIT_S, TimeSlices
+from quorate.runtime.boundaries import Boundaries
 from quorate.runtime.env import Clock, Env, Listener, Stream
 from quorate.runtime.limits import clients_max
 from quorate.runtime.net import SocketStream, TcpStream, give_up_after, negotiate, reset_on_close
 from quorate.runtime.readable import CAN_WATCH
+from quorate.runtime.slots import Slot, Slots
 
 if TYPE_CHECKING:
     from quorate.runtime.tls_self_signed import SelfSignedTls
@@ -41,6 +44,7 @@ class ServerResources:
     """Limits the memory of unsent responses."""
     unauthenticated: Backlog
     """Limits the memory of unauthenticated connections' incomplete requests."""
+    boundaries: Boundaries
 
 
 class GrpcService(Protocol):
@@ -69,6 +73,7 @@ async def serve(
     take_unparsed: TakeUnparsed | None = None,
     grpc: LoadGrpc | None = None,
     closes_with_reset: bool = False,
+    boundaries: Boundaries | None = None,
     task_status: Any = trio.TASK_STATUS_IGNORED,
 ) -> None:
     """Accept connections on `listener` and serve them until cancelled, then close them all.
@@ -87,13 +92,15 @@ async def serve(
     With `closes_with_reset`, remoting connections end with a TCP reset, also if the process is killed. The Java 4.9
     client then retries its requests in flight at once. After an orderly close, it lets them time out.
 
-    Any exception from `handler` other than RemoteProtocolError is a bug and stops the server.
+    An exception in the handling of a connection closes that connection, and is counted in `boundaries`. Only a
+    `FailStop` stops the server.
     """
     async with trio.open_nursery() as nursery:
-        server = _Server(env, nursery, handler, log, limits or Limits(), cut_frames, fast_path, grpc)
+        boundaries = boundaries or Boundaries(env.clock, log)
+        server = _Server(env, nursery, handler, log, boundaries, limits or Limits(), cut_frames, fast_path, grpc)
         server.closes_with_reset = closes_with_reset
         server.take_unparsed = take_unparsed
-        nursery.start_soon(server.close_idle)
+        boundaries.start_soon(nursery, server.close_idle)
         nursery.start_soon(server.slices.run)
         for each in further:
             nursery.start_soon(server.accept_from, each, nursery)
@@ -108,6 +115,7 @@ class _Server:
         nursery: trio.Nursery,
         handler: FrameHandler,
         log: Log,
+        boundaries: Boundaries,
         limits: Limits,
         cut_frames: CutFrames | None,
         fast_path: ShortCut | None,
@@ -121,22 +129,23 @@ class _Server:
         self._self_signed: SelfSignedTls | None = None
         self._handler = handler
         self._log = log
+        self._boundaries = boundaries
+        self._read_done_boundary = boundaries.request("end of a read")
         self._limits = limits
         self._cut_frames = cut_frames
         self._connections: dict[int, Connection] = {}
-        self._accepted = 0
-        """Number of open connections, including those that have not finished their TLS handshake."""
-        self._connections_max = min(limits.connections, clients_max())
+        self._slots = Slots(min(limits.connections, clients_max()))
+        """A slot for each open connection, including those that have not finished their TLS handshake."""
         self._by_address: dict[str, int] = {}
         """Number of open connections per IP address."""
-        self._per_address_max = limits.connections_per_address or self._connections_max
+        self._per_address_max = limits.connections_per_address
         self._backlog = Backlog(limits.backlog_bytes)
         self._partial = Backlog(limits.unauthenticated_bytes, PARTIAL_FRAMES_REASON)
         self.closes_with_reset = False
         self.take_unparsed: TakeUnparsed | None = None
         self.slices = TimeSlices()
         self.reader = self._start_reader(handler.on_read_done, fast_path)
-        self._rejected = _RejectionLog(env, log, "connections refused: too many")
+        self._evicted = _RejectionLog(env, log, "connections evicted: too many")
         self._rejected_per_address = _RejectionLog(env, log, "connections refused: too many from one address")
 
     async def accept_from(self, listener: Listener, nursery: trio.Nursery) -> None:
@@ -154,27 +163,23 @@ class _Server:
     async def run_connection(self, stream: Stream) -> None:
         address = stream.peer[0]
         of_address = self._by_address.get(address, 0)
-        if self._accepted >= self._connections_max:
-            stream.abort()
-            self._rejected.count(self._connections_max, stream.peer)
-            await trio.lowlevel.checkpoint()
-            return
-        if of_address >= self._per_address_max:
+        if self._per_address_max is not None and of_address >= self._per_address_max:
             stream.abort()
             self._rejected_per_address.count(self._per_address_max, stream.peer)
             await trio.lowlevel.checkpoint()
             return
-        self._accepted += 1
         self._by_address[address] = of_address + 1
         try:
-            negotiated = None
-            with self._env.clock.move_on_after(self._limits.idle_s), suppress(trio.BrokenResourceError):
-                negotiated = await self._negotiate(stream)
-            if negotiated is not None:
-                await self._serve(negotiated)
+            with self._boundaries.connection(peer_text(stream.peer)), self._slots.hold() as slot:
+                negotiated = None
+                with self._env.clock.move_on_after(self._limits.idle_s), suppress(trio.BrokenResourceError):
+                    negotiated = await self._negotiate(stream)
+                if negotiated is not None:
+                    await self._serve(negotiated, slot)
+            if slot.is_evicted:
+                self._evicted.count(self._slots.capacity, stream.peer)
         finally:
             stream.abort()
-            self._accepted -= 1
             self._release_address(address)
 
     async def _negotiate(self, accepted: Stream) -> Stream:
@@ -188,10 +193,16 @@ class _Server:
             self._self_signed = SelfSignedTls(self._env, self._log)
         return await self._self_signed.admit(accepted)
 
-    async def _serve(self, stream: Stream) -> None:
+    async def _serve(self, stream: Stream, slot: Slot) -> None:
         stream.limit_unsent(self._limits.unsent_bytes)
         connection = Connection(self._env, stream, self._limits, self._backlog, self.slices)
         self._connections[id(connection)] = connection
+        opened = connection.last_activity
+        # A connection that has sent nothing yet is evicted before one whose sender is known.
+        slot.freshness = lambda: (
+            connection.is_authenticated and connection.last_activity > opened,
+            connection.last_activity,
+        )
         try:
             first = b"" if self._load_grpc is None else await _first_bytes(connection)
             if first.startswith(HTTP2_START):
@@ -234,17 +245,24 @@ class _Server:
     async def _start_grpc(self) -> tuple[GrpcService, SharedReader | None]:
         """Load the gRPC server, and start the tasks that serve all gRPC connections."""
         assert self._load_grpc is not None
-        resources = ServerResources(self._env.clock, self._log, self._limits, self._backlog, self._partial)
+        resources = ServerResources(
+            self._env.clock, self._log, self._limits, self._backlog, self._partial, self._boundaries
+        )
         server = await self._load_grpc(resources)
-        self._nursery.start_soon(server.run)
+        self._boundaries.start_soon(self._nursery, server.run)
         return server, self._start_reader(server.on_read_done, None)
 
     def _start_reader(self, on_read_done: Callable[[], None], fast_path: ShortCut | None) -> SharedReader | None:
         if not CAN_WATCH:
             return None
-        reader = SharedReader(self.slices, self._env.clock, self._limits.read_bytes, on_read_done, fast_path)
+        clock, read_done = self._env.clock, partial(self._end_read, on_read_done)
+        reader = SharedReader(self.slices, clock, self._limits.read_bytes, read_done, self._boundaries, fast_path)
         self._nursery.start_soon(reader.run)
         return reader
+
+    def _end_read(self, on_read_done: Callable[[], None]) -> None:
+        with self._read_done_boundary:
+            on_read_done()
 
     async def _exchange(
         self,
@@ -278,8 +296,11 @@ class _Server:
         if slices.spent > HARD_LIMIT_S:
             await slices.wait()
             began = monotonic()
-        if requests.take(data):
-            on_read_done()
+        is_taken = True
+        with self._boundaries.connection(connection.peer_text, connection.close):
+            is_taken = requests.take(data)
+        if is_taken:
+            self._end_read(on_read_done)
         connection.flush()
         slices.spent += monotonic() - began
         if requests.must_wait:

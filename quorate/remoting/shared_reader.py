@@ -15,6 +15,7 @@ import trio
 
 from quorate.remoting.connection import Connection
 from quorate.remoting.time_slices import HARD_LIMIT_S, TimeSlices
+from quorate.runtime.boundaries import Boundaries
 from quorate.runtime.env import Buffer, Clock
 from quorate.runtime.net import SocketStream
 from quorate.runtime.poller import read_while
@@ -66,6 +67,7 @@ class SharedReader:
         clock: Clock,
         read_bytes: int,
         on_read_done: Callable[[], None],
+        boundaries: Boundaries,
         fast_path: ShortCut | None = None,
     ) -> None:
         self._slices = slices
@@ -73,6 +75,9 @@ class SharedReader:
         self._read_bytes = read_bytes
         self._on_read_done = on_read_done
         self._fast_path = fast_path
+        self._boundaries = boundaries
+        self._fast_path_boundary = boundaries.connection("-", self._close_cached)
+        self._receive_boundary = boundaries.connection("-")
         self._streams = ReadableStreams[Receiver]()
         self._ready: list[tuple[SocketStream, Receiver]] = []
         """Readable connections, which are served next."""
@@ -119,7 +124,9 @@ class SharedReader:
         if self._fast_path is None or not streams.known or not slices.has_budget:
             return streams.ready()
         began = monotonic()
-        done = self._fast_path(streams.descriptor, streams.known)
+        done = None
+        with self._fast_path_boundary:
+            done = self._fast_path(streams.descriptor, streams.known)
         if done is None:
             return streams.ready()
         others, rest = done
@@ -131,6 +138,11 @@ class SharedReader:
         slices.spent += monotonic() - began
         return ready
 
+    def _close_cached(self, reason: str) -> None:
+        """Close the connections of the fast path, which may have read a request from any of them before it failed."""
+        for connection, *_cache in list(self._streams.known.values()):
+            connection.close(reason)
+
     def _serve(self, ready: list[tuple[SocketStream, Receiver]]) -> None:
         """Remove connections from `ready` one by one, reading once from each and handling the requests received.
 
@@ -141,11 +153,12 @@ class SharedReader:
         now = monotonic()
         while ready and slices.spent <= HARD_LIMIT_S:
             stream, requests = ready.pop()
-            data: Buffer | None
-            try:
-                data = stream.receive_nowait(self._read_bytes)
-            except trio.BrokenResourceError:
-                data = b""
+            data: Buffer | None = b""
+            with self._receive_boundary:
+                try:
+                    data = stream.receive_nowait(self._read_bytes)
+                except trio.BrokenResourceError:
+                    pass
             if data is not None:
                 requests.connection.last_activity = now
                 is_taken = self._take(stream, requests, data) or is_taken
@@ -160,8 +173,10 @@ class SharedReader:
 
         Return True if the handler got any requests. The caller must then call `self._on_read_done`.
         """
-        is_taken = data is not None and requests.take(data)
-        requests.connection.flush()
+        connection, is_taken = requests.connection, True
+        with self._boundaries.connection(connection.peer_text, connection.close):
+            is_taken = data is not None and requests.take(data)
+            connection.flush()
         if requests.must_wait:
             self._blocked.append((stream, requests))
         elif requests.has_partial_frame:
@@ -169,6 +184,8 @@ class SharedReader:
         return is_taken
 
     async def _catch_up(self, stream: SocketStream, requests: Receiver) -> None:
-        await requests.catch_up()
-        if not requests.connection.is_closed:
+        connection = requests.connection
+        with self._boundaries.connection(connection.peer_text, connection.close):
+            await requests.catch_up()
+        if not connection.is_closed:
             self.add(stream, requests)

@@ -18,6 +18,8 @@ from contextlib import contextmanager
 from types import TracebackType
 from typing import Any, Final, Protocol
 
+import trio
+
 from quorate.runtime.env import Clock
 
 REQUEST: Final = "request"
@@ -31,11 +33,23 @@ REPORT_VARIABLE: Final = "QUORATE_CONTAINED_REPORT"
 _TRACEBACKS_MAX: Final = 100
 _DESCRIPTION_CHARS_MAX: Final = 300
 
+_FAIL_STOP_NOTE: Final = "This error stops the node, because it may have interrupted a change of the node's state."
+
 _observers: list[Callable[[str], None]] = []
 
 
 class FailStop(Exception):
     """The base class of errors after which a node might store or serve wrong data. No boundary contains them."""
+
+
+def mark_fail_stop(error: BaseException) -> None:
+    """Make every boundary treat `error` like a `FailStop`. The error keeps its type."""
+    if not _is_fail_stop(error):
+        error.add_note(_FAIL_STOP_NOTE)
+
+
+def _is_fail_stop(error: BaseException) -> bool:
+    return isinstance(error, FailStop) or _FAIL_STOP_NOTE in getattr(error, "__notes__", ())
 
 
 class ExceptionLog(Protocol):
@@ -63,11 +77,12 @@ class Boundary:
         if error is None or not isinstance(error, Exception):
             return False
         leaves = list(_leaves(error))
-        if any(isinstance(leaf, FailStop) for leaf in leaves):
+        if any(map(_is_fail_stop, leaves)):
             return False
         description = self._boundaries.record(self._scope, str(self._name), self._peer, leaves[0])
         if self._on_failure is not None:
-            self._on_failure(description)
+            with Boundary(self._boundaries, self._scope, self._name, self._peer, None):  # the response may fail too
+                self._on_failure(description)
         return True
 
 
@@ -104,6 +119,11 @@ class Boundaries:
                 await task(*arguments)
                 return
             await self._clock.sleep(RESTART_DELAY_S)
+
+    def start_soon(self, nursery: trio.Nursery, task: Callable[..., Awaitable[object]], *arguments: object) -> None:
+        """Start `keep_running` in `nursery`, under the name of the function `task`."""
+        name = task.__qualname__
+        nursery.start_soon(self.keep_running, name, task, *arguments, name=f"{task.__module__}.{name}")
 
     def record(self, scope: str, name: str, peer: str, error: BaseException) -> str:
         """Count the exception being handled, and return its description. Repeats are not logged again."""

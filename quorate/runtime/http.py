@@ -10,14 +10,17 @@ from collections.abc import Awaitable, Callable
 
 import h11
 import trio
-from attrs import asdict, evolve, frozen
+from attrs import asdict, evolve, field, frozen
 
+from quorate._limits import METRICS_CONNECTIONS
+from quorate.runtime.boundaries import Boundaries
 from quorate.runtime.env import Env, Listener, Stream
 from quorate.runtime.health import CHECKS, Health
 from quorate.runtime.logs import Logger
-from quorate.runtime.net import channel_binding, negotiate
+from quorate.runtime.net import address_text, channel_binding, negotiate
+from quorate.runtime.slots import Slot, Slots
 
-CONNECTIONS_MAX = 32
+CONNECTIONS_MAX = METRICS_CONNECTIONS
 IDLE_SECONDS_MAX = 60.0
 REQUEST_BYTES_MAX = 16 * 1024
 RECEIVE_BYTES = 4096
@@ -35,6 +38,9 @@ class _Pages:
     render: Render
     health: Health | None
     refuses_metrics: bool
+    boundaries: Boundaries
+    rendering: trio.Lock = field(factory=trio.Lock)
+    """Scrapes take turns, because building the page of a large cluster needs much memory."""
 
 
 async def serve_metrics(
@@ -45,6 +51,7 @@ async def serve_metrics(
     *,
     health: Health | None = None,
     metrics_need_tls: bool = False,
+    boundaries: Boundaries | None = None,
     task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
 ) -> None:
     """Serve scrapes and probes until cancelled, then close `listener`.
@@ -52,39 +59,43 @@ async def serve_metrics(
     `render` builds the metrics page, and may be async if that takes long. Protocol errors are logged at debug level.
     With `metrics_need_tls`, a plaintext connection gets only the health checks.
     """
-    pages = _Pages(render, health, metrics_need_tls)
-    slots = trio.Semaphore(CONNECTIONS_MAX)
+    pages = _Pages(render, health, metrics_need_tls, boundaries or Boundaries(env.clock, log))
+    slots = Slots(CONNECTIONS_MAX)
     try:
         async with trio.open_nursery() as nursery:
             task_status.started()
             while True:
-                await slots.acquire()
                 nursery.start_soon(_serve_one, env, await listener.accept(), pages, log, slots)
     finally:
         with trio.CancelScope(shield=True):
             await listener.aclose()
 
 
-async def _serve_one(env: Env, stream: Stream, pages: _Pages, log: Logger, slots: trio.Semaphore) -> None:
+async def _serve_one(env: Env, stream: Stream, pages: _Pages, log: Logger, slots: Slots) -> None:
+    with pages.boundaries.connection(address_text(stream.peer)), slots.hold() as slot:
+        try:
+            await _serve_requests(env, stream, pages, slot)
+        except (h11.RemoteProtocolError, trio.BrokenResourceError, trio.TooSlowError) as error:
+            log.debug("metrics connection ended", peer=stream.peer, reason=str(error) or "silent")
+        finally:
+            stream.abort()
+
+
+async def _serve_requests(env: Env, stream: Stream, pages: _Pages, slot: Slot) -> None:
     connection = h11.Connection(h11.SERVER, max_incomplete_event_size=REQUEST_BYTES_MAX)
-    try:
+    with env.clock.fail_after(IDLE_SECONDS_MAX):
+        stream = await negotiate(stream)
+    if channel_binding(stream):
+        pages = evolve(pages, refuses_metrics=False)
+    while connection.our_state is not h11.MUST_CLOSE:
         with env.clock.fail_after(IDLE_SECONDS_MAX):
-            stream = await negotiate(stream)
-        if channel_binding(stream):
-            pages = evolve(pages, refuses_metrics=False)
-        while connection.our_state is not h11.MUST_CLOSE:
-            with env.clock.fail_after(IDLE_SECONDS_MAX):
-                request = await _next_request(connection, stream)
-                if request is None:
-                    return
-                await stream.send_parts([await _respond(connection, request, pages)])
-            if connection.our_state is h11.DONE and connection.their_state is h11.DONE:
-                connection.start_next_cycle()
-    except (h11.RemoteProtocolError, trio.BrokenResourceError, trio.TooSlowError) as error:
-        log.debug("metrics connection ended", peer=stream.peer, reason=str(error) or "silent")
-    finally:
-        slots.release()
-        stream.abort()
+            request = await _next_request(connection, stream)
+            if request is None:
+                return
+            slot.refresh()
+            await stream.send_parts([await _respond(connection, request, pages)])
+        if connection.our_state is h11.DONE and connection.their_state is h11.DONE:
+            connection.start_next_cycle()
 
 
 async def _next_request(connection: h11.Connection, stream: Stream) -> h11.Request | None:
@@ -114,12 +125,15 @@ async def _page(request: h11.Request, pages: _Pages) -> tuple[int, str, bytes]:
         return 404, CONTENT_TYPE, b"the paths are /metrics, " + b", ".join(_HEALTH_PATHS) + b"\n"
     if pages.refuses_metrics:
         return 403, CONTENT_TYPE, b"/metrics needs TLS\n"
-    page = pages.render()
-    return 200, CONTENT_TYPE, page if isinstance(page, bytes) else await page
+    async with pages.rendering:
+        page = pages.render()
+        return 200, CONTENT_TYPE, page if isinstance(page, bytes) else await page
 
 
 async def _respond(connection: h11.Connection, request: h11.Request, pages: _Pages) -> bytes:
-    status, content_type, body = await _page(request, pages)
+    status, content_type, body = 500, CONTENT_TYPE, b"the request failed; see the node's log\n"
+    with pages.boundaries.request("HTTP"):
+        status, content_type, body = await _page(request, pages)
     headers = [("content-type", content_type), ("content-length", str(len(body)))]
     parts = [
         connection.send(h11.Response(status_code=status, headers=headers)),

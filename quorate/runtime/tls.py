@@ -14,9 +14,11 @@ from typing import Any, Final, Protocol
 
 import trio
 
+from quorate._limits import TLS_HANDSHAKES
 from quorate.runtime.env import Clock, Env, Listener, Net, Stream
 from quorate.runtime.logs import Logger
 from quorate.runtime.net import HandshakeRefused, SocketStream, TcpStream, TlsError, address_text, channel_binding
+from quorate.runtime.slots import Slots
 from quorate.runtime.tls_config import ClientTls, NodeTls, TlsMode
 from quorate.runtime.tls_files import (
     EXPIRED,
@@ -27,13 +29,13 @@ from quorate.runtime.tls_files import (
     load_client_context,
     load_node_contexts,
 )
+from quorate.runtime.tls_records import HEADER_BYTES, RECORD_BYTES_MAX
 from quorate.runtime.tls_stream import NotTls, ReceiveBuffers, TlsStream, explain
 
 RELOAD_POLL_S: Final = 1.0
 HANDSHAKE_S_MAX: Final = 10.0
 """An accepted connection is closed if its handshake is not done this long after its first byte."""
-HANDSHAKES_MAX: Final = 512
-"""The most handshakes in progress on one kind of port. Further connections wait, and use no memory in OpenSSL."""
+HANDSHAKES_MAX: Final = TLS_HANDSHAKES
 STEPS_PER_ITERATION: Final = 4
 """The most handshake computations per event loop iteration on one kind of port. Each takes up to a few milliseconds."""
 LINGER_S: Final = 1.0
@@ -212,13 +214,19 @@ class Acceptor:
         """The number of incoming connections that failed their handshake or used a transport that the mode forbids."""
         self._clock = clock
         self._log = log
-        self._handshakes = trio.CapacityLimiter(HANDSHAKES_MAX)
+        self._handshakes = Slots(HANDSHAKES_MAX)
+        self._starts = trio.Lock()
+        """Handshakes start one per event loop iteration and finish faster, so only stalled ones fill the pool."""
         self._steps = trio.CapacityLimiter(STEPS_PER_ITERATION)
         self._logged_at: dict[str, float] = {}
 
     async def _handshake(self, plain: TcpStream, secure: TlsStream, context: ssl.SSLContext, binding: bytes) -> None:
         with trio.move_on_after(HANDSHAKE_S_MAX):
-            async with self._handshakes:
+            with suppress(trio.BrokenResourceError):  # the handshake reports it
+                await peek_record(plain)  # until then, the connection needs no memory in OpenSSL
+            async with self._starts:
+                pass
+            with self._handshakes.hold():
                 secure.channel_binding = binding
                 try:
                     return await secure.handshake(context, None, self._steps)
@@ -234,6 +242,7 @@ class Acceptor:
                     while await plain.receive_some():
                         pass
                 raise rejection
+            raise self._reject(plain, f"its handshake was the oldest of {HANDSHAKES_MAX} unfinished ones")
         raise self._reject(plain, f"the handshake took more than {HANDSHAKE_S_MAX:g} s")
 
     def _reject(self, stream: Stream, reason: str) -> TlsError:
@@ -321,6 +330,12 @@ async def begins_with_tls(stream: TcpStream) -> bool:
     """Wait for the first bytes of an incoming connection, and return whether they begin a TLS handshake."""
     # One byte is not proof: a Raft peer begins with the low byte of its message's length, which may be 0x16 too.
     return await stream.peek(1) == b"\x16" and await stream.peek(3) in _HELLO_STARTS
+
+
+async def peek_record(stream: TcpStream) -> bytes:
+    """Wait for a whole TLS record, and return its content without consuming it, or b"" if it is too long."""
+    size = HEADER_BYTES + int.from_bytes((await stream.peek(HEADER_BYTES))[-2:])
+    return (await stream.peek(size))[HEADER_BYTES:] if size <= RECORD_BYTES_MAX else b""
 
 
 class _Listener:

@@ -16,13 +16,11 @@ import trio
 
 from quorate.runtime.env import Env
 from quorate.runtime.net import SocketStream, TcpStream
-from quorate.runtime.tls import HANDSHAKE_S_MAX, Acceptor, WarningLog, begins_with_tls
+from quorate.runtime.tls import HANDSHAKE_S_MAX, Acceptor, WarningLog, begins_with_tls, peek_record
 from quorate.runtime.tls_files import HTTP2, new_context
 from quorate.runtime.tls_stream import ReceiveBuffers, TlsStream, binding_of
 
 _VALID_DAYS: Final = 3650
-_RECORD_HEADER_BYTES: Final = 5
-_HELLO_BYTES_MAX: Final = 16_384
 _HELLO_FIXED_BYTES: Final = 38
 """The start of a ClientHello: its type, length, version and random value."""
 _ALPN_EXTENSION: Final = b"\x00\x10"
@@ -56,9 +54,7 @@ class SelfSignedTls(Acceptor):
         """Return the content of the client's first TLS record without consuming it, or b"" if there is none."""
         with trio.move_on_after(HANDSHAKE_S_MAX):
             if await begins_with_tls(plain):
-                size = int.from_bytes((await plain.peek(_RECORD_HEADER_BYTES))[-2:])
-                if size <= _HELLO_BYTES_MAX:
-                    return (await plain.peek(_RECORD_HEADER_BYTES + size))[_RECORD_HEADER_BYTES:]
+                return await peek_record(plain)
         return b""
 
     async def _create_identity(self) -> tuple[ssl.SSLContext, bytes, ReceiveBuffers]:

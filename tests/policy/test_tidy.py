@@ -15,8 +15,6 @@ WIDE = frozenset({"Exception", "BaseException"})
 
 # Functions that catch everything on purpose, by name, with the reason.
 WIDE_ON_PURPOSE = {
-    "_serve_guarded": "logs a bug in one page of the console, and responds without a traceback",
-    "run_in_background": "logs a bug in one task of the console, which keeps serving",
     "_call_listener": "calls the user's code, and has the broker ask again",
     "_call_readers": "raises it in the task whose reader has failed",
     "_call_selector": "calls the user's code, and tells whoever waits for the message",

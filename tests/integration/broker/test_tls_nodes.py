@@ -158,9 +158,9 @@ async def test_unfinished_handshakes_count_as_connections(tmp_path: Path) -> Non
     ):
         silent = await env.net.dial("127.0.0.1", int(address.rpartition(":")[2]), timeout=HANG_S)
         await trio.testing.wait_all_tasks_blocked()
-        with pytest.raises(ConnectionLost):
-            await client.call(address, ECHO, timeout=HANG_S)
-        assert [event for event, _ in log.lines] == ["connections refused: too many"]
+        await client.call(address, ECHO, timeout=HANG_S)
+        assert await silent.receive_some() == b""
+        assert [event for event, _ in log.lines] == ["connections evicted: too many"]
         silent.abort()
 
 

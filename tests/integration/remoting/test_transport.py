@@ -287,7 +287,7 @@ async def test_idle_connections_are_closed() -> None:
 
 
 @pytest.mark.parametrize(("limits", "descriptors"), [(Limits(connections=1), 100), (None, 1)])
-async def test_too_many_connections_are_refused(
+async def test_a_connection_beyond_the_limit_evicts_another(
     monkeypatch: pytest.MonkeyPatch, limits: Limits | None, descriptors: int
 ) -> None:
     monkeypatch.setattr("quorate.remoting.server.clients_max", lambda: descriptors)
@@ -295,14 +295,11 @@ async def test_too_many_connections_are_refused(
     async with running_server(env, limits) as (handler, address, log, _stop):
         first = await env.net.dial(*parse_address(address), timeout=HANG_S)
         await wait_until(lambda: len(handler.opened) == 1)
-        for _ in range(20):  # refused, and one line for all of them
-            refused = await env.net.dial(*parse_address(address), timeout=HANG_S)
-            assert await refused.receive_some() == b""
-            await refused.aclose()
-        assert [line for line, _ in log.lines] == ["connections refused: too many"]
-        assert len(handler.opened) == 1
-        await first.aclose()
-        await wait_until(lambda: len(handler.closed) == 1)
-        second = await env.net.dial(*parse_address(address), timeout=HANG_S)
-        await wait_until(lambda: len(handler.opened) == 2, what="there is room again")
+        for _ in range(20):  # one line for all of them
+            second = await env.net.dial(*parse_address(address), timeout=HANG_S)
+            assert await first.receive_some() == b""
+            await first.aclose()
+            first = second
+        assert [line for line, _ in log.lines] == ["connections evicted: too many"]
+        await wait_until(lambda: (len(handler.opened), len(handler.closed)) == (21, 20))
         await second.aclose()

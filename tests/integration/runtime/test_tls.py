@@ -285,7 +285,7 @@ async def test_a_stalled_handshake_is_closed(certificates: Certificates, monkeyp
     assert node.clients.rejected == 2
 
 
-async def test_peers_do_not_wait_for_the_handshakes_of_clients(
+async def test_a_handshake_evicts_the_stalest_one_of_its_own_port(
     certificates: Certificates, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(tls, "HANDSHAKES_MAX", 1)
@@ -294,13 +294,23 @@ async def test_peers_do_not_wait_for_the_handshakes_of_clients(
     async with echo_on(node.clients) as clients, echo_on(node.peers) as peers:
         first = await dial_and_send(clients, ManualClient(context).hello())
         assert await first.receive_some()
-        second = await dial_and_send(clients, ManualClient(context).hello())
         assert await peers.is_served(node.peers)
-        assert isinstance(second, TcpStream)
-        assert second.receive_nowait(1) is None, "only one handshake may be in progress"
+        assert clients.ended == 0
+        assert await clients.is_served(dialler(certificates.client()))
+        await wait_until(lambda: node.clients.rejected == 1)
         first.abort()
-        assert await second.receive_some()
-        second.abort()
+
+
+async def test_incomplete_hellos_take_no_slot(certificates: Certificates, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(tls, "HANDSHAKES_MAX", 4)
+    monkeypatch.setattr(tls, "HANDSHAKE_S_MAX", 2 * HANG_S)
+    node = node_of(certificates.node())
+    async with echo_on(node.clients) as echo:
+        stalled = [await dial_and_send(echo, b"\x16\x03\x01\x02\x00\x01") for _ in range(20)]
+        assert await echo.is_served(dialler(certificates.client()))
+        assert node.clients.rejected == 0
+        for stream in stalled:
+            stream.abort()
 
 
 async def test_handshakes_share_each_loop_iteration(

@@ -837,6 +837,7 @@ async def test_too_many_calls_are_answered_busy(rig: ProcessorRig) -> None:
 # -------------------------------------------------------------------------------------------------------------- router
 
 
+@pytest.mark.usefixtures("contained")
 async def test_a_bug_in_a_handler_is_logged_once_and_answered(
     rig: ProcessorRig, caplog: pytest.LogCaptureFixture
 ) -> None:

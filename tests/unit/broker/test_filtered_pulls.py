@@ -260,6 +260,7 @@ async def test_what_is_in_memory_is_answered_first(rig: ProcessorRig, monkeypatc
     assert [body[:1] for body in bodies(answer)] == [b"1"] and answer.ext["nextBeginOffset"] == "2"
 
 
+@pytest.mark.usefixtures("contained")
 async def test_units_that_cannot_be_read(rig: ProcessorRig, monkeypatch: pytest.MonkeyPatch) -> None:
     consumer = RigConnection()
     assert rig.tell(PULL, sql(rig, "a > 4", **PARKING), conn=consumer) == []

@@ -115,6 +115,7 @@ def test_a_record_that_cannot_be_made_leaves_nothing_between_the_entries(node: N
     assert node.send_now("T", b"4").code == ResponseCode.SUCCESS
 
 
+@pytest.mark.usefixtures("contained")
 def test_a_request_that_cannot_be_answered_does_not_end_the_node(node: Node) -> None:
     def fail(_failure: Failure | None) -> None:
         raise AttributeError("write")

@@ -411,6 +411,7 @@ async def test_a_pull_from_far_behind_gets_eight_messages(rig: ProcessorRig) -> 
     assert bodies(answer) == [b"%d" % number for number in range(8)] and answer.ext["nextBeginOffset"] == "8"
 
 
+@pytest.mark.usefixtures("contained")
 async def test_a_disk_error_is_one_requests_failure(rig: ProcessorRig, monkeypatch: pytest.MonkeyPatch) -> None:
     def broken(*_: object) -> bytes:
         raise OSError("the disk is gone")

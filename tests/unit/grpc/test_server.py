@@ -79,9 +79,9 @@ async def test_a_client_may_send_one_byte_at_a_time() -> None:
 
 
 async def test_both_protocols_share_the_connection_limit() -> None:
-    async with connected(connections=1) as (server, _client), connect(test_env(), server.address) as second:
-        await second.wait_closed()
-        assert [event for event, _ in server.log.lines] == ["connections refused: too many"]
+    async with connected(connections=1) as (server, first), connect(test_env(), server.address):
+        await first.wait_closed()
+        assert [event for event, _ in server.log.lines] == ["connections evicted: too many"]
 
 
 async def test_a_deferred_response_may_have_several_messages_and_is_sent_once() -> None:

@@ -258,6 +258,7 @@ async def test_pulls_of_one_read_share_a_view_only_if_all_of_it_may_be_sent(
     assert max(ends) <= group.committed_position
 
 
+@pytest.mark.usefixtures("contained")
 async def test_an_error_is_the_answer_to_one_pull(tmp_path: Path, client: Client) -> None:
     rig = rig_with_view(tmp_path)
     send([rig], b"body", 0, "a")

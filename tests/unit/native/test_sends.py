@@ -256,6 +256,7 @@ def test_both_store_and_answer_the_same(seed: int, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("path", ["parsed", "unparsed"])
+@pytest.mark.usefixtures("contained")
 def test_an_error_after_a_full_entry_does_not_store_that_entry_again(
     path: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -101,8 +101,8 @@ async def test_a_second_listener_leads_to_the_same_clients() -> None:
 
         await nursery.start(run)
         dialled = [await env.net.dial(*listener.address) for listener in (main, other, main)]
-        assert await dialled[2].receive_some() == b""
-        assert len(handler.opened) == 2
+        await trio.sleep(1)
+        assert sorted(connection.is_closed for connection in handler.opened) == [False, False, True]
         for stream in dialled:
             await stream.aclose()
         nursery.cancel_scope.cancel()

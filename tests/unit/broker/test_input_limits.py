@@ -1,0 +1,176 @@
+"""Malformed, oversized and stalled input ends only its own request or connection."""
+
+from __future__ import annotations
+
+import json
+import struct
+from functools import partial
+
+import pytest
+import trio
+
+from quorate import _limits
+from quorate.access.config import AccessMode
+from quorate.grpc import messages as pb
+from quorate.grpc.wire import exceeds_metadata_limit, field
+from quorate.remoting import fastjson
+from quorate.remoting.codes import FRAME_LIMIT_BYTES, SERIALIZE_ROCKETMQ, RequestCode, ResponseCode
+from quorate.remoting.command import Command, encode_command, encode_response
+from quorate.remoting.connection import Limits
+from quorate.remoting.errors import BodyError
+from quorate.remoting.frames import FrameReader, decode_frame
+from quorate.remoting.pool import open_client
+from quorate.remoting.server import serve
+from quorate.runtime.http import serve_metrics
+from tests.support.broker.node_rig import LOG, cluster_of, send_ext
+from tests.support.broker.secured import secured, send
+from tests.support.echo_server import ECHO, Handler
+from tests.support.env import test_env
+from tests.support.grpc.rig import grpc_rig, send_request, status_in
+from tests.support.http import get
+
+
+def frame_of(header: bytes, declared: int = 0) -> bytes:
+    """Return a frame with a JSON header. With `declared`, the header claims that length, and is incomplete."""
+    return struct.pack(">II", 4 + (declared or len(header)), declared or len(header)) + header
+
+
+MANY_FIELDS = {f"f{number}": "1" for number in range(_limits.HEADER_VALUES + 1)}
+BAD_FRAMES = {
+    "an object key with mixed names": frame_of(b"{{1:2,a:3}:4,'opaque':'x'}"),
+    "the start of 1 MiB of values": frame_of(b"{'code':105,'x':[0,", 1 << 20),
+    "the start of a string of 15 MiB": frame_of(b"{'code':105,'x':'", 15 << 20),
+    "too many lenient values": frame_of(b"{'code':105,'x':[" + b"0," * 200 + b"0]}"),
+    "too many strict values": frame_of(b'{"code":105,"extFields":{"x":[' + b"0," * 200 + b"0]}}"),
+    "too deep": frame_of(b'{"code":105,"extFields":{"x":[[[[[0]]]]]}}'),
+    "too many JSON fields": encode_command(Command(105, 1, ext=MANY_FIELDS)),
+    "too many binary fields": encode_command(Command(105, 1, ext=MANY_FIELDS, serialize=SERIALIZE_ROCKETMQ)),
+}
+
+
+@pytest.mark.parametrize("mode", [AccessMode.OFF, AccessMode.ENFORCE])
+async def test_a_bad_header_closes_only_its_connection_on_every_kind_of_node(tmp_path, mode):
+    async with grpc_rig(tmp_path, 3, mode=mode) as rig:
+        for address in (rig.broker().config.listen, rig.broker(rig.follower).config.listen, rig.name_server.address):
+            for name, data in BAD_FRAMES.items():
+                stream = await rig.env.net.dial(*address)
+                await stream.send_parts([data])
+                with rig.env.clock.fail_after(1):
+                    assert await stream.receive_some() == b"", name
+            stream = await rig.env.net.dial(*address)
+            await stream.send_parts([frame_of(b"{{1:2,a:3}:4}")])
+            assert await stream.receive_some() == b""
+        await rig.ok("SendMessage", send_request(), rig.follower, "root")
+
+
+async def test_a_larger_header_is_accepted_only_after_authentication(tmp_path):
+    async with secured(tmp_path) as rig:
+        large = send(padding="x" * _limits.UNAUTHENTICATED_HEADER_BYTES)
+        stream = await rig.cluster.env.net.dial(*rig.broker().config.listen)
+        await stream.send_parts([encode_command(await rig.signed("producer", large))])
+        assert await stream.receive_some() == b""
+        await rig.ok("producer", send())
+        await rig.ok("producer", large)
+        await rig.ok("producer", send(properties="k\x01" + "<" * 30_000 + "\x02"))
+
+
+@pytest.mark.parametrize("serialize", [0, 1])
+def test_a_response_above_the_frame_limit_becomes_an_error_that_names_the_limit(serialize):
+    data = encode_response(Command(201, 7, serialize=serialize), ResponseCode.SUCCESS, body=bytes(FRAME_LIMIT_BYTES))
+    (response,) = map(decode_frame, FrameReader().parse(data))
+    assert (response.code, response.opaque, response.serialize) == (ResponseCode.SYSTEM_ERROR, 7, serialize)
+    assert f"limit of {FRAME_LIMIT_BYTES}" in response.remark
+
+
+@pytest.mark.parametrize(
+    ("text", "limit"),
+    [
+        (b"[" + b"[]," * _limits.BODY_VALUES + b"0]", _limits.BODY_VALUES),
+        (b"{1:[" + b"0," * _limits.LENIENT_BODY_VALUES + b"0]}", _limits.LENIENT_BODY_VALUES),
+        (b"{1:'" + b"x" * _limits.LENIENT_JSON_BYTES + b"'}", _limits.LENIENT_JSON_BYTES),
+        (b"[" * 70 + b"]" * 70, _limits.JSON_DEPTH),
+    ],
+    ids=["values", "lenient values", "lenient bytes", "depth"],
+)
+def test_a_request_body_has_a_budget(text, limit):
+    with pytest.raises(BodyError, match=f"limit of {limit}"):
+        fastjson.loads(text, fastjson.REQUEST_BUDGET)
+
+
+def test_commas_in_strings_are_not_values():
+    header = {"code": 10, "extFields": {"queueId": 1, "properties": "\x01\"\\',[{" * 500}}
+    assert fastjson.loads(json.dumps(header).encode(), fastjson.HEADER_BUDGET) == header
+
+
+def test_only_the_metadata_of_a_grpc_request_counts_towards_its_limit():
+    large = send_request(body=bytes(3 << 20))
+    for _ in range(2000):
+        large.MergeFrom(send_request(body=bytes(1024)))
+    assert not exceeds_metadata_limit("SendMessage", large.SerializeToString())
+    assert exceeds_metadata_limit("AckMessage", large.SerializeToString())
+    for hostile in (field(1, b"") * (1 << 20), field(1, field(3, field(2, b"") * (1 << 20))), b"\xff" * (2 << 20)):
+        assert exceeds_metadata_limit("SendMessage", hostile)
+
+
+async def test_a_grpc_request_with_millions_of_entries_is_not_parsed(tmp_path):
+    async with grpc_rig(tmp_path) as rig:
+        stream = (await rig.client()).start("SendMessage", pb.SendMessageRequest(messages=[{}] * 600_000))
+        status = status_in(await stream.responses())
+        assert (status.code, f"limit of {_limits.GRPC_METADATA_BYTES}" in status.message) == (pb.Code.BAD_REQUEST, True)
+
+
+async def test_a_read_with_many_slow_requests_lets_other_tasks_run(tmp_path, monkeypatch):
+    async with cluster_of(1, tmp_path) as (cluster, client):
+        await cluster.leader()
+        router, ticks = cluster.nodes["n0"].router, iter(range(10**6))
+        monkeypatch.setattr(router, "_monotonic", lambda: next(ticks) * 0.008)
+        taken, on_frames = [], router.on_frames
+
+        def count(connection, frames):
+            rest = on_frames(connection, frames)
+            taken.append(len(frames) - len(rest or ()))
+            return rest
+
+        monkeypatch.setattr(router, "on_frames", count)
+        stream, reader, responses = await cluster.env.net.dial(*cluster.configs["n0"].listen), FrameReader(), []
+        await stream.send_parts([encode_command(Command(RequestCode.GET_BROKER_CONFIG, 1)) * 30])
+        while len(responses) < 30:
+            responses += reader.parse(await stream.receive_some())
+        assert max(taken) == 3
+        await client.call(cluster.address("n0"), RequestCode.SEND_MESSAGE_V2, send_ext(), b"m")
+
+
+async def test_idle_connections_do_not_delay_a_health_check(nursery):
+    env = test_env()
+    listener = await env.net.listen("127.0.0.1", 0)
+    await nursery.start(partial(serve_metrics, env, listener, lambda: b"page", LOG))
+    idle = [await env.net.dial(*listener.address) for _ in range(_limits.METRICS_CONNECTIONS + 8)]
+    with env.clock.fail_after(1):
+        assert await get(env.net, listener.address, "/metrics") == (200, b"page")
+        assert await idle[0].receive_some() == b""
+
+
+async def test_silent_connections_evict_each_other_and_no_client(nursery):
+    env = test_env()
+    listener, handler = await env.net.listen("127.0.0.1", 0), Handler()
+    host, port = await nursery.start(partial(serve, env, listener, handler, log=LOG, limits=Limits(connections=4)))
+    async with open_client(env, log=LOG) as early, open_client(env, log=LOG) as late:
+        await early.call(f"{host}:{port}", ECHO, {})
+        for _ in range(20):
+            await env.net.dial(host, port)
+        await late.call(f"{host}:{port}", ECHO, {})
+        assert [not each.is_closed for each in handler.opened].count(True) == 4
+        assert not handler.opened[0].is_closed
+
+
+async def test_silent_connections_to_the_raft_port_do_not_keep_a_member_out(tmp_path):
+    async with cluster_of(3, tmp_path) as (cluster, _client):
+        leader = await cluster.leader()
+        follower = next(name for name in cluster.nodes if name != leader)
+        await cluster.kill(follower)
+        await trio.sleep(1)
+        for _ in range(2 * _limits.PEER_HANDSHAKES):
+            await cluster.env.net.dial(*cluster.configs[leader].group.peers[leader])
+        restarted = await cluster.start(follower)
+        await trio.sleep(0.5)
+        assert restarted.group.connections_to(leader) is not None
