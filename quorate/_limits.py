@@ -49,6 +49,12 @@ TOPIC_CONSUMERS: Final = 10_000
 
 CONNECTIONS: Final = 10_000
 """The connections to a node's client ports. A low limit on open files reduces it."""
+UNAUTHENTICATED_BYTES: Final = 64 * 1024 * 1024
+"""The unfinished requests of all connections without a valid signature, if access control is enforced."""
+UNFINISHED_BYTES: Final = 128 * 1024 * 1024
+"""The unfinished requests of all other connections: incomplete ones, and those that wait for their client to read."""
+UNSENT_BYTES: Final = 128 * 1024 * 1024
+"""The responses that clients have not yet read."""
 METRICS_CONNECTIONS: Final = 128
 """The connections to a node's metrics port."""
 TLS_HANDSHAKES: Final = 512

@@ -197,7 +197,8 @@ class GrpcConnection:
         self._ended_early: set[int] = set()
         """The streams whose response has ended before their request. They are reset once the response is sent."""
         self._incomplete_bytes = 0
-        self._incomplete = _Share(self, server.unauthenticated)
+        self._unauthenticated = _Share(self, server.unauthenticated)
+        self._unfinished = _Share(self, server.unfinished)
         self._blocked = _Share(self, server.backlog)
         self._next_deadline = math.inf
         """No call of this connection expires before this time."""
@@ -253,11 +254,17 @@ class GrpcConnection:
                 elif call.on_message is not None:
                     call.on_message(message)
         self.flush()
-        if not self.is_authenticated or self._incomplete.nbytes:
-            unfinished = len(self._receiving) + len(self._streaming)
-            held = 0 if self.is_authenticated else self._incomplete_bytes + unfinished * HEADER_BYTES_MAX
-            self._incomplete.update(held, made_progress=False)
+        if self._receiving or self._streaming or self._unauthenticated.nbytes or self._unfinished.nbytes:
+            self._count_memory()
         return bool(calls or streamed or self.has_cancelled)
+
+    def _count_memory(self) -> None:
+        """Report the memory of the unfinished requests to the server's budget for this kind of connection."""
+        calls, is_known = len(self._receiving) + len(self._streaming), self.is_authenticated
+        # A client's one Telemetry stream is silent for hours, and must not make it the first to be closed.
+        held = self._incomplete_bytes + max(0, calls - is_known) * HEADER_BYTES_MAX
+        self._unauthenticated.update(0 if is_known else held, made_progress=False)
+        self._unfinished.update(held if is_known else 0, made_progress=True)
 
     def on_headers(self, stream_id: int, fields: Headers, is_last: bool) -> None:
         headers = dict(fields)
@@ -418,8 +425,8 @@ class GrpcConnection:
     def close(self, reason: str) -> None:
         """Close the connection immediately. Its calls are cancelled afterwards, in the connection's own task."""
         self.connection.close(reason)
-        self._incomplete.update(0, made_progress=False)
-        self._blocked.update(0, made_progress=False)
+        for share in (self._unauthenticated, self._unfinished, self._blocked):
+            share.update(0, made_progress=False)
 
     def cancel_calls(self) -> None:
         """Cancel every call that has not ended."""
@@ -499,6 +506,7 @@ class GrpcServer:
         self.limits = resources.limits
         self.backlog = resources.backlog
         self.unauthenticated = resources.unauthenticated
+        self.unfinished = resources.unfinished
         self._clock = resources.clock
         self._boundaries = resources.boundaries
         self._connections: dict[GrpcConnection, None] = {}

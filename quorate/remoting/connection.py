@@ -7,7 +7,7 @@ from typing import Any, Final, Protocol
 import trio
 from attrs import frozen
 
-from quorate._limits import CONNECTIONS
+from quorate._limits import CONNECTIONS, UNAUTHENTICATED_BYTES, UNFINISHED_BYTES, UNSENT_BYTES
 from quorate.remoting.codes import FLAG_RESPONSE, FRAME_LIMIT_BYTES
 from quorate.remoting.command import Command, encode_command
 from quorate.remoting.errors import ConnectionLost, RequestTimeout
@@ -54,14 +54,14 @@ class Limits:
     """
     outbox_close_bytes: int = 64 * 1024 * 1024
     """A connection is closed if it has more unsent bytes than this, because its peer reads too slowly."""
-    backlog_bytes: int = 128 * 1024 * 1024
+    backlog_bytes: int = UNSENT_BYTES
     """Maximum unsent bytes for all connections together.
 
     Above this limit, the server closes connections, starting with the one whose peer has gone longest without reading.
     """
     unsent_bytes: int = 65_536
     """Maximum unsent bytes in the kernel's socket buffer. Bytes still buffered in this process are not counted."""
-    unauthenticated_bytes: int = 64 * 1024 * 1024
+    unauthenticated_bytes: int = UNAUTHENTICATED_BYTES
     """Maximum bytes of incomplete frames for all connections together whose `is_authenticated` is False.
 
     Above this limit, the server closes connections, starting with the one whose frame has been incomplete the longest.
@@ -72,6 +72,8 @@ class Limits:
     """Above this number, a new connection evicts an unauthenticated one, or else the one that is idle the longest."""
     connections_per_address: int | None = None
     """Maximum connections from one IP address. With None, only `connections` applies."""
+    unfinished_bytes: int = UNFINISHED_BYTES
+    """Like `unauthenticated_bytes`, for the other connections. The one that has been silent the longest is closed."""
 
 
 class Asked:

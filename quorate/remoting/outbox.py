@@ -145,7 +145,7 @@ class Backlog:
     with the one whose peer has gone longest without reading. A slow client that keeps reading therefore stays
     connected.
 
-    A second instance limits the incomplete requests of unauthenticated connections in the same way. `reason` is the
+    Further instances limit the memory of unfinished requests in the same way. `reason` is the
     text with which connections are closed, with a placeholder for the total number of bytes.
     """
 

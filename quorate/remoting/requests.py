@@ -20,6 +20,9 @@ Frames that a `TakeUnparsed` function handles are not counted, because each take
 """
 UNPARSED_FROM_BYTES: Final = 8192
 """Reads of at least this size are offered to the server's `TakeUnparsed` function. Smaller ones are cheap to parse."""
+UNCOUNTED_BYTES: Final = 8192
+"""An authenticated connection may hold this much without the cost of being counted in the server's memory budget."""
+_FRAME_OVERHEAD_BYTES: Final = 160
 
 TakeUnparsed: TypeAlias = Callable[[Connection, memoryview], int]
 """The type of a function that handles the requests at the start of a read without creating an object for each.
@@ -67,12 +70,14 @@ class Requests:
         "_clock",
         "_error",
         "_handler",
+        "_is_counted",
         "_log",
         "_partial",
         "_reader",
         "_rest",
         "_slices",
         "_take_unparsed",
+        "_unfinished",
         "connection",
     )
 
@@ -85,11 +90,15 @@ class Requests:
         clock: Clock,
         log: Log,
         partial: Backlog,
+        unfinished: Backlog,
         take_unparsed: TakeUnparsed | None = None,
     ) -> None:
-        """`partial` limits the total memory of incomplete frames on the server's unauthenticated connections."""
+        """`partial` limits the memory of unfinished requests on all unauthenticated connections, and `unfinished` on
+        the others."""
         self.connection = connection
         self._partial = None if connection.is_authenticated else partial
+        self._unfinished = unfinished
+        self._is_counted = False
         self._reader = reader
         reader.header_limit = HEADER_BYTES if connection.is_authenticated else UNAUTHENTICATED_HEADER_BYTES
         self._handler = handler
@@ -121,28 +130,29 @@ class Requests:
             self._error = error
             frames = error.frames
         is_taken = bool(frames) and self._dispatch(frames, may_hold_responses=self.connection.has_sent_request)
-        if self._partial is not None:
-            self._track_partial(self._partial, has_new_frame=bool(frames))
+        if self._partial is not None or self._is_counted or self._reader.pending_bytes > UNCOUNTED_BYTES:
+            self._count_memory(0, has_new_frame=bool(frames))
         return is_taken or is_offered
 
-    def _track_partial(self, partial: Backlog, *, has_new_frame: bool) -> None:
-        """Report the size of this connection's incomplete frame to `partial`.
+    def _count_memory(self, postponed_bytes: int, *, has_new_frame: bool) -> None:
+        """Report the size of the incomplete frame and of the postponed ones to the server's memory budget.
 
-        `partial` limits the memory that unauthenticated connections may use, so an authenticated one is not counted.
+        Before authentication, only a whole frame counts as progress, so that trickling bytes do not keep a place.
         """
-        if self.connection.is_authenticated:
-            partial.release(self)
+        if self._partial is not None and self.connection.is_authenticated:
+            self._partial.release(self)
             self._partial = None
             self._reader.header_limit = HEADER_BYTES
-        elif self.has_partial_frame:
-            partial.hold(self, self._reader.pending_bytes, self._clock.monotonic(), made_progress=has_new_frame)
+        budget, nbytes = self._partial or self._unfinished, self._reader.pending_bytes + postponed_bytes
+        self._is_counted = nbytes > (UNCOUNTED_BYTES if self._partial is None else 0) and not self.connection.is_closed
+        if self._is_counted:
+            budget.hold(self, nbytes, self._clock.monotonic(), made_progress=has_new_frame or self._partial is None)
         else:
-            partial.release(self)
+            budget.release(self)
 
     def close(self, reason: str) -> None:
-        """Close the connection, and release its share of the server's memory budget for incomplete frames."""
-        if self._partial is not None:
-            self._partial.release(self)
+        """Close the connection, and release its share of the server's memory budget."""
+        (self._partial or self._unfinished).release(self)
         self.connection.close(reason)
 
     def _dispatch(self, frames: list[Frame], *, may_hold_responses: bool = False) -> bool:
@@ -181,7 +191,12 @@ class Requests:
         """
         connection, slices = self.connection, self._slices
         while self._rest:
+            if connection.outbox_bytes:
+                nbytes = sum([len(header) + len(body) + _FRAME_OVERHEAD_BYTES for _kind, header, body in self._rest])
+                self._count_memory(nbytes, has_new_frame=True)
             await connection.wait_flushed()
+            if self._is_counted:
+                self._count_memory(0, has_new_frame=True)
             if (pause_s := connection.paused_until - self._clock.monotonic()) > 0:
                 await self._clock.sleep(pause_s)
             if not slices.has_budget:

@@ -31,6 +31,7 @@ HTTP2_START = b"PRI "
 TLS_START = b"\x16"
 REFUSALS_TOLD_EVERY_S = 60.0
 PARTIAL_FRAMES_REASON = "not authenticated, and such connections hold {} bytes of incomplete requests"
+UNFINISHED_REASON = "silent, and all connections hold {} bytes of unfinished requests"
 
 
 @frozen
@@ -44,6 +45,8 @@ class ServerResources:
     """Limits the memory of unsent responses."""
     unauthenticated: Backlog
     """Limits the memory of unauthenticated connections' incomplete requests."""
+    unfinished: Backlog
+    """The same for authenticated connections."""
     boundaries: Boundaries
 
 
@@ -141,6 +144,7 @@ class _Server:
         self._per_address_max = limits.connections_per_address
         self._backlog = Backlog(limits.backlog_bytes)
         self._partial = Backlog(limits.unauthenticated_bytes, PARTIAL_FRAMES_REASON)
+        self._unfinished = Backlog(limits.unfinished_bytes, UNFINISHED_REASON)
         self.closes_with_reset = False
         self.take_unparsed: TakeUnparsed | None = None
         self.slices = TimeSlices()
@@ -226,6 +230,7 @@ class _Server:
             self._env.clock,
             self._log,
             self._partial,
+            self._unfinished,
             self.take_unparsed,
         )
         try:
@@ -246,7 +251,7 @@ class _Server:
         """Load the gRPC server, and start the tasks that serve all gRPC connections."""
         assert self._load_grpc is not None
         resources = ServerResources(
-            self._env.clock, self._log, self._limits, self._backlog, self._partial, self._boundaries
+            self._env.clock, self._log, self._limits, self._backlog, self._partial, self._unfinished, self._boundaries
         )
         server = await self._load_grpc(resources)
         self._boundaries.start_soon(self._nursery, server.run)

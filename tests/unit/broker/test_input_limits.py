@@ -174,3 +174,18 @@ async def test_silent_connections_to_the_raft_port_do_not_keep_a_member_out(tmp_
         restarted = await cluster.start(follower)
         await trio.sleep(0.5)
         assert restarted.group.connections_to(leader) is not None
+
+
+async def test_incomplete_frames_share_a_budget_that_evicts_the_silent_connections(nursery):
+    env = test_env()
+    listener, handler, limits = await env.net.listen("127.0.0.1", 0), Handler(), Limits(unfinished_bytes=250_000)
+    address = await nursery.start(partial(serve, env, listener, handler, log=LOG, limits=limits))
+    frame = encode_command(Command(ECHO, 1, body=bytes(100_000)))
+    streams = [await env.net.dial(*address) for _ in range(4)]
+    for stream in streams:
+        await stream.send_parts([frame[:-1]])
+        await trio.sleep(0.1)
+    assert [each.is_closed for each in handler.opened] == [True, True, False, False]
+    for stream in streams[2:]:
+        await stream.send_parts([frame[-1:]])
+        assert await stream.receive_some()

@@ -84,6 +84,14 @@ async def test_both_protocols_share_the_connection_limit() -> None:
         assert [event for event, _ in server.log.lines] == ["connections evicted: too many"]
 
 
+async def test_incomplete_requests_share_a_budget_that_evicts_the_silent_connection() -> None:
+    async with connected(unfinished_bytes=50_000) as (server, first), connect(test_env(), server.address) as second:
+        for client in (first, second):
+            client.open("Echo").send_raw(framed(bytes(30_000))[:-1])
+            await trio.sleep(0.1)
+        assert (first.is_closed, second.is_closed) == (True, False)
+
+
 async def test_a_deferred_response_may_have_several_messages_and_is_sent_once() -> None:
     async with connected() as (server, client):
         stream = await hold(server, client)
