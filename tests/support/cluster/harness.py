@@ -230,12 +230,13 @@ def cluster(
     parts: Sequence[str] = (),
     python: str | None = None,
     secure: bool = False,
+    keeps_ports: bool = False,
 ) -> Iterator[Cluster]:
     """Start a cluster, run the block, and stop the cluster. If the block fails, the last lines of all logs are printed.
 
     `faults` are those of every broker's disk from the start. Without them the fault layer is off. `parts` are folders
     within a broker's folder that get faults of their own. `python` runs the supervisor and the nodes.
-    `secure` starts the cluster with `--secure`.
+    `secure` starts the cluster with `--secure`. `keeps_ports` uses the ports of `config`, as metrics require.
     """
     with take_ports() as base:
         print(f"cluster in {data}, ports from {base}")
@@ -243,7 +244,8 @@ def cluster(
         if disks is not None:
             assert faults is not None
             disks.start(BROKERS, faults, parts)
-        arguments: list[str] = ["up", "--detach", "--json", "--data", str(data), "--port-base", str(base), *flags]
+        arguments: list[str] = ["up", "--detach", "--json", "--data", str(data), *flags]
+        arguments += [] if keeps_ports else ["--port-base", str(base)]
         arguments += ["--secure"] if secure else []
         if config is not None:
             path = data.parent / f"{data.name}.toml"
