@@ -9,25 +9,26 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Final
 
+import msgspec
+
 BUCKET_S: Final = 30.0
 """Progress is summed in buckets of this length. A rate covers the current bucket and the one before it."""
 SHORTEST_WINDOW_S: Final = 10.0
 """No rate is known for a shorter time than this, because clients commit their offsets only every few seconds."""
+QUEUES_MAX: Final = 100_000
+"""After this many offsets have been added, the history starts again as with a new leader."""
 
 
-class QueueHistory:
+class QueueHistory(msgspec.Struct, gc=False):
     """The recent changes of one consumer group's offset in one queue."""
 
-    __slots__ = ("changed_at", "current", "is_pop", "previous")
-
-    def __init__(self, now: float) -> None:
-        self.changed_at = now
-        self.is_pop = False
-        """Whether the last change came from a POP consumer."""
-        self.current = 0
-        """The distance that the offset advanced in the bucket that contains `changed_at`."""
-        self.previous = 0
-        """The distance that it advanced in the bucket before that one."""
+    changed_at: float
+    is_pop: bool = False
+    """Whether the last change came from a POP consumer."""
+    current: int = 0
+    """The distance that the offset advanced in the bucket that contains `changed_at`."""
+    previous: int = 0
+    """The distance that it advanced in the bucket before that one."""
 
     def advanced(self, now: float) -> int:
         """Return the distance that the offset advanced in the bucket that contains `now` and in the one before."""
@@ -41,13 +42,14 @@ class OffsetHistory:
     def __init__(self, monotonic: Callable[[], float]) -> None:
         self._monotonic = monotonic
         self._groups: dict[str, dict[str, dict[int, QueueHistory]]] = {}
+        self._added = 0
         self.since: float | None = None
-        """The monotonic time at which this node became the leader, or None if it is not the leader."""
+        """The monotonic time at which the history began, or None if this node is not the leader."""
 
     def set_leading(self, is_leading: bool) -> None:
         """Start or stop recording, after a change of the node's role."""
         if not is_leading:
-            self.since = None
+            self.since, self._added = None, 0
             self._groups.clear()
         elif self.since is None:
             self.since = self._monotonic()
@@ -57,10 +59,14 @@ class OffsetHistory:
         if self.since is None:
             return
         now = self._monotonic()
+        if self._added >= QUEUES_MAX:
+            self.since, self._added = now, 0
+            self._groups.clear()
         queues = self._groups.setdefault(group, {}).setdefault(topic, {})
         queue = queues.get(queue_id)
         if queue is None:
             queue = queues[queue_id] = QueueHistory(now)
+            self._added += 1
         passed = now // BUCKET_S - queue.changed_at // BUCKET_S
         if passed:
             queue.previous, queue.current = queue.current if passed == 1 else 0, 0

@@ -27,7 +27,10 @@ _NULL_MEMBER = re.compile(rb',"\w+":null|"\w+":null,')
 
 
 class Body(msgspec.Struct, kw_only=True, rename="camel"):
-    """Base class of request and response bodies whose JSON field names are in camel case."""
+    """Base class of request and response bodies whose JSON field names are in camel case.
+
+    The rows of large tables have `gc=False`, so that a full garbage collection need not examine them.
+    """
 
 
 Int = Annotated[int, JAVA_INT]
@@ -206,7 +209,7 @@ class CustomizedRetryPolicy(Body):
     next: list[int] = msgspec.field(default_factory=lambda: list(RETRY_STEPS_MS))
 
 
-class GroupRetryPolicy(Body):
+class GroupRetryPolicy(Body, gc=False):
     """A consumer group's retry policy: exponential backoff or an explicit list of delays, depending on `type`.
 
     The field that holds the selected policy's settings may be None.
@@ -226,7 +229,7 @@ class SimpleSubscriptionData(Body):
     version: int = 0
 
 
-class SubscriptionGroupConfig(Body):
+class SubscriptionGroupConfig(Body, gc=False):
     """Settings of a consumer group."""
 
     group_name: str
@@ -267,7 +270,7 @@ class SubscriptionGroupWrapper(Body):
     forbidden_table: dict[str, dict[str, int]] | None = None
 
 
-class TopicConfig(Body):
+class TopicConfig(Body, gc=False):
     """Settings of a topic in one Raft group."""
 
     topic_name: str
@@ -365,7 +368,7 @@ class BrokerData(Body):
         return self.broker_addrs.get(0)
 
 
-class QueueData(Body):
+class QueueData(Body, gc=False):
     broker_name: str
     read_queue_nums: int = 0
     write_queue_nums: int = 0

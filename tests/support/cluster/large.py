@@ -12,10 +12,11 @@ from itertools import islice
 
 from benchmarks.harness import wire
 from benchmarks.many_topics import QUEUES, create_topics
-from quorate.remoting.codes import RETRY_TOPIC_PREFIX, RequestCode
+from quorate.remoting.codes import FLAG_ONEWAY, RETRY_TOPIC_PREFIX, RequestCode
+from quorate.remoting.command import encode_request
 from tests.support.env import HANG_S
 
-AT_ONCE = 1_000
+AT_ONCE = 500
 
 
 def group_name(number: int) -> str:
@@ -65,15 +66,15 @@ def _commits(groups: int, topics: int) -> Iterator[dict[str, str]]:
 
 
 def _pipeline(address: str, code: int, headers: Iterable[Mapping[str, str]], body: bytes = b"") -> None:
-    """Send a request with each of the `headers`, many at a time, and check that all succeed."""
+    """Send a request with each of the `headers`. All are one-way, except the last of each batch."""
     remaining = iter(headers)
     with wire.connect(address, HANG_S) as sock, sock.makefile("rb") as responses:
         while batch := list(islice(remaining, AT_ONCE)):
-            sock.sendall(b"".join(wire.encode_request(code, opaque, ext, body) for opaque, ext in enumerate(batch)))
-            for _ in batch:
-                _opaque, response = wire.decode_response(responses.read(int.from_bytes(responses.read(4))))
-                if response.code != wire.SUCCESS:
-                    raise wire.Rejected(f"request {code}", response)
+            oneway = (encode_request(code, 0, ext, body, flag=FLAG_ONEWAY) for ext in batch[:-1])
+            sock.sendall(b"".join(oneway) + encode_request(code, 1, batch[-1], body))
+            _opaque, response = wire.decode_response(responses.read(int.from_bytes(responses.read(4))))
+            if response.code != wire.SUCCESS:
+                raise wire.Rejected(f"request {code}", response)
 
 
 if __name__ == "__main__":
