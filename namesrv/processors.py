@@ -26,9 +26,9 @@ from quorate.remoting.bodies import (
     TopicConfigSerializeWrapper,
     TopicList,
     TopicRouteData,
-    decode_body,
-    decode_properties_text,
     decode_register_broker,
+    decode_request,
+    decode_settings_request,
     encode_body,
     encode_properties_text,
     encode_topic_route,
@@ -263,7 +263,7 @@ class Processors:
             require(ext, "brokerAddr", str),
             require(ext, "brokerName", str),
             require(ext, "brokerId", int),
-            decode_body(request.body, DataVersion),
+            decode_request(request.body, DataVersion),
             self._now(),
         )
         body = encode_body(held_version) if held_version is not None else b""
@@ -391,7 +391,7 @@ class Processors:
         return encode_response(request, ResponseCode.SUCCESS, body=encode_properties_text(self.settings.properties()))
 
     def _update_config(self, request: Command, connection: Connection) -> bytes:
-        properties = decode_properties_text(request.body)
+        properties = decode_settings_request(request.body)
         if not properties:
             return encode_response(request, ResponseCode.SYSTEM_ERROR, remark="string2Properties error")
         blocked = self.settings.blocked(properties)
@@ -420,7 +420,7 @@ def _registered_topics(request: Command, body: bytes) -> TopicConfigSerializeWra
     if not body:
         return TopicConfigSerializeWrapper()
     if request.version < VERSION_REGISTER_BODY and body[:1] == b"{" and b"topicConfigSerializeWrapper" not in body:
-        return decode_body(body, TopicConfigSerializeWrapper)
+        return decode_request(body, TopicConfigSerializeWrapper)
     try:
         registered: RegisterBrokerBody = decode_register_broker(body, version=request.version)
     except UnicodeDecodeError as error:

@@ -21,6 +21,7 @@ import trio
 from attrs import field, frozen
 
 from namesrv.mirror import Mirror
+from quorate._limits import CONTROL_COMMAND_BYTES, CONTROL_STATE_BYTES
 from quorate.access.changes import CHANGE_BYTES_MAX, Proposal
 from quorate.access.table import TABLE_BYTES_MAX, AccessTable
 from quorate.remoting.codes import ResponseCode
@@ -32,8 +33,6 @@ Command = tuple[str, ...]
 
 ACCESS_COMMAND = "access"
 ACCESS_COMMAND_LIMIT_BYTES = CHANGE_BYTES_MAX + 4096
-COMMAND_LIMIT_BYTES = 64 * 1024
-STATE_LIMIT_BYTES = 8 * 1024 * 1024
 _REQUESTS_REMEMBERED = 1_000
 _ARITY = {"kv_put": 4, "kv_delete": 3, "wipe": 2, "unwipe": 2, ACCESS_COMMAND: 3}
 
@@ -195,7 +194,7 @@ def check(command: Command) -> None:
     if len(command) != _ARITY.get(command[0]):
         raise CommandRejected(f"unknown control-plane command {command[0]}")
     size = sum(len(part.encode()) for part in command)
-    limit = ACCESS_COMMAND_LIMIT_BYTES if command[0] == ACCESS_COMMAND else COMMAND_LIMIT_BYTES
+    limit = ACCESS_COMMAND_LIMIT_BYTES if command[0] == ACCESS_COMMAND else CONTROL_COMMAND_BYTES
     if size > limit:
         raise CommandRejected(f"{size} bytes are over the control plane's limit of {limit}")
 
@@ -293,8 +292,8 @@ class LocalRegistry:
             outcome = await self._env.run_in_thread(apply) if command[0] == ACCESS_COMMAND else apply()
             await decode_in_thread(self._env, state)
             snapshot = state.snapshot()
-            if len(snapshot) > STATE_LIMIT_BYTES:
-                raise CommandRejected(f"the control plane would hold more than {STATE_LIMIT_BYTES} bytes")
+            if len(snapshot) > CONTROL_STATE_BYTES:
+                raise CommandRejected(f"the control plane would hold more than {CONTROL_STATE_BYTES} bytes")
             try:
                 await self._env.run_in_thread(self._mirror.save, snapshot)
             except OSError as error:

@@ -38,7 +38,6 @@ from namesrv.empty_start import MARK_FILE, REPORT, ElectionGuard, report_of
 from namesrv.mirror import Mirror, MirrorDamaged
 from namesrv.registry import (
     ACCESS_COMMAND_LIMIT_BYTES,
-    STATE_LIMIT_BYTES,
     Command,
     CommandRejected,
     ControlState,
@@ -49,6 +48,7 @@ from namesrv.registry import (
     check,
     decode_in_thread,
 )
+from quorate._limits import CONTROL_STATE_BYTES
 from quorate.runtime.env import Env, Files
 from quorate.runtime.file_modes import FILE_MODE
 
@@ -300,9 +300,9 @@ class _Machine:
         except CommandRejected as error:
             return str(error)
         snapshot = self.state.snapshot()
-        if len(snapshot) > STATE_LIMIT_BYTES:
+        if len(snapshot) > CONTROL_STATE_BYTES:
             self.state = ControlState.restore(before)
-            return f"the control plane would hold more than {STATE_LIMIT_BYTES} bytes"
+            return f"the control plane would hold more than {CONTROL_STATE_BYTES} bytes"
         self._publish(snapshot)
         return outcome.version, outcome.changed
 

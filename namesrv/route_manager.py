@@ -16,11 +16,13 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from itertools import count, takewhile
 
-from attrs import define, field, frozen
+from attrs import asdict, define, field, frozen
 
+from quorate._limits import NAME_CHARS, REGISTERED_BROKERS
 from quorate.remoting.bodies import BrokerData, BrokerMemberGroup, ClusterInfo, DataVersion, QueueData, TopicConfig
 from quorate.remoting.bodies import TopicRouteData as Route
 from quorate.remoting.codes import MASTER_ID, PERM_READ_WRITE, PERM_WRITE, TOPIC_UNIT, TOPIC_UNIT_SUBSCRIPTION
+from quorate.remoting.names import validate_size
 from quorate.remoting.paging import SortedNames
 
 EXPIRY_S = 120.0
@@ -169,7 +171,7 @@ class RouteManager:
 
         With `drop_missing_topics`, a leader's registration also removes the topics that it no longer lists.
         """
-        problem = self._check(registration) or self._delta_mismatch(registration)
+        problem = self._excess(registration) or self._check(registration) or self._delta_mismatch(registration)
         if problem is not None:
             return problem
         key = (registration.cluster, registration.address)
@@ -217,6 +219,17 @@ class RouteManager:
         leader = group.addresses.get(MASTER_ID)
         live = self._live.get((registration.cluster, leader)) if leader is not None else None
         return Registered(leader, live.ha_server_address if live is not None else None, group.held_version)
+
+    def _excess(self, registration: Registration) -> Rejected | None:
+        """Return a rejection if the registration exceeds a limit."""
+        sizes = {name: len(value) for name, value in asdict(registration, recurse=False).items() if type(value) is str}
+        sizes["topic"] = max(map(len, registration.topics), default=0)
+        for name, size in sizes.items():
+            if (problem := validate_size(f"the registration's {name}", size, NAME_CHARS)) is not None:
+                return Rejected(problem)
+        if len(self._live) >= REGISTERED_BROKERS and (registration.cluster, registration.address) not in self._live:
+            return Rejected(f"this name server is at its limit of {REGISTERED_BROKERS} brokers; stop unused ones")
+        return None
 
     def _check(self, registration: Registration) -> Ignored | Rejected | None:
         """Return why the registration must be ignored or rejected, or None if it is acceptable."""

@@ -19,8 +19,12 @@ HEADER_VALUES: Final = 128
 """The fields of a remoting header."""
 HEADER_DEPTH: Final = 4
 """The nesting of a field of a remoting header."""
-BODY_VALUES: Final = 500_000
+BODY_VALUES: Final = 100_000
 """The values, at any depth, of a request's JSON body."""
+LIST_BODY_VALUES: Final = 250_000
+"""The values of a request that creates a list of topics or consumer groups."""
+SETTINGS_BYTES: Final = 64 * 1024
+"""The body of a request that changes a node's settings."""
 LENIENT_BODY_VALUES: Final = 5_000
 """The values of a request's body that only fastjson's dialect can express, because its parser is slow."""
 LENIENT_JSON_BYTES: Final = 256 * 1024
@@ -31,6 +35,81 @@ REMARK_CHARS: Final = 4096
 """The error text of a remoting response, which may quote the request. A longer one is cut."""
 GRPC_METADATA_BYTES: Final = 1024 * 1024
 """A gRPC request, not counting the bodies of its messages."""
+
+# Names and client registrations
+
+TOPIC_NAME_CHARS: Final = 127
+"""The name of a topic, other than a retry or dead-letter topic."""
+GROUP_NAME_CHARS: Final = 255
+"""The name of a consumer group."""
+CLIENT_ID_CHARS: Final = 1024
+"""A client id: in a heartbeat, a gRPC call, a queue lock, or a message that expects a reply."""
+NAME_CHARS: Final = 512
+"""Any other name in a heartbeat or a broker's registration, such as a producer group, a language or an address."""
+ATTEMPT_ID_CHARS: Final = 128
+"""The attempt id of a POP request or a gRPC receive."""
+FILTER_CHARS: Final = 65_536
+"""A subscription's filter expression, with all its tags."""
+SQL92_CHARS: Final = 8_192
+"""An SQL92 expression that compiles."""
+GROUP_FILTER_CHARS: Final = 262_144
+"""All filter expressions of one client in one consumer group."""
+HEARTBEAT_SQL92_CHARS: Final = 65_536
+"""The distinct SQL92 expressions of one heartbeat, each of which must be compiled."""
+HEARTBEAT_SUBSCRIPTIONS: Final = 10_000
+"""The subscriptions of one heartbeat."""
+CONNECTION_GROUPS: Final = 10_000
+"""The consumer groups that one connection has joined, and likewise its producer groups."""
+CLIENT_TABLE_BYTES: Final = 192 * 1024 * 1024
+"""The estimated memory of a broker's members and subscriptions. Beyond it, only known members' heartbeats succeed."""
+GRPC_SETTINGS_BYTES: Final = 256 * 1024
+"""The topics and filters in a gRPC client's settings."""
+GRPC_SESSIONS_BYTES: Final = 64 * 1024 * 1024
+"""The settings of all gRPC clients of a Raft group, counting 1 KiB more for each client."""
+
+# Topics, groups and messages
+
+TOPIC_QUEUES: Final = 65_535
+"""The queues of a topic in one Raft group, and the retry queues of a consumer group."""
+TOPIC_CONFIG_BYTES: Final = 8 * 1024
+"""A topic's settings with its attributes, as JSON."""
+GROUP_CONFIG_BYTES: Final = 64 * 1024
+"""A consumer group's settings with its attributes, retry policy and stored subscriptions, as JSON."""
+REQUEST_CHANGES: Final = 10_000
+"""The topics or consumer groups that one request creates or changes."""
+REQUEST_LOCKS: Final = 16_384
+"""The queues that one request locks or unlocks."""
+REQUEST_ACKS: Final = 4_096
+"""The batches that one BATCH_ACK_MESSAGE acknowledges."""
+REQUEST_MODES: Final = 100_000
+"""The pairs of a topic and a consumer group that are set to POP mode."""
+PROPERTIES_BYTES: Final = 32_767
+"""The properties of a stored message, which include its tag, keys and producer group."""
+GRPC_PROPERTIES_BYTES: Final = 20 * 1024
+"""The properties of a message that is sent over gRPC: RocketMQ's 16 KiB for the user's, and the system's."""
+GRPC_USER_PROPERTIES: Final = 128
+"""The user properties of such a message."""
+GRPC_MESSAGE_ID_CHARS: Final = 128
+"""The id of such a message."""
+GRPC_MESSAGE_GROUP_BYTES: Final = 63
+"""The message group of such a message."""
+GRPC_SEND_MESSAGES: Final = 4_096
+"""The messages of one gRPC send."""
+GRPC_ACKS: Final = 1_024
+"""The messages that one gRPC call acknowledges."""
+GRPC_HANDLE_CHARS: Final = 512
+"""A receipt handle."""
+
+# Name servers
+
+REGISTERED_BROKERS: Final = 4_096
+"""The broker processes that are registered with a name server."""
+WHOLE_REGISTRATION_TOPICS: Final = 120_000
+"""The topics of a registration that comes in one frame, as those of Apache's brokers do."""
+CONTROL_COMMAND_BYTES: Final = 64 * 1024
+"""The namespace, key and value of one entry of the key-value configuration."""
+CONTROL_STATE_BYTES: Final = 8 * 1024 * 1024
+"""The whole key-value configuration, together with the users and their rules."""
 
 # Listings
 

@@ -7,7 +7,7 @@ gRPC clients talk to one node only, so `broker.consume.sessions` enters them int
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from typing import Any, Final
 
 from attrs import Factory, define
@@ -17,13 +17,22 @@ from broker.service import Caller
 from quorate.access.control import Principal
 
 SCAN_INTERVAL_S: Final = 10.0
-GROUPS_PER_CONNECTION_MAX: Final = 10_000
-"""Maximum number of groups per connection, far more than any client has. Further groups are ignored."""
-
 CLIENTS_GONE_MAX: Final = 16
 """Maximum number of former members whose subscriptions a consumer group remembers."""
 
 _MEMBERSHIP: Final = "memberships"
+_GROUP_BYTES: Final = 800
+_MEMBER_BYTES: Final = 400
+_SUBSCRIPTION_BYTES: Final = 300
+"""The estimated memory of a consumer group, a membership and a subscription, without their texts."""
+
+
+def bytes_of(subscriptions: Iterable[Subscription]) -> int:
+    """Return the estimated memory of subscriptions."""
+    return sum(
+        _SUBSCRIPTION_BYTES + len(each.topic) + len(each.expression) + len(each.expression_type)
+        for each in subscriptions
+    )
 
 
 class Session:
@@ -66,6 +75,11 @@ class Member:
     """Time of the first heartbeat, in monotonic seconds."""
 
     @property
+    def nbytes(self) -> int:
+        """The estimated memory of this membership."""
+        return _MEMBER_BYTES + len(self.client_id) + len(self.language)
+
+    @property
     def is_grpc(self) -> bool:
         return isinstance(self.conn, Session)
 
@@ -90,6 +104,8 @@ class ConsumerGroup:
 
     An entry outlives the connection, so that a client that reconnects does not seem to change its subscriptions.
     """
+    nbytes: int = _GROUP_BYTES
+    """The estimated memory of the group and of `reported`, without the members."""
 
     def client_ids(self) -> list[str]:
         """Return the distinct client ids, in order of arrival."""
@@ -120,8 +136,11 @@ class ConsumerGroup:
         before = self.reported.get(client_id, {})
         if client_id not in self.reported and len(self.reported) >= 2 * len(self.members) + CLIENTS_GONE_MAX:
             connected = set(self.client_ids())
-            self.reported = {name: reported for name, reported in self.reported.items() if name in connected}
-        self.reported[client_id] = {subscription.topic: subscription for subscription in subscriptions}
+            for name in self.reported.keys() - connected:
+                self.nbytes -= len(name) + bytes_of(self.reported.pop(name).values())
+        self.nbytes += 0 if client_id in self.reported else len(client_id)
+        self.reported[client_id] = own = {subscription.topic: subscription for subscription in subscriptions}
+        self.nbytes += bytes_of(own.values()) - bytes_of(before.values())
         return before
 
     def find(self, client_id: str) -> Member | None:
@@ -158,6 +177,8 @@ class ClientTable:
         self._notify = notify
         self._consumers: dict[str, ConsumerGroup] = {}
         self._producers: dict[str, dict[Caller, Member]] = {}
+        self.nbytes = 0
+        """The estimated memory of the table."""
         self.changes = 0
         """Counts changes of members and subscriptions. When the count changes, cached pulls must be validated again."""
 
@@ -183,7 +204,20 @@ class ClientTable:
         """Return the names of the connected consumer groups that subscribe to the topic."""
         return [group.name for group in self._consumers.values() if topic in group.subscriptions]
 
+    @staticmethod
+    def groups_of(conn: Caller) -> tuple[Collection[str], Collection[str]]:
+        """Return the names of the consumer groups and of the producer groups that a connection has joined."""
+        own = _memberships(conn)
+        return own.consumers, own.producers
+
     # ------------------------------------------------------------------------------------------------ heartbeats
+
+    def _renew(self, members: dict[Caller, Member], new: Member) -> None:
+        """Add a member, or update the membership that its connection already has."""
+        member = members.setdefault(new.conn, new)
+        self.nbytes += new.nbytes - (0 if member is new else member.nbytes)
+        member.client_id, member.language, member.version = new.client_id, new.language, new.version
+        member.last_seen, member.last_seen_ms, member.principal = new.last_seen, new.last_seen_ms, new.principal
 
     def heartbeat_consumer(
         self,
@@ -205,24 +239,19 @@ class ClientTable:
         """
         group = self._consumers.get(group_name)
         if group is None:
-            own = _memberships(conn).consumers
-            if len(own) >= GROUPS_PER_CONNECTION_MAX:
-                return False
             group = self._consumers[group_name] = ConsumerGroup(group_name, *settings)
+            self.nbytes += group.nbytes
         member = group.members.get(conn)
         changed = member is None or member.client_id != client_id
-        if member is None:
-            _memberships(conn).consumers[group_name] = None
-            group.members[conn] = Member(conn, client_id, language, version, now, wall_ms, conn.principal)
-        else:
-            member.client_id, member.language, member.version = client_id, language, version
-            member.last_seen, member.last_seen_ms = now, wall_ms
-            member.principal = conn.principal
+        _memberships(conn).consumers[group_name] = None
+        self._renew(group.members, Member(conn, client_id, language, version, now, wall_ms, conn.principal))
         reported = group.reported.get(client_id)
         affects_pulls = changed or settings != (group.consume_type, group.message_model, group.consume_from_where)
         group.consume_type, group.message_model, group.consume_from_where = settings
         if subscriptions is not None:
+            self.nbytes -= group.nbytes
             changed |= self._replace_subscriptions(group, client_id, subscriptions)
+            self.nbytes += group.nbytes
             affects_pulls |= changed or reported != group.reported[client_id]
         self.changes += affects_pulls
         if changed:
@@ -256,19 +285,9 @@ class ClientTable:
         self, conn: Caller, client_id: str, language: str, version: int, group_name: str, now: float, wall_ms: int
     ) -> None:
         """Register a member of a producer group."""
-        own = _memberships(conn).producers
-        if group_name not in own:
-            if len(own) >= GROUPS_PER_CONNECTION_MAX:
-                return
-            own[group_name] = None
+        _memberships(conn).producers[group_name] = None
         members = self._producers.setdefault(group_name, {})
-        member = members.get(conn)
-        if member is None:
-            members[conn] = Member(conn, client_id, language, version, now, wall_ms, conn.principal)
-        else:
-            member.client_id, member.language, member.version = client_id, language, version
-            member.last_seen, member.last_seen_ms = now, wall_ms
-            member.principal = conn.principal
+        self._renew(members, Member(conn, client_id, language, version, now, wall_ms, conn.principal))
 
     # -------------------------------------------------------------------------------------------------- leaving
 
@@ -315,7 +334,7 @@ class ClientTable:
     def _leave_producers(self, own: _Memberships, name: str, conn: Caller) -> None:
         del own.producers[name]
         members = self._producers[name]
-        del members[conn]
+        self.nbytes -= members.pop(conn).nbytes
         if not members:
             del self._producers[name]
 
@@ -323,8 +342,8 @@ class ClientTable:
         del own.consumers[name]
         self.changes += 1
         group = self._consumers[name]
-        del group.members[conn]
+        self.nbytes -= group.members.pop(conn).nbytes
         if group.members:
             self._notify(group)
         else:
-            del self._consumers[name]
+            self.nbytes -= self._consumers.pop(name).nbytes

@@ -7,8 +7,8 @@ from typing import Any, Final, NamedTuple
 
 from broker.access.service import AccessService
 from broker.consume.clients import ClientTable, ConsumerGroup
+from broker.consume.heartbeats import ClientInfo, ConsumerInfo, validate_client_id, validate_heartbeat
 from broker.consume.offsets import validate_queue
-from broker.consume.subscriptions import Subscription
 from broker.pop.long_poll import PopWaits
 from broker.service import OUTCOME_UNKNOWN, Callback, Caller, Done, ErrorCode, Failure
 from broker.settings import BrokerSettings
@@ -16,6 +16,7 @@ from broker.sql92.errors import InvalidExpression
 from broker.sql92.filters import Filter, filter_of
 from broker.state.groups import retry_topic_config
 from broker.state.machine import BrokerState
+from quorate._limits import REQUEST_LOCKS
 from quorate.remoting.bodies import SubscriptionGroupConfig
 from quorate.remoting.message import MessageQueue
 from quorate.remoting.names import GROUP_NAME_LIMIT, validate_group
@@ -26,26 +27,7 @@ CREATING_MAX: Final = 1_000
 
 Beyond the limit nothing is created, and a later client request tries again.
 """
-QUEUES_PER_LOCK_MAX: Final = 65_536
 REJECTED_NAMED_MAX: Final = 32
-
-
-class ClientInfo(NamedTuple):
-    """The identity that a client reports in its heartbeats."""
-
-    client_id: str
-    language: str
-    version: int
-
-
-class ConsumerInfo(NamedTuple):
-    """The part of a client's heartbeat that describes its membership in one consumer group."""
-
-    group: str
-    settings: tuple[str, str, str]
-    """Consume type, message model and consume-from-where."""
-    subscriptions: list[Subscription] | None
-    """The member's subscriptions, or None to keep those of its previous heartbeat."""
 
 
 class Locks(NamedTuple):
@@ -124,7 +106,10 @@ class GroupService:
 
         Consumer groups that do not exist and cannot be created are ignored. If the caller lacks the rights for some
         consumer groups, it is registered in the others, and the result is a failure that names the rejected groups.
+        A heartbeat that exceeds a limit changes nothing.
         """
+        if (excess := validate_heartbeat(self.clients, caller, client, consumers, producer_groups)) is not None:
+            return excess
         access = self._access
         rejected: dict[str, Failure] = {}
         if access.is_on:
@@ -139,9 +124,10 @@ class GroupService:
         clock = self._state.env.clock
         now, wall_ms = clock.monotonic(), clock.wall_ms()
         changed = False
-        for consumer in consumers:
-            if self.ensure(consumer.group) is not None:
-                changed |= self.clients.heartbeat_consumer(caller, *client, *consumer, now, wall_ms)
+        for group, settings, subscriptions in consumers:
+            if self.ensure(group) is not None:
+                compiled = subscriptions and [each.compiled() for each in subscriptions]
+                changed |= self.clients.heartbeat_consumer(caller, *client, group, settings, compiled, now, wall_ms)
         for name in producer_groups:
             self.clients.heartbeat_producer(caller, *client, name, now, wall_ms)
         return _groups_rejected(rejected) if rejected else changed
@@ -206,6 +192,8 @@ class GroupService:
         log.
         """
         failure = _validate_locks(group, client_id, queues)
+        if failure is None and (problem := validate_client_id(client_id)) is not None:
+            failure = Failure(ErrorCode.INVALID_ARGUMENT, problem)  # an earlier release's longer id may still unlock
         if failure is not None:
             done(failure)
             return
@@ -250,6 +238,6 @@ def _groups_rejected(rejected: dict[str, Failure]) -> Failure:
 
 def _validate_locks(group: str, client_id: str, queues: Sequence[MessageQueue]) -> Failure | None:
     problem = validate_group(group) if group and client_id else "consumerGroup and clientId must not be empty"
-    if problem is None and len(queues) > QUEUES_PER_LOCK_MAX:
-        problem = f"more than {QUEUES_PER_LOCK_MAX} queues in one request"
+    if problem is None and len(queues) > REQUEST_LOCKS:
+        problem = f"more than {REQUEST_LOCKS} queues in one request"
     return None if problem is None else Failure(ErrorCode.FAILED, problem)

@@ -22,7 +22,7 @@ from broker.consume.groups import GroupService
 from broker.consume.leader_checks import WAIT_MS_MAX, LeaderChecks, Move, Position
 from broker.consume.long_poll import SHORT_POLLING_MS, SUSPEND_MAX_MS, LongPollTable, Parked
 from broker.consume.offsets import LOG_UNAVAILABLE, OffsetService
-from broker.consume.subscriptions import ALL, SQL92, Subscription, is_tag_type, tag_hashes
+from broker.consume.subscriptions import ALL, SQL92, Subscription, is_tag_type, tag_hashes, validate_filter
 from broker.monitoring.stats import BrokerStats
 from broker.service import Callback, Caller, ErrorCode, Failure
 from broker.settings import BrokerSettings
@@ -298,6 +298,8 @@ class PullService:
             )
         if not request.has_subscription:
             return self._use_subscription(pull, group)
+        if request.expression != ALL and (problem := validate_filter(request.expression)) is not None:
+            return Failure(ErrorCode.INVALID_FILTER, problem)
         if is_tag_type(request.expression_type):
             return None
         if not request.expression:

@@ -15,9 +15,11 @@ import msgspec
 
 from broker.cluster.peer_messages import CLIENT_REPORT
 from broker.consume.clients import Session
-from broker.consume.groups import ClientInfo, ConsumerInfo, GroupService
+from broker.consume.groups import GroupService
+from broker.consume.heartbeats import ClientInfo, ConsumerInfo, validate_heartbeat
 from broker.consume.subscriptions import Subscription
 from broker.service import Caller, ErrorCode, Failure
+from quorate._limits import GRPC_SESSIONS_BYTES, GRPC_SETTINGS_BYTES
 from quorate.access.control import Principal
 from quorate.remoting.codes import LANGUAGE_CODES, VERSION
 
@@ -28,15 +30,16 @@ if TYPE_CHECKING:
 
 RECONNECT_S: Final = 15.0
 """How long a client counts as alive after its connection has closed. Clients send a heartbeat every 10 s."""
-REPORT_BYTES_MAX: Final = 256 * 1024
 SESSION_BYTES: Final = 1_024
 """The estimated memory of a session, in addition to its report."""
-TABLE_BYTES_MAX: Final = 64 * 1024 * 1024
 _CONSUMER_SETTINGS: Final = ("CONSUME_POP", "CLUSTERING", "CONSUME_FROM_LAST_OFFSET")
 _TOO_LARGE: Final = Failure(
-    ErrorCode.INVALID_ARGUMENT, f"a client's topics and filters may take at most {REPORT_BYTES_MAX} bytes"
+    ErrorCode.INVALID_ARGUMENT, f"a client's topics and filters may take at most {GRPC_SETTINGS_BYTES} bytes"
 )
-_FULL: Final = Failure(ErrorCode.OVERLOADED, "this Raft group has too many gRPC clients: close unused clients")
+_FULL: Final = Failure(
+    ErrorCode.OVERLOADED,
+    f"this Raft group has too many gRPC clients for its limit of {GRPC_SESSIONS_BYTES} bytes: close unused clients",
+)
 
 
 class Event(IntEnum):
@@ -116,7 +119,7 @@ class SessionTable:
         The caller must have claimed the client id for the principal.
         """
         payload = _encode(Event.ALIVE, report)
-        if len(payload) > REPORT_BYTES_MAX:
+        if len(payload) > GRPC_SETTINGS_BYTES:
             return _TOO_LARGE
         failure = self._register(report, principal, len(payload), connection)
         if failure is None:
@@ -144,22 +147,26 @@ class SessionTable:
     ) -> Failure | None:
         row = self._rows.get(report.client_id) or _Row(report)
         growth = nbytes + SESSION_BYTES - row.nbytes
-        if self._bytes + growth > TABLE_BYTES_MAX:
+        if self._bytes + growth > GRPC_SESSIONS_BYTES:
             return _FULL
+        # Without settings the subscriptions are unknown, which must not erase those of the group's other members.
+        subscriptions = [Subscription.of(topic, text, 0, kind) for topic, text, kind in report.subscriptions] or None
+        consumers = [ConsumerInfo(report.group, _CONSUMER_SETTINGS, subscriptions)] if report.group else []
+        client = ClientInfo(
+            report.client_id, report.language if report.language in LANGUAGE_CODES else "OTHER", VERSION
+        )
+        session = row.session
+        if (excess := validate_heartbeat(self._groups.clients, session, client, consumers, report.topics)) is not None:
+            return excess
         self._rows[report.client_id] = row
         self._bytes += growth
-        session = row.session
         if (report.group, report.topics) != (row.report.group, row.report.topics):
             self._groups.clients.disconnected(session)
         row.report, row.connection, row.nbytes = report, connection, row.nbytes + growth
         row.until = self._clock.monotonic() + self._state.config.client_expiry_s
         session.peer, session.principal = report.peer, principal
-        # Without settings the subscriptions are unknown, which must not erase those of the group's other members.
-        subscriptions = [Subscription.of(topic, text, 0, kind) for topic, text, kind in report.subscriptions] or None
-        consumers = [ConsumerInfo(report.group, _CONSUMER_SETTINGS, subscriptions)] if report.group else []
-        language = report.language if report.language in LANGUAGE_CODES else "OTHER"
         # A client that has lost its rights is alive, but stays out of its group. Its calls report the missing right.
-        self._groups.heartbeat(session, ClientInfo(report.client_id, language, VERSION), consumers, report.topics)
+        self._groups.heartbeat(session, client, consumers, report.topics)
         return None
 
     def _leave(self, row: _Row, event: Event) -> None:

@@ -8,7 +8,9 @@ from attrs import evolve, frozen
 
 from broker.sql92.errors import InvalidExpression
 from broker.sql92.filters import filter_of
+from quorate._limits import FILTER_CHARS
 from quorate.remoting.message import java_hash
+from quorate.remoting.names import validate_size
 
 TAG: Final = "TAG"
 SQL92: Final = "SQL92"
@@ -16,8 +18,16 @@ ALL: Final = "*"
 
 JAVA_BLANKS: Final = "".join(map(chr, range(33)))
 """The characters that Java's `String.trim` removes. Python's `strip` would also remove Unicode whitespace."""
-_CACHE_MAX: Final = 4_096
+_CACHED_CHARS_MAX: Final = 1_048_576
+_ENTRY_CHARS: Final = 256
+"""The cache counts each expression as this much longer, for the memory of its entry."""
 _cache: dict[str, frozenset[int] | None] = {}
+_cached_chars = 0
+
+
+def validate_filter(expression: str | None) -> str | None:
+    """Return an error message if a filter expression of any type is too long, else None."""
+    return validate_size("the filter expression", len(expression or ""), FILTER_CHARS)
 
 
 def is_tag_type(expression_type: str | None) -> bool:
@@ -37,6 +47,7 @@ def tag_hashes(expression: str | None) -> frozenset[int] | None:
 
     Results are cached.
     """
+    global _cached_chars
     if not expression or expression == ALL:
         return None
     try:
@@ -45,8 +56,10 @@ def tag_hashes(expression: str | None) -> frozenset[int] | None:
         pass
     tags = split_tags(expression)
     hashes = frozenset(java_hash(tag) & 0xFFFFFFFF for tag in tags) if tags and ALL not in tags else None
-    if len(_cache) >= _CACHE_MAX:
+    if _cached_chars >= _CACHED_CHARS_MAX:
         _cache.clear()
+        _cached_chars = 0
+    _cached_chars += len(expression) + _ENTRY_CHARS
     _cache[expression] = hashes
     return hashes
 
@@ -59,7 +72,6 @@ class Subscription:
     expression: str = ALL
     version: int = 0
     expression_type: str = TAG
-    tags: tuple[str, ...] = ()
     class_filter: bool = False
     valid_expression: str | None = None
     """The group's newest SQL92 expression that compiles."""
@@ -74,13 +86,18 @@ class Subscription:
 
         The heartbeat also has a list of tags. That list is ignored, and the tags are parsed from `expression`.
         """
-        kind = expression_type or TAG
-        text = expression if expression else ALL
-        tags = tuple(split_tags(text)) if kind == TAG else ()
-        subscription = cls(topic, text, version, kind, tags, class_filter)
-        if kind != SQL92 or subscription.fault is not None:
-            return subscription
-        return evolve(subscription, valid_expression=text, valid_version=version)
+        return cls(topic, expression or ALL, version, expression_type or TAG, class_filter)
+
+    def compiled(self) -> Subscription:
+        """Return this subscription with its `valid_expression`, if it has an SQL92 expression that compiles."""
+        if self.expression_type != SQL92 or self.fault is not None:
+            return self
+        return evolve(self, valid_expression=self.expression, valid_version=self.version)
+
+    @property
+    def tags(self) -> list[str]:
+        """The tags of a tag expression. They are not kept, because they take many times the expression's memory."""
+        return split_tags(self.expression) if self.expression_type == TAG else []
 
     def in_place_of(self, old: Subscription, version: int) -> Subscription:
         """Return a copy of this subscription with the given `version`, to replace the subscription `old`.

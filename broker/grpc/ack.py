@@ -10,6 +10,7 @@ from broker.grpc.handles import Handle, handle_prefix, parse_handle
 from broker.grpc.rpc import Rpc, status_of
 from broker.pop.ack import Renewal, validate_invisible_time
 from broker.service import Done, ErrorCode, Failure
+from quorate._limits import GRPC_ACKS
 from quorate.grpc import messages as pb
 from quorate.grpc.status import OK_RESPONSE
 from quorate.grpc.wire import field
@@ -17,8 +18,6 @@ from quorate.grpc.wire import field
 if TYPE_CHECKING:
     from broker.context import BrokerContext
 
-ENTRIES_MAX: Final = 1_024
-"""Maximum number of messages that one AckMessage call acknowledges."""
 _OK: Final = pb.Status(code=pb.Code.OK, message="OK")
 _ENTRY_OK: Final = pb.AckMessageResultEntry(status=_OK).SerializeToString()
 _MALFORMED: Final = Failure(
@@ -55,8 +54,8 @@ class AckHandlers:
     def ack(self, rpc: Rpc, request: Any) -> None:
         """Handle AckMessage. Each entry gets its own status, and repeating an acknowledgement is not an error."""
         entries, group, topic = request.entries, request.group.name, request.topic.name
-        if not 0 < len(entries) <= ENTRIES_MAX:
-            rpc.reject(pb.Code.BAD_REQUEST, f"acknowledge 1 to {ENTRIES_MAX} messages per call, not {len(entries)}")
+        if not 0 < len(entries) <= GRPC_ACKS:
+            rpc.reject(pb.Code.BAD_REQUEST, f"acknowledge 1 to {GRPC_ACKS} messages per call, not {len(entries)}")
             return
         # Stock clients send one entry per call, which needs no bookkeeping.
         results: dict[int, Failure | None] | None = {} if len(entries) > 1 else None

@@ -24,7 +24,7 @@ from broker.grpc.other_groups import OtherGroups
 from broker.grpc.rpc import Rpc
 from broker.service import NOT_LEADER, ErrorCode, Failure, failure_of
 from dledger.errors import NotLeader, Overloaded, TooLarge
-from quorate._limits import GRPC_METADATA_BYTES
+from quorate._limits import CLIENT_ID_CHARS, GRPC_METADATA_BYTES
 from quorate.grpc import messages as pb
 from quorate.grpc.http2 import GrpcCode
 from quorate.grpc.relay import RelayedCall, Sender
@@ -39,7 +39,6 @@ if TYPE_CHECKING:
 
 DEFAULT_TIMEOUT_S: Final = 60.0
 """The time limit of a call that has no deadline, and the longest one of a call from another Raft group."""
-CLIENT_ID_LENGTH_MAX: Final = 512
 STOP_WAIT_S: Final = 1.0
 """How long a stopping node waits for its clients' unfinished calls."""
 _STOP_POLL_S: Final = 0.01
@@ -146,8 +145,8 @@ class Front:
 
         Returns False if the call has been rejected.
         """
-        if not 0 < len(rpc.sender.client_id) <= CLIENT_ID_LENGTH_MAX:
-            text = f"the header {CLIENT_ID.decode()} must have 1 to {CLIENT_ID_LENGTH_MAX} characters"
+        if not 0 < len(rpc.sender.client_id) <= CLIENT_ID_CHARS:
+            text = f"the header {CLIENT_ID.decode()} must have 1 to {CLIENT_ID_CHARS} characters"
             rpc.reject(pb.Code.CLIENT_ID_REQUIRED, text)
             return False
         gate = self._gate

@@ -12,11 +12,11 @@ from typing import Final, NamedTuple
 
 from broker.pop.ack import Receipt
 from broker.pop.table import BatchKey
+from quorate._limits import GRPC_HANDLE_CHARS
 from quorate.remoting.errors import HeaderError
 from quorate.remoting.names import validate_subscription
 from quorate.remoting.pop_info import NORMAL, ORDERED, PopInfo, kind_of, stored_topic
 
-HANDLE_LENGTH_MAX: Final = 512
 _OFFSET_DIGITS_MAX: Final = 18
 _BATCHES_CACHED: Final = 4_096
 
@@ -40,7 +40,7 @@ def handle_prefix(key: BatchKey, topic: str, invisible_ms: int, broker_name: str
 def parse_handle(group: str, topic: str, text: str) -> Handle | None:
     """Parse a handle that a consumer of this group and topic has sent. Return None if it or a name is malformed."""
     prefix, _space, offset = text.rpartition(" ")
-    if len(text) > HANDLE_LENGTH_MAX or len(offset) > _OFFSET_DIGITS_MAX or not (offset.isascii() and offset.isdigit()):
+    if len(text) > GRPC_HANDLE_CHARS or len(offset) > _OFFSET_DIGITS_MAX or not (offset.isascii() and offset.isdigit()):
         return None
     try:
         key, is_ordered, broker_name, visible_ms = _parse_prefix(group, topic, prefix)

@@ -14,17 +14,18 @@ from typing import Any, Final
 from broker.grpc.outgoing import SYSTEM_PROPERTIES, TIMESTAMP_MAX_MS
 from broker.produce.request import SendRequest
 from broker.storage.records import SYS_TRANSACTION_PREPARED
+from quorate._limits import (
+    GRPC_MESSAGE_GROUP_BYTES,
+    GRPC_MESSAGE_ID_CHARS,
+    GRPC_PROPERTIES_BYTES,
+    GRPC_SEND_MESSAGES,
+    GRPC_USER_PROPERTIES,
+)
 from quorate.grpc import messages as pb
 from quorate.remoting.message import PROPERTY_PRIORITY, PROPERTY_SHARDING_KEY
 from quorate.remoting.message_codec import encode_batch_item
 from quorate.remoting.message_types import DELAY, FIFO, LITE, NORMAL, PRIORITY, TRANSACTION
 
-BATCH_MESSAGES_MAX: Final = 4_096
-USER_PROPERTIES_MAX: Final = 128
-PROPERTIES_BYTES_MAX: Final = 20 * 1024
-"""Limit on a message's stored properties: RocketMQ's 16 KiB for tag, keys and user properties, plus other fields."""
-MESSAGE_ID_LENGTH_MAX: Final = 128
-MESSAGE_GROUP_BYTES_MAX: Final = 63
 RECOVERY_S_MAX: Final = 3_600
 """The longest time for which a producer can postpone the first check-back of a transaction."""
 
@@ -56,8 +57,8 @@ def read_send(messages: Sequence[Any], body_bytes_max: int) -> tuple[SendRequest
 
 def _read_batch(messages: Sequence[Any], body_bytes_max: int) -> tuple[SendRequest, list[str], str]:
     """Convert several messages into one batch, which is stored atomically in one queue. See `read_send`."""
-    if not 0 < len(messages) <= BATCH_MESSAGES_MAX:
-        text = f"a call must have 1 to {BATCH_MESSAGES_MAX} messages, not {len(messages)}"
+    if not 0 < len(messages) <= GRPC_SEND_MESSAGES:
+        text = f"a call must have 1 to {GRPC_SEND_MESSAGES} messages, not {len(messages)}"
         raise InvalidMessage(pb.Code.MESSAGE_CORRUPTED, text)
     batch, first_id, batch_group = _read_message(messages[0], body_bytes_max)
     if batch.message_type in (DELAY, TRANSACTION):
@@ -82,7 +83,7 @@ def _read_message(message: Any, body_bytes_max: int) -> tuple[SendRequest, str, 
     """Convert one message. Returns (the request, the message id, the FIFO message group or "")."""
     system = message.system_properties
     message_id = system.message_id
-    if not message_id.isalnum() or len(message_id) > MESSAGE_ID_LENGTH_MAX:
+    if not message_id.isalnum() or len(message_id) > GRPC_MESSAGE_ID_CHARS:
         _check_message_id(message_id)
     body = message.body
     if system.body_encoding == _GZIP:
@@ -96,8 +97,8 @@ def _read_message(message: Any, body_bytes_max: int) -> tuple[SendRequest, str, 
     message_type, of_type = _type_properties(system, group)
     # The id comes last, so that the properties of consecutive messages usually begin alike and are parsed only once.
     properties = f"{_descriptive_properties(message, system)}{of_type}UNIQ_KEY\x01{message_id}\x02".encode()
-    if len(properties) > PROPERTIES_BYTES_MAX:
-        text = f"the properties of message {message_id} exceed {PROPERTIES_BYTES_MAX} bytes: move data into the body"
+    if len(properties) > GRPC_PROPERTIES_BYTES:
+        text = f"the properties of message {message_id} exceed {GRPC_PROPERTIES_BYTES} bytes: move data into the body"
         raise InvalidMessage(pb.Code.MESSAGE_PROPERTIES_TOO_LARGE, text)
     request = SendRequest(message.topic.name, body, properties)
     request.born_timestamp = _milliseconds(system.born_timestamp)
@@ -112,8 +113,8 @@ def _read_message(message: Any, body_bytes_max: int) -> tuple[SendRequest, str, 
 
 def _check_message_id(message_id: str) -> None:
     # A recall handle separates its fields, including the id, with spaces.
-    if not 0 < len(message_id) <= MESSAGE_ID_LENGTH_MAX or " " in message_id or not message_id.isprintable():
-        text = f"a message id must have 1 to {MESSAGE_ID_LENGTH_MAX} printable characters and no spaces"
+    if not 0 < len(message_id) <= GRPC_MESSAGE_ID_CHARS or " " in message_id or not message_id.isprintable():
+        text = f"a message id must have 1 to {GRPC_MESSAGE_ID_CHARS} printable characters and no spaces"
         raise InvalidMessage(pb.Code.ILLEGAL_MESSAGE_ID, text)
 
 
@@ -151,8 +152,8 @@ def _descriptive_properties(message: Any, system: Any) -> str:
 
 def _user_properties(properties: Any) -> str:
     """Encode user properties. As in RocketMQ, those with an empty name or value are dropped."""
-    if len(properties) > USER_PROPERTIES_MAX:
-        text = f"a message can have {USER_PROPERTIES_MAX} user properties, not {len(properties)}"
+    if len(properties) > GRPC_USER_PROPERTIES:
+        text = f"a message can have {GRPC_USER_PROPERTIES} user properties, not {len(properties)}"
         raise InvalidMessage(pb.Code.MESSAGE_PROPERTIES_TOO_LARGE, text)
     parts = []
     for name in properties:
@@ -179,8 +180,8 @@ def _type_properties(system: Any, group: str) -> tuple[str, str]:
             raise InvalidMessage(pb.Code.BAD_REQUEST, f"a priority must be 0 or more, not {system.priority}")
         message_type, text = PRIORITY, f"{PROPERTY_PRIORITY}\x01{system.priority}\x02"
     if group:
-        if len(group.encode()) > MESSAGE_GROUP_BYTES_MAX:
-            reason = f"a message group can have at most {MESSAGE_GROUP_BYTES_MAX} bytes"
+        if len(group.encode()) > GRPC_MESSAGE_GROUP_BYTES:
+            reason = f"a message group can have at most {GRPC_MESSAGE_GROUP_BYTES} bytes"
             raise InvalidMessage(pb.Code.ILLEGAL_MESSAGE_GROUP, reason)
         message_type = FIFO
         text += f"{PROPERTY_SHARDING_KEY}\x01{_checked(group, 'a message group', pb.Code.ILLEGAL_MESSAGE_GROUP)}\x02"

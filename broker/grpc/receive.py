@@ -33,7 +33,6 @@ RENEWED_MAX_MS: Final = 3 * 3_600_000
 WAIT_MAX_MS: Final = 20_000
 DEADLINE_MARGIN_MS: Final = 1_500
 """A wait ends this long before the call's deadline, because waiting pops are checked for expiry once a second."""
-ATTEMPT_ID_LENGTH_MAX: Final = 128
 RESPONSE_BYTES: Final = 4 * 1024 * 1024
 """No more messages are added to a response of this size. Only decompression can make one so large."""
 NO_MESSAGE: Final = status_response(pb.Code.MESSAGE_NOT_FOUND, "no new message")
@@ -164,6 +163,4 @@ def _validate(request: Any, group: str, topic: str, invisible_ms: int, wait_ms: 
         return pb.Code.ILLEGAL_POLLING_TIME, f"the long polling timeout must not be negative, and is {wait_ms} ms"
     if request.batch_size <= 0:
         return pb.Code.BAD_REQUEST, f"the batch size must be at least 1, not {request.batch_size}"
-    if len(request.attempt_id) > ATTEMPT_ID_LENGTH_MAX:
-        return pb.Code.BAD_REQUEST, f"the attempt id must have at most {ATTEMPT_ID_LENGTH_MAX} characters"
     return None

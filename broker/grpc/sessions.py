@@ -19,13 +19,14 @@ from broker.grpc.rpc import Rpc
 from broker.grpc.transactions import transaction_id
 from broker.service import Failure
 from broker.storage.records import Record
+from quorate._limits import GRPC_SESSIONS_BYTES, HEARTBEAT_SUBSCRIPTIONS
 from quorate.grpc import messages as pb
 from quorate.grpc.http2 import GrpcCode
 from quorate.grpc.settings import consumer_settings, producer_settings
 from quorate.grpc.status import OK_RESPONSE
 from quorate.remoting.bodies import SubscriptionGroupConfig
 from quorate.remoting.message_types import LITE_UNSUPPORTED
-from quorate.remoting.names import validate_group, validate_subscription, validate_topic
+from quorate.remoting.names import validate_group, validate_size, validate_subscription, validate_topic
 
 if TYPE_CHECKING:
     from broker.context import BrokerContext
@@ -39,6 +40,9 @@ class SessionHandlers:
         self._sessions = broker.sessions
         self._streams: dict[str, dict[Rpc, Report]] = {}
         """Maps a client id to the client's open streams, oldest first, each with the last settings sent on it."""
+        self._sizes: dict[Rpc, int] = {}
+        self._nbytes = 0
+        """The size of the settings in `_streams`, of which one client may have many."""
         broker.sessions.push_check_back = self._push_check_back
 
     def telemetry(self, rpc: Rpc, command: Any) -> None:
@@ -46,20 +50,25 @@ class SessionHandlers:
         if command.WhichOneof("command") != "settings":
             return
         settings = command.settings
+        count = len(settings.subscription.subscriptions) + len(settings.publishing.topics)
+        if (problem := validate_size("the client", count, HEARTBEAT_SUBSCRIPTIONS, "topics")) is not None:
+            self._reject(rpc, problem)
+            return
         report = _report_of(rpc, settings)
-        # A name server relays each message of its streams as a call of its own.
-        is_relayed = rpc.caller is rpc
+        growth = settings.ByteSize() - self._sizes.get(rpc, 0)
         if (problem := _validate(settings, report)) is not None:
-            if is_relayed:
-                rpc.reject(pb.Code.BAD_REQUEST, problem)
-            else:
-                self._end(rpc, GrpcCode.INVALID_ARGUMENT, problem)
-        elif is_relayed:
+            self._reject(rpc, problem)
+        elif _is_relayed(rpc):
             rpc.reply(self._response(settings, report))
+        elif self._nbytes + growth > GRPC_SESSIONS_BYTES:
+            text = f"the settings of this node's clients are at the limit of {GRPC_SESSIONS_BYTES} bytes"
+            self._end(rpc, GrpcCode.RESOURCE_EXHAUSTED, text)
         elif (failure := self._sessions.heartbeat(report, rpc.principal, rpc.caller)) is not None:
             self._end(rpc, GrpcCode.RESOURCE_EXHAUSTED, failure.message)
         else:
             self._streams.setdefault(rpc.client_id, {})[rpc] = report
+            self._sizes[rpc] = settings.ByteSize()
+            self._nbytes += growth
             rpc.on_cancel = partial(self._forget, rpc)
             rpc.write(self._response(settings, report))
 
@@ -70,12 +79,19 @@ class SessionHandlers:
         group = self._broker.state.groups.find(report.group) or SubscriptionGroupConfig(group_name=report.group)
         return consumer_settings(settings, group, report.language)
 
+    def _reject(self, rpc: Rpc, problem: str) -> None:
+        if _is_relayed(rpc):
+            rpc.reject(pb.Code.BAD_REQUEST, problem)
+        else:
+            self._end(rpc, GrpcCode.INVALID_ARGUMENT, problem)
+
     def _end(self, rpc: Rpc, grpc_code: int, text: str) -> None:
         rpc.finish(grpc_code, text)
         self._forget(rpc)
 
     def _forget(self, rpc: Rpc) -> None:
         """Drop a Telemetry stream that has ended."""
+        self._nbytes -= self._sizes.pop(rpc, 0)
         streams = self._streams.get(rpc.client_id, {})
         if streams.pop(rpc, None) is not None and not streams:
             del self._streams[rpc.client_id]
@@ -89,14 +105,14 @@ class SessionHandlers:
         elif group and self._broker.state.groups.find(group) is None:
             rpc.fail(group_not_found(group))
         # A client that sends heartbeats to a name server sends them to the brokers too.
-        elif rpc.caller is not rpc and (failure := self._keep_alive(rpc, group)) is not None:
+        elif not _is_relayed(rpc) and (failure := self._keep_alive(rpc, group)) is not None:
             rpc.fail(failure)
         else:
             rpc.reply(OK_RESPONSE)
 
     def note_call(self, rpc: Rpc) -> None:
         """Count a receive as a sign of life of a consumer that has not sent a heartbeat yet."""
-        if rpc.method == "ReceiveMessage" and rpc.caller is not rpc and not self._sessions.is_alive(rpc.client_id):
+        if rpc.method == "ReceiveMessage" and not _is_relayed(rpc) and not self._sessions.is_alive(rpc.client_id):
             self._keep_alive(rpc, "")
 
     def _keep_alive(self, rpc: Rpc, group: str) -> Failure | None:
@@ -130,6 +146,11 @@ class SessionHandlers:
             self._broker.state.flush_responses()
             return True
         return False
+
+
+def _is_relayed(rpc: Rpc) -> bool:
+    """Return whether a name server has relayed the call. It relays each message of a stream as a call of its own."""
+    return rpc.caller is rpc
 
 
 def _user_of(rpc: Rpc) -> str:

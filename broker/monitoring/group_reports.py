@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
+from functools import lru_cache
 from itertools import repeat
 from typing import TYPE_CHECKING, Final
 
@@ -10,7 +11,7 @@ import msgspec
 
 from broker.consume.clients import ConsumerGroup, Member
 from broker.consume.lag import QUEUES_PER_STEP, QueueLag, consumed_topics, queue_lags, topic_lag
-from broker.consume.subscriptions import ALL, Subscription
+from broker.consume.subscriptions import ALL, TAG, Subscription, split_tags
 from broker.monitoring.ages import MessageAges
 from broker.monitoring.stats import TOPIC_PUT_NUMS
 from quorate.remoting.codes import DLQ_TOPIC_PREFIX, PERM_READ, RETRY_TOPIC_PREFIX
@@ -196,10 +197,15 @@ def _member_report(group: ConsumerGroup, member: Member, now: float) -> MemberRe
 def _filters_of(group: ConsumerGroup, client_id: str) -> dict[str, str]:
     """Return one member's filter expression for each topic except retry topics, which clients add by themselves."""
     own: Mapping[str, Subscription] = group.reported.get(client_id, {})
-    return {topic: _text_of(each) for topic, each in own.items() if not topic.startswith(RETRY_TOPIC_PREFIX)}
+    return {
+        topic: _text_of(each.expression, each.expression_type)
+        for topic, each in own.items()
+        if not topic.startswith(RETRY_TOPIC_PREFIX)
+    }
 
 
-def _text_of(subscription: Subscription) -> str:
+@lru_cache(maxsize=32)  # the members of a group usually have the same expressions, which may be long
+def _text_of(expression: str, expression_type: str) -> str:
     """Return a subscription's filter expression. Tag lists that accept the same messages give the same text."""
-    tags = subscription.tags
-    return subscription.expression if not tags else ALL if ALL in tags else " || ".join(sorted(set(tags)))
+    tags = split_tags(expression) if expression_type == TAG else []
+    return expression if not tags else ALL if ALL in tags else " || ".join(sorted(set(tags)))

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-from typing import Any, Final, NamedTuple
+from typing import Any, NamedTuple
 
 from broker.state.table import Operation
-
-MODES_MAX: Final = 100_000
-"""Maximum number of (topic, group) pairs in POP mode. A limit is needed because the group does not have to exist."""
+from quorate._limits import REQUEST_MODES
 
 
 class PopMode(NamedTuple):
@@ -32,7 +30,7 @@ class RequestModes:
 
     @property
     def is_full(self) -> bool:
-        return len(self._modes) >= MODES_MAX
+        return len(self._modes) >= REQUEST_MODES
 
     def operations(self) -> dict[str, Operation]:
         """Return the handlers of the log operations that change this table, by operation name.

@@ -17,14 +17,13 @@ from broker.access.service import AccessService
 from broker.consume.groups import GroupService
 from broker.consume.long_poll import SHORT_POLLING_MS, SUSPEND_MAX_MS
 from broker.consume.offsets import OffsetService
-from broker.consume.subscriptions import is_tag_type, tag_hashes
+from broker.consume.subscriptions import is_tag_type, tag_hashes, validate_filter
 from broker.jobs import Jobs
 from broker.monitoring.stats import BrokerStats
 from broker.pop.ack import validate_invisible_time
 from broker.pop.batcher import PopBatcher
 from broker.pop.leases import LEASES_SINCE, Receiver
 from broker.pop.long_poll import ANY_QUEUE, PopWaits, Waiting, WaitKey
-from broker.pop.request_modes import MODES_MAX
 from broker.pop.retry_limits import RETRY_LIMITS_SINCE
 from broker.pop.retry_topics import holds_pull_retries, retry_topics_of
 from broker.pop.select import DiskNeeded, MessageFilter, OrderedSelector, Selection, Selector
@@ -34,10 +33,11 @@ from broker.settings import BrokerSettings
 from broker.sql92.filters import filter_of
 from broker.state.groups import STORED_TOPIC_LIMIT
 from broker.state.machine import BrokerState
+from quorate._limits import ATTEMPT_ID_CHARS, GROUP_NAME_CHARS, REQUEST_MODES
 from quorate.access.control import Principal
 from quorate.remoting.bodies import TopicConfig
 from quorate.remoting.codes import PERM_READ, RETRY_TOPIC_PREFIX
-from quorate.remoting.names import validate_group, validate_topic
+from quorate.remoting.names import validate_group, validate_size, validate_topic
 from quorate.remoting.pop_info import RETRY, RETRY_V2, pop_retry_topic
 
 MESSAGES_MAX: Final = 32
@@ -175,6 +175,8 @@ class PopService:
         if request.messages_max > MESSAGES_MAX:
             message = f"the broker[{self._host}] pop message's num is greater than {MESSAGES_MAX}"
             return Failure(ErrorCode.INVALID_ARGUMENT, message)
+        if (problem := _validate_attempt_id(request.attempt_id) or validate_filter(request.expression)) is not None:
+            return Failure(ErrorCode.INVALID_ARGUMENT, problem)
         topic = self._state.topics.get_pending(request.topic)
         failure = _validate_topic(request.topic, topic, request.queue_id, f" consumer:[{caller.peer_text}]")
         if failure is not None:
@@ -437,8 +439,11 @@ class PopService:
         `done` receives True if a message is available. `key` is (group, topic, queue id). `attempt_id` is None for
         unordered consumption. Any string, even an empty one, means ordered consumption.
         """
-        _group, topic, queue_id = key
+        group, topic, queue_id = key
         failure = _validate_topic(topic, self._state.topics.get(topic), queue_id)
+        problem = _validate_attempt_id(attempt_id or "") or validate_size("the group", len(group), GROUP_NAME_CHARS)
+        if failure is None and problem is not None:
+            failure = Failure(ErrorCode.INVALID_ARGUMENT, problem)
         if failure is not None:
             done(failure)
             return
@@ -492,10 +497,14 @@ class PopService:
         elif state.topics.get_pending(topic) is None:
             done(Failure(ErrorCode.TOPIC_NOT_FOUND, f"topic[{topic}] not exist"))
         elif share_queues is not None and modes.is_full and modes.get(topic, group) is None:
-            message = f"this broker keeps {MODES_MAX} modes already: set some groups back to PULL first"
+            message = f"this broker keeps {REQUEST_MODES} modes already: set some groups back to PULL first"
             done(Failure(ErrorCode.FAILED, message))
         else:
             state.proposer.propose_op(("request_mode", topic, group, share_queues), done)
+
+
+def _validate_attempt_id(attempt_id: str) -> str | None:
+    return validate_size("the attempt id", len(attempt_id), ATTEMPT_ID_CHARS)
 
 
 def _validate_topic(name: str, topic: TopicConfig | None, queue_id: int, suffix: str = "") -> Failure | None:

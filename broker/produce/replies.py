@@ -21,6 +21,7 @@ from broker.service import Callback, Caller, ErrorCode, Failure
 from broker.state.topics import is_system_topic, topic_config_text
 from broker.storage.records import SYS_TRANSACTION_MASK, find_property, int_or_zero, properties_dict
 from dledger.errors import NotLeader, Overloaded, TooLarge
+from quorate._limits import CLIENT_ID_CHARS
 from quorate.remoting.codes import RETRY_TOPIC_PREFIX
 from quorate.remoting.message import host_to_bytes
 from quorate.remoting.names import validate_topic
@@ -69,7 +70,7 @@ class ReplyPush(Protocol):
     """An encoded reply, ready for delivery to the requester."""
 
     @property
-    def body_bytes(self) -> int: ...
+    def nbytes(self) -> int: ...
 
     def encode(self) -> bytes:
         """Serialize the reply, so that another node of the Raft group can deliver it."""
@@ -142,7 +143,9 @@ class Requesters:
         if topic.startswith(RETRY_TOPIC_PREFIX) or b"CLUSTER\x01" in properties:
             return
         client_id = find_property(properties, b"REPLY_TO_CLIENT\x01")
-        if client_id and self._access.claim_client_id(caller.principal, client_id.decode()) is None:
+        if not client_id or len(client_id) > CLIENT_ID_CHARS:
+            return
+        if self._access.claim_client_id(caller.principal, client_id.decode()) is None:
             name = client_id.decode()
             self._senders.pop(name, None)
             if len(self._senders) >= SENDERS_MAX:
@@ -291,7 +294,7 @@ class ReplyRelay:
         """
         key = client_id, correlation_id
         self._drop(key)
-        nbytes = push.body_bytes
+        nbytes = push.nbytes
         if seconds > 0 and len(self._kept) < KEPT_MAX and self._kept_bytes + nbytes <= KEPT_BYTES_MAX:
             self._kept[key] = _Kept(push, self._clock.monotonic() + min(seconds, KEPT_S_MAX))
             self._kept_bytes += nbytes
@@ -300,7 +303,7 @@ class ReplyRelay:
     def _drop(self, key: tuple[str, str]) -> None:
         kept = self._kept.pop(key, None)
         if kept is not None:
-            self._kept_bytes -= kept.push.body_bytes
+            self._kept_bytes -= kept.push.nbytes
 
     async def _push_kept(self, key: tuple[str, str], kept: _Kept) -> None:
         """Push a reply to a reconnected requester. Keep it for later if the requester has disconnected again."""

@@ -17,11 +17,12 @@ from broker.remoting.responses import (
     service_failure_response,
 )
 from broker.service import Failure
+from quorate._limits import REQUEST_ACKS
 from quorate.remoting.bodies import BatchAck, BatchAckMessageRequestBody, from_plain
 from quorate.remoting.codes import RETRY_TOPIC_PREFIX, SERIALIZE_JSON, RequestCode, ResponseCode
 from quorate.remoting.command import Command, Int32, encode_response
 from quorate.remoting.errors import BodyError, HeaderError
-from quorate.remoting.fastjson import loads
+from quorate.remoting.fastjson import REQUEST_BUDGET, loads
 from quorate.remoting.frames import Frame
 from quorate.remoting.headers import optional, parse_int, require
 from quorate.remoting.pop_info import ORDERED, RETRY_V2, PopInfo, stored_topic
@@ -29,8 +30,6 @@ from quorate.remoting.pop_info import ORDERED, RETRY_V2, PopInfo, stored_topic
 if TYPE_CHECKING:
     from broker.context import BrokerContext
 
-ACKS_MAX: Final = 4_096
-"""Maximum number of items in one BATCH_ACK_MESSAGE request."""
 _ACK_CODE: Final = int(RequestCode.ACK_MESSAGE)
 _OFFSET_DIGITS_MAX: Final = 18
 _LONG_NAMES: Final = {
@@ -178,7 +177,7 @@ def _key_of(info: PopInfo, group: str, topic: str, queue_id: int) -> BatchKey:
 
 def batches_of(request: Command) -> list[BatchAck]:
     """Decode the body of a BATCH_ACK_MESSAGE. Raises BodyError."""
-    plain = loads(request.body) if request.body else {}
+    plain = loads(request.body, REQUEST_BUDGET) if request.body else {}
     acks = plain.get("acks") if isinstance(plain, dict) else None
     if isinstance(acks, list):
         plain["acks"] = [
@@ -186,8 +185,8 @@ def batches_of(request: Command) -> list[BatchAck]:
             for ack in acks
         ]
     batches = from_plain(plain, BatchAckMessageRequestBody).acks
-    if len(batches) > ACKS_MAX:
-        raise BodyError(f"more than {ACKS_MAX} batches in one request")
+    if len(batches) > REQUEST_ACKS:
+        raise BodyError(f"more than {REQUEST_ACKS} batches in one request")
     return batches
 
 

@@ -18,8 +18,10 @@ from broker.remoting.responses import Client, failure_response, respond_when_log
 from broker.service import Failure
 from broker.state.deletions import delete_group, delete_topic
 from broker.state.groups import check_upgraded
+from broker.state.table import ConfigTable, validate_growth
 from broker.state.topics import is_system_topic, validate_attributes
 from broker.storage.store_times import store_time_at
+from quorate._limits import GROUP_CONFIG_BYTES, REQUEST_CHANGES, TOPIC_CONFIG_BYTES, TOPIC_QUEUES
 from quorate.access.describe import describe_access
 from quorate.remoting.bodies import (
     BrokerStatsData,
@@ -46,8 +48,8 @@ from quorate.remoting.bodies import (
     TopicOffset,
     TopicQueueMappingDetail,
     TopicStatsTable,
-    decode_body,
-    decode_properties_text,
+    decode_request,
+    decode_settings_request,
     encode_body,
     encode_properties_text,
 )
@@ -62,10 +64,7 @@ if TYPE_CHECKING:
     from broker.consume.clients import ConsumerGroup, Member
     from broker.consume.subscriptions import Subscription
     from broker.context import BrokerContext
-    from broker.state.table import ConfigTable
 
-QUEUES_PER_TOPIC_MAX: Final = 65_535
-CHANGES_PER_REQUEST_MAX: Final = 10_000
 IN_SYNC_LAG_BYTES: Final = 256 * 1024 * 1024
 """A follower that lags by more than this is reported as out of sync, like RocketMQ's haMaxGapNotInSync."""
 
@@ -164,7 +163,7 @@ class AdminProcessor:
 
     def create_static_topic(self, request: Command, conn: Client) -> bytes | None:
         """Handle UPDATE_AND_CREATE_STATIC_TOPIC by creating an ordinary topic. Remapping queues is not supported."""
-        hosted = decode_body(request.body, TopicQueueMappingDetail).hosted_queues
+        hosted = decode_request(request.body, TopicQueueMappingDetail).hosted_queues
         if any(item.gen or item.logic_offset for items in hosted.values() for item in items):
             remark = "queues of a static topic cannot be remapped: create a new topic on the groups that should host it"
             return self._reject(request, ResponseCode.INVALID_PARAMETER, remark)
@@ -172,11 +171,11 @@ class AdminProcessor:
 
     def create_topics(self, request: Command, conn: Client) -> bytes | None:
         """Handle UPDATE_AND_CREATE_TOPIC_LIST, which creates or updates several topics atomically."""
-        configs = decode_body(request.body, TopicConfigList).topic_config_list
+        configs = decode_request(request.body, TopicConfigList).topic_config_list
         if not configs:
             return self._reject(request, ResponseCode.INVALID_PARAMETER, "The topic list is empty.")
-        if len(configs) > CHANGES_PER_REQUEST_MAX:
-            remark = f"more than {CHANGES_PER_REQUEST_MAX} topics in one request"
+        if len(configs) > REQUEST_CHANGES:
+            remark = f"more than {REQUEST_CHANGES} topics in one request"
             return self._reject(request, ResponseCode.INVALID_PARAMETER, remark)
         for config in configs:
             rejection = self._check_topic_name(request, config.topic_name)
@@ -195,9 +194,9 @@ class AdminProcessor:
         template = topics.get(SYSTEM_TOPIC_TEMPLATE)
         if template is None or not template.perm & PERM_INHERIT:
             return self._reject(request, ResponseCode.NO_PERMISSION, "this broker does not auto-create topics")
-        configs = decode_body(request.body, TopicConfigList).topic_config_list
-        if len(configs) > CHANGES_PER_REQUEST_MAX:
-            remark = f"more than {CHANGES_PER_REQUEST_MAX} topics in one request"
+        configs = decode_request(request.body, TopicConfigList).topic_config_list
+        if len(configs) > REQUEST_CHANGES:
+            remark = f"more than {REQUEST_CHANGES} topics in one request"
             return self._reject(request, ResponseCode.INVALID_PARAMETER, remark)
         new: dict[str, TopicConfig] = {}
         for config, age_ms in zip(configs, ages_in(request, len(configs)), strict=True):
@@ -221,8 +220,8 @@ class AdminProcessor:
         is_new = False
         for config in configs:
             for queues in (config.read_queue_nums, config.write_queue_nums):
-                if not 0 <= queues <= QUEUES_PER_TOPIC_MAX:
-                    remark = f"a topic has 0 to {QUEUES_PER_TOPIC_MAX} queues, not {queues}"
+                if not 0 <= queues <= TOPIC_QUEUES:
+                    remark = f"a topic has 0 to {TOPIC_QUEUES} queues, not {queues}"
                     return self._reject(request, ResponseCode.INVALID_PARAMETER, remark)
             if not 0 <= config.perm <= 15:
                 remark = f"perm is a sum of 4 (read), 2 (write), 1 (inherit), not {config.perm}"
@@ -234,7 +233,7 @@ class AdminProcessor:
                     f"topic; create {config.topic_name} on another one"
                 )
                 return self._reject(request, ResponseCode.NO_PERMISSION, remark)
-            problem = validate_attributes(old, config)
+            problem = validate_growth(old, config, TOPIC_CONFIG_BYTES) or validate_attributes(old, config)
             if problem is not None:
                 return self._reject(request, ResponseCode.INVALID_PARAMETER, problem)
             if config != old:
@@ -316,13 +315,13 @@ class AdminProcessor:
 
     def create_group(self, request: Command, conn: Client) -> bytes | None:
         """Handle UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, which creates or updates one consumer group."""
-        return self._put_groups(request, conn, [decode_body(request.body, SubscriptionGroupConfig)])
+        return self._put_groups(request, conn, [decode_request(request.body, SubscriptionGroupConfig)])
 
     def create_groups(self, request: Command, conn: Client) -> bytes | None:
         """Handle UPDATE_AND_CREATE_SUBSCRIPTIONGROUP_LIST, which creates or updates several groups atomically."""
-        configs = decode_body(request.body, SubscriptionGroupList).group_config_list
-        if len(configs) > CHANGES_PER_REQUEST_MAX:
-            remark = f"more than {CHANGES_PER_REQUEST_MAX} groups in one request"
+        configs = decode_request(request.body, SubscriptionGroupList).group_config_list
+        if len(configs) > REQUEST_CHANGES:
+            remark = f"more than {REQUEST_CHANGES} groups in one request"
             return self._reject(request, ResponseCode.INVALID_PARAMETER, remark)
         return self._put_groups(request, conn, configs)
 
@@ -330,12 +329,14 @@ class AdminProcessor:
         ops: list[tuple[Any, ...]] = []
         for config in configs:
             problem = validate_group(config.group_name)
-            if problem is None and not 0 <= config.retry_queue_nums <= QUEUES_PER_TOPIC_MAX:
-                problem = f"a group has 0 to {QUEUES_PER_TOPIC_MAX} retry queues, not {config.retry_queue_nums}"
+            if problem is None and not 0 <= config.retry_queue_nums <= TOPIC_QUEUES:
+                problem = f"a group has 0 to {TOPIC_QUEUES} retry queues, not {config.retry_queue_nums}"
             if problem is not None:
                 return self._reject(request, ResponseCode.INVALID_PARAMETER, problem)
             old = self._state.groups.get_pending(config.group_name)
             config.attributes = attributes_after(old.attributes if old is not None else {}, config.attributes)
+            if (problem := validate_growth(old, config, GROUP_CONFIG_BYTES)) is not None:
+                return self._reject(request, ResponseCode.INVALID_PARAMETER, problem)
             if config != old:
                 problem = check_upgraded(config, self._broker.group)
                 if problem is not None:
@@ -426,7 +427,7 @@ class AdminProcessor:
 
     def update_config(self, request: Command, conn: Client) -> bytes:
         """Handle UPDATE_BROKER_CONFIG: change this node's settings and persist them."""
-        wanted = decode_properties_text(request.body)
+        wanted = decode_settings_request(request.body)
         broker = self._broker
         changed = broker.settings.change(wanted, self._clock.wall_ms())
         if isinstance(changed, Failure):
@@ -577,11 +578,12 @@ def _producer_info(member: Member) -> ProducerInfo:
 
 
 def _subscription_data(subscription: Subscription) -> SubscriptionData:
+    tags = subscription.tags
     return SubscriptionData(
         topic=subscription.topic,
         sub_string=subscription.expression,
-        tags_set=list(subscription.tags),
-        code_set=[java_hash(tag) for tag in subscription.tags],
+        tags_set=tags,
+        code_set=[java_hash(tag) for tag in tags],
         sub_version=subscription.version,
         expression_type=subscription.expression_type,
         class_filter_mode=subscription.class_filter,

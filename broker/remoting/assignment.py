@@ -21,7 +21,7 @@ from quorate.remoting.bodies import (
     QueryAssignmentResponseBody,
     SetMessageRequestModeRequestBody,
     TopicRouteData,
-    decode_body,
+    decode_request,
     encode_body,
 )
 from quorate.remoting.codes import PERM_READ, ResponseCode
@@ -47,7 +47,7 @@ class AssignmentProcessor:
 
     def query(self, request: Command, conn: Client) -> bytes | None:
         """Handle QUERY_ASSIGNMENT: tell a consumer which of a topic's queues to read."""
-        wanted = decode_body(request.body, QueryAssignmentRequestBody)
+        wanted = decode_request(request.body, QueryAssignmentRequestBody)
         if wanted.strategy_name not in STRATEGIES:
             remark = f"unknown strategy {wanted.strategy_name!r}: this broker has {', '.join(STRATEGIES)}"
             return encode_response(request, ResponseCode.INVALID_PARAMETER, remark=remark)
@@ -97,7 +97,7 @@ class AssignmentProcessor:
     def set_mode(self, request: Command, conn: Client) -> None:
         """Handle SET_MESSAGE_REQUEST_MODE (`mqadmin setConsumeMode`): set whether a consumer group reads a topic in
         pull mode or POP mode."""
-        wanted = decode_body(request.body, SetMessageRequestModeRequestBody)
+        wanted = decode_request(request.body, SetMessageRequestModeRequestBody)
         share = wanted.pop_share_queue_num if wanted.mode == POP else None
         done = respond_when_done(self._broker.state, request, conn)
         self._broker.pops.set_mode(conn, wanted.consumer_group, wanted.topic, share, done)

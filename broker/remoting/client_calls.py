@@ -24,6 +24,7 @@ from quorate.remoting.codes import (
 from quorate.remoting.command import Command, encode_response
 from quorate.remoting.connection import Connection
 from quorate.remoting.errors import BodyError, ConnectionLost, RequestTimeout
+from quorate.remoting.fastjson import REQUEST_BUDGET
 from quorate.remoting.headers import require
 from quorate.remoting.message import parse_offset_msg_id
 from quorate.remoting.signature import ACCESS_KEY, SECURITY_TOKEN, SIGNATURE
@@ -172,7 +173,8 @@ class ClientCallProcessor:
             try:
                 response = await connection_of(member.conn).request(command, STATUS_TIMEOUT_S)
                 if response.code == ResponseCode.SUCCESS and response.body:
-                    body.consumer_table[member.client_id] = decode_consumer_status(response.body).message_queue_table
+                    status = decode_consumer_status(response.body, REQUEST_BUDGET)
+                    body.consumer_table[member.client_id] = status.message_queue_table
             except (RequestTimeout, ConnectionLost, BodyError) as error:
                 self._broker.log.info("consumer status is missing", client=member.client_id, reason=str(error))
 

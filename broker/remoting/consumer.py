@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from broker.consume.groups import ClientInfo, ConsumerInfo, Locks
+from broker.consume.groups import Locks
+from broker.consume.heartbeats import ClientInfo, ConsumerInfo
 from broker.consume.subscriptions import Subscription, is_tag_type
 from broker.remoting.client_calls import push
 from broker.remoting.responses import (
@@ -19,7 +20,7 @@ from quorate.remoting.bodies import (
     HeartbeatData,
     LockBatchRequestBody,
     LockBatchResponseBody,
-    decode_body,
+    decode_request,
     encode_body,
     encode_names,
 )
@@ -45,7 +46,7 @@ class ConsumerProcessor:
 
     def heartbeat(self, request: Command, conn: Client) -> bytes:
         """Handle HEART_BEAT: register this connection in the groups that it names."""
-        data = decode_body(request.body, HeartbeatData)
+        data = decode_request(request.body, HeartbeatData)
         consumers = []
         for consumer in data.consumer_data_set:
             subscriptions = None
@@ -82,7 +83,7 @@ class ConsumerProcessor:
 
     def check_client_config(self, request: Command, conn: Client) -> bytes:
         """Handle CHECK_CLIENT_CONFIG, with which a client asks whether its SQL92 filter is valid."""
-        subscription = decode_body(request.body, CheckClientRequestBody).subscription_data
+        subscription = decode_request(request.body, CheckClientRequestBody).subscription_data
         if subscription is None or is_tag_type(subscription.expression_type):
             return encode_response(request, ResponseCode.SUCCESS)
         compiled = self._groups.compile_filter(subscription.expression_type, subscription.sub_string)
@@ -110,7 +111,7 @@ class ConsumerProcessor:
 
     def lock(self, request: Command, conn: Client) -> None:
         """Handle LOCK_BATCH_MQ. The response lists the queues that the client now holds."""
-        data = decode_body(request.body, LockBatchRequestBody)
+        data = decode_request(request.body, LockBatchRequestBody)
 
         def encode(locks: Locks) -> bytes:
             body = encode_body(LockBatchResponseBody(lock_ok_mq_set=locks.granted))
@@ -122,7 +123,7 @@ class ConsumerProcessor:
 
     def unlock(self, request: Command, conn: Client) -> None:
         """Handle UNLOCK_BATCH_MQ, which is often one-way."""
-        data = decode_body(request.body, LockBatchRequestBody)
+        data = decode_request(request.body, LockBatchRequestBody)
         done = respond_when_logged(self._state, request, conn)
         self._groups.unlock(conn, data.consumer_group, data.client_id, data.mq_set, done)
 

@@ -22,8 +22,8 @@ from quorate.remoting.bodies import (
     SubscriptionGroupConfig,
     SubscriptionGroupList,
     TopicConfigList,
-    decode_body,
-    decode_properties_text,
+    decode_request,
+    decode_settings_request,
 )
 from quorate.remoting.command import Command
 from quorate.remoting.fast_headers import decode_pull, decode_send, send_header_of
@@ -154,7 +154,7 @@ def _ack_batch(a: Attempt) -> Failure | None:
 
 
 def _lock(a: Attempt) -> Failure | None:
-    body = decode_body(a.request.body, LockBatchRequestBody)
+    body = decode_request(a.request.body, LockBatchRequestBody)
     failure = a.access.check_consume(a.principal, body.consumer_group, [queue.topic for queue in body.mq_set])
     return failure or a.access.claim_client_id(a.principal, body.client_id)
 
@@ -165,13 +165,13 @@ def _unregister(a: Attempt) -> Failure | None:
 
 
 def _client_config(a: Attempt) -> Failure | None:
-    body = decode_body(a.request.body, CheckClientRequestBody)
+    body = decode_request(a.request.body, CheckClientRequestBody)
     topics = [] if body.subscription_data is None else [body.subscription_data.topic]
     return a.access.check_consume(a.principal, body.group, topics)
 
 
 def _assignment(a: Attempt) -> Failure | None:
-    body = decode_body(a.request.body, QueryAssignmentRequestBody)
+    body = decode_request(a.request.body, QueryAssignmentRequestBody)
     return a.access.check_consume(a.principal, body.consumer_group, [body.topic])
 
 
@@ -198,17 +198,17 @@ def _clone(a: Attempt) -> Failure | None:
 
 
 def _set_mode(a: Attempt) -> Failure | None:
-    body = decode_body(a.request.body, SetMessageRequestModeRequestBody)
+    body = decode_request(a.request.body, SetMessageRequestModeRequestBody)
     return _update_group(a, body.consumer_group, [body.topic])
 
 
 def _mode_text(a: Attempt) -> str:
-    body = decode_body(a.request.body, SetMessageRequestModeRequestBody)
+    body = decode_request(a.request.body, SetMessageRequestModeRequestBody)
     return f"group={body.consumer_group} topic={body.topic} mode={body.mode}"
 
 
 def _listed_topics(a: Attempt) -> list[str]:
-    return [config.topic_name for config in decode_body(a.request.body, TopicConfigList).topic_config_list]
+    return [config.topic_name for config in decode_request(a.request.body, TopicConfigList).topic_config_list]
 
 
 def _create_groups(text: str, names: Callable[[Attempt], list[str]]) -> Permission:
@@ -225,7 +225,7 @@ def _settings_text(a: Attempt) -> str:
     Unknown settings are omitted, because the broker ignores them and they may hold secrets.
     """
     known = a.broker.settings.properties()
-    return " ".join(f"{key}={value}" for key, value in decode_properties_text(a.request.body).items() if key in known)
+    return " ".join(f"{key}={value}" for key, value in decode_settings_request(a.request.body).items() if key in known)
 
 
 def _body_text(a: Attempt) -> str:
@@ -304,10 +304,10 @@ CREATE_TOPICS: Final = Permission(
 )
 DELETE_TOPIC: Final = on_topic(Action.DELETE).audited("topic")
 CREATE_GROUP: Final = _create_groups(
-    "Create on G", lambda a: [decode_body(a.request.body, SubscriptionGroupConfig).group_name]
+    "Create on G", lambda a: [decode_request(a.request.body, SubscriptionGroupConfig).group_name]
 )
 CREATE_GROUPS: Final = _create_groups(
     "Create on each G",
-    lambda a: [config.group_name for config in decode_body(a.request.body, SubscriptionGroupList).group_config_list],
+    lambda a: [config.group_name for config in decode_request(a.request.body, SubscriptionGroupList).group_config_list],
 )
 DELETE_GROUP: Final = on_group(Action.DELETE, "groupName").audited("groupName", "cleanOffset", "removeOffset")

@@ -32,12 +32,12 @@ from quorate.remoting.bodies import (
     QueueTimeSpan,
     ResetOffsetBody,
     TopicConfig,
+    decode_strict_request,
     encode_body,
     encode_reset_offset,
 )
 from quorate.remoting.codes import VERSION_RESET_OFFSET_PUSH, RequestCode, ResponseCode
 from quorate.remoting.command import Command, encode_response
-from quorate.remoting.errors import BodyError
 from quorate.remoting.group_reports import LagQuery
 from quorate.remoting.headers import optional, require
 from quorate.remoting.message import MessageQueue
@@ -158,10 +158,7 @@ class ProgressProcessor:
 
     def group_lags(self, request: Command, conn: Client) -> bytes | None:
         """Handle GROUP_LAGS: return the totals of many consumer groups in each of their topics."""
-        try:
-            query = msgspec.json.decode(request.body or b"{}", type=LagQuery)
-        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-            raise BodyError(f"the body is not a valid query: {error}") from error
+        query = decode_strict_request(request.body, LagQuery)
         reporter = GroupReporter(self._broker, Page(request.ext.get(AFTER)))
         return self._report(request, conn, reporter, reporter.add_lags(query))
 

@@ -18,7 +18,7 @@ An error response gives the reason in its remark.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 from zlib import crc32
 
 import attrs
@@ -30,10 +30,9 @@ from broker.service import Failure
 from dledger.core.membership import AddLearner, Change, Promote, Remove
 from dledger.errors import LedgerError, NotLeader
 from dledger.store.checkpoint import pack_checkpoint, read_checkpoint
-from quorate.remoting.bodies import DrainStatus
+from quorate.remoting.bodies import DrainStatus, decode_strict_request
 from quorate.remoting.codes import ResponseCode
 from quorate.remoting.command import Command, encode_response
-from quorate.remoting.errors import BodyError
 from quorate.runtime.health import CHECKS, verdicts_body
 from quorate.runtime.limits import open_files_max
 
@@ -46,7 +45,6 @@ BACKUP_IDLE_S: Final = 600.0
 BACKUP_LEASE_S: Final = 60.0
 """After each RAFT_BACKUP_CHUNK request, the log segments still to be copied are protected from deletion this long."""
 
-Body = TypeVar("Body", bound=msgspec.Struct)
 
 GROUP_SETTINGS = (
     "flush", "segment_bytes", "heartbeat_ms", "election_timeout_ms_min", "election_timeout_ms_max", "retention_hours",
@@ -118,7 +116,7 @@ class RaftProcessor:
 
     def transfer(self, request: Command, conn: Client) -> bytes | None:
         """Handle RAFT_TRANSFER. Responds once another node is the leader or the transfer has failed."""
-        body = _body(request, TransferBody)
+        body = decode_strict_request(request.body, TransferBody)
         members = self._group.statistics().members
         if body.target is not None and body.target not in members:
             remark = f"{body.target} is not a voter of this group; the voters are {', '.join(members)}"
@@ -133,7 +131,7 @@ class RaftProcessor:
 
     def change_members(self, request: Command, conn: Client) -> bytes | None:
         """Handle RAFT_CHANGE_MEMBERS. Responds once the membership change is committed."""
-        body = _body(request, ChangeMembersBody)
+        body = decode_strict_request(request.body, ChangeMembersBody)
         change = _change_of(body)
         if isinstance(change, str):
             return _reject(request, change, ResponseCode.INVALID_PARAMETER)
@@ -177,7 +175,7 @@ class RaftProcessor:
 
         The request may name a log position to delete up to. Otherwise the retention rules decide.
         """
-        body = _body(request, DeleteExpiredBody) if request.body else DeleteExpiredBody()
+        body = decode_strict_request(request.body, DeleteExpiredBody) if request.body else DeleteExpiredBody()
         position: int | None = None
         if body.position is None:
             self._group.delete_expired()
@@ -197,7 +195,7 @@ class RaftProcessor:
 
     def drain(self, request: Command, conn: Client) -> None:
         """Handle RAFT_DRAIN. Responds once the change is committed and the name servers have the new routes."""
-        broker, is_draining = self._broker, _body(request, DrainBody).draining
+        broker, is_draining = self._broker, decode_strict_request(request.body, DrainBody).draining
         respond = respond_when_logged(broker.state, request, conn)
 
         def done(failure: Failure | None) -> None:
@@ -254,7 +252,7 @@ class RaftProcessor:
 
     def backup_chunk(self, request: Command, conn: Client) -> bytes | None:
         """Handle RAFT_BACKUP_CHUNK: return committed bytes of one log segment, or a part of the checkpoint."""
-        body = _body(request, BackupChunkBody)
+        body = decode_strict_request(request.body, BackupChunkBody)
         if not 0 < body.nbytes <= CHUNK_BYTES_MAX or body.offset < 0:
             remark = f"a chunk has 1 to {CHUNK_BYTES_MAX} bytes, from an offset of 0 or more"
             return _reject(request, remark, ResponseCode.INVALID_PARAMETER)
@@ -347,14 +345,6 @@ def _change_of(body: ChangeMembersBody) -> Change | str:
         case "remove":
             return Remove(body.node)
     return f"action must be add_learner, promote or remove, not {body.action!r}"
-
-
-def _body(request: Command, kind: type[Body]) -> Body:
-    """Decode the JSON body of a request. Raises BodyError."""
-    try:
-        return msgspec.json.decode(request.body or b"{}", type=kind)
-    except msgspec.DecodeError as error:
-        raise BodyError(f"invalid request body: {error}") from error
 
 
 def _json(request: Command, body: dict[str, Any]) -> bytes:

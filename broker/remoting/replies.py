@@ -28,7 +28,7 @@ class ReplyCommand:
 
     def __init__(self, command: Command) -> None:
         self._command = command
-        self.body_bytes = len(command.body)
+        self.nbytes = len(command.body) + sum(map(len, command.ext.values()))
 
     @classmethod
     def decode(cls, data: bytes) -> ReplyCommand:

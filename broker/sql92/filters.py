@@ -7,8 +7,9 @@ from typing import Final
 from broker.sql92.errors import InvalidExpression
 from broker.sql92.parser import Parser
 from broker.storage.records import find_property, properties_dict
+from quorate._limits import SQL92_CHARS
 
-LENGTH_MAX: Final = 8_192
+LENGTH_MAX: Final = SQL92_CHARS
 """Maximum length of an expression, in characters."""
 CACHED_LENGTH_MAX: Final = 262_144
 """Capacity of the filter cache, measured as the total characters of all cached expressions."""

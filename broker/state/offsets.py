@@ -13,8 +13,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, Final
 
-import msgspec
-
 from broker.state.table import InvariantBroken, LazyRows, Operation
 from quorate.remoting.paging import SortedNames
 
@@ -91,11 +89,23 @@ class FormerOffsets:
 class OffsetTable:
     """Replicated consumer offsets by (group, topic) and queue. The last write wins, as in RocketMQ."""
 
-    __slots__ = ("_committed", "_delta", "_in_flight", "_readers", "former", "groups", "on_buffered", "on_moved")
+    __slots__ = (
+        "_committed",
+        "_delta",
+        "_in_flight",
+        "_readers",
+        "_writable",
+        "former",
+        "groups",
+        "on_buffered",
+        "on_moved",
+    )
 
     def __init__(self) -> None:
         self._committed: dict[str, dict[str, dict[int, int]]] = {}
         """The offsets by group, topic and queue id. No dict in it is empty."""
+        self._writable: dict[str, dict[str, dict[int, int]]] = {}
+        """The part of `_committed` that no snapshot shares. Any other group is copied before it is changed."""
         self._readers: dict[str, list[str]] = {}
         """The groups that have a row for each topic."""
         self.groups = SortedNames()
@@ -252,7 +262,7 @@ class OffsetTable:
     def apply(self, rows: list[OffsetRow]) -> None:
         for group, topic, queue_id, offset in rows:
             self._untrack((group, topic, queue_id))
-            queues = self._committed.get(group, _NO_TOPICS).get(topic) or self._add_row(group, topic)
+            queues = self._writable.get(group, _NO_TOPICS).get(topic) or self._writable_row(group, topic)
             if offset >= 0 and offset != (before := queues.get(queue_id, BEGUN)):
                 self.on_moved(group, topic, queue_id, offset - before if before >= 0 else 0, False)
             if offset >= 0 or queue_id not in queues:
@@ -260,12 +270,21 @@ class OffsetTable:
             if self.former.queues:
                 self.former.settle(group, topic, queue_id)
 
-    def _add_row(self, group: str, topic: str) -> dict[int, int]:
-        if group not in self._committed:
-            self._committed[group] = {}
-            self.groups.add(group)
-        self._readers.setdefault(topic, []).append(group)
-        return self._committed[group].setdefault(topic, {})
+    def _writable_row(self, group: str, topic: str) -> dict[int, int]:
+        """Return a group's offsets in a topic for changing them. The row is created if it is missing."""
+        topics = self._writable_topics(group)
+        if topic not in topics:
+            topics[topic] = {}
+            self._readers.setdefault(topic, []).append(group)
+        return topics[topic]
+
+    def _writable_topics(self, group: str) -> dict[str, dict[int, int]]:
+        if group not in self._writable:
+            if group not in self._committed:
+                self.groups.add(group)
+            copy = {topic: queues.copy() for topic, queues in self._committed.get(group, _NO_TOPICS).items()}
+            self._committed[group] = self._writable[group] = copy
+        return self._writable[group]
 
     def _untrack(self, key: tuple[str, str, int]) -> None:
         count = self._in_flight.get(key, 0)
@@ -278,7 +297,7 @@ class OffsetTable:
 
     def move(self, group: str, topic: str, queue_id: int, offset: int) -> None:
         """Set a consumer offset directly in the committed state. Call this only while applying a log entry."""
-        queues = self._committed.get(group, _NO_TOPICS).get(topic) or self._add_row(group, topic)
+        queues = self._writable.get(group, _NO_TOPICS).get(topic) or self._writable_row(group, topic)
         if offset != (before := queues.get(queue_id, BEGUN)):
             self.on_moved(group, topic, queue_id, offset - before if before >= 0 else 0, True)
         queues[queue_id] = offset
@@ -289,11 +308,11 @@ class OffsetTable:
         """Remove the offsets of a deleted topic, including buffered updates."""
         passed: dict[str, set[int]] = {}
         for group in self._readers.pop(topic, ()):
-            topics = self._committed[group]
+            topics = self._writable_topics(group)
             if queues := {queue_id for queue_id, offset in topics.pop(topic).items() if offset > 0}:
                 passed[group] = queues
             if not topics:
-                del self._committed[group]
+                del self._committed[group], self._writable[group]
                 self.groups.discard(group)
         self.former.add(topic, passed)
         for unlogged in [key for key in self._delta if key[1] == topic]:
@@ -305,6 +324,7 @@ class OffsetTable:
             self._readers[topic].remove(group)
             if not self._readers[topic]:
                 del self._readers[topic]
+        self._writable.pop(group, None)
         self.groups.discard(group)
         for key in [key for key in self.former.queues if key[0] == group]:
             del self.former.queues[key]
@@ -312,23 +332,22 @@ class OffsetTable:
             del self._delta[unlogged]
 
     def snapshot(self) -> LazyRows:
-        """Return the rows [group, topic, [(queue id, offset)]], sorted."""
-        # Encoding is the fastest and smallest way to copy the table, which must happen in one step.
-        copy = msgspec.msgpack.encode(self._committed)
-        return LazyRows(sum(map(len, self._committed.values())), _rows_of(copy, self.groups.at()))
+        """Return the rows [group, topic, [(queue id, offset)]], sorted. They are shared with the table, not copied."""
+        shared = self._committed.copy()
+        self._writable = {}
+        rows = (
+            [group, topic, sorted(queues.items())]
+            for group in self.groups.at()
+            for topic, queues in sorted(shared.pop(group).items())
+        )
+        return LazyRows(sum(map(len, shared.values())), rows)
 
     def restore(self, snapshot: Iterable[list[Any]] | None) -> None:
         self._committed.clear()
+        self._writable.clear()
         self._readers.clear()
         self.groups = SortedNames()
         self._delta.clear()
         self._in_flight.clear()
         for group, topic, queues in snapshot or ():
-            self._add_row(group, topic).update(queues)
-
-
-def _rows_of(copy: bytes, groups: list[str]) -> Iterator[list[Any]]:
-    encoded = msgspec.msgpack.decode(copy, type=dict[str, msgspec.Raw])
-    for group in groups:
-        for topic, queues in sorted(msgspec.msgpack.decode(encoded.pop(group)).items()):
-            yield [group, topic, sorted(queues.items())]
+            self._writable_row(group, topic).update(queues)

@@ -21,6 +21,7 @@ import msgspec
 from attrs import frozen
 
 from quorate.remoting.bodies import DataVersion
+from quorate.remoting.names import validate_size
 from quorate.remoting.paging import SortedNames
 from quorate.runtime.boundaries import FailStop
 
@@ -169,6 +170,14 @@ class PendingTable(Generic[K, V]):
         changes.pop()
         if not changes:
             del self._pending[key]
+
+
+def validate_growth(old: C | None, new: C, limit: int) -> str | None:
+    """Return an error message if a configuration is over `limit` bytes, unless the stored one, `old`, is no smaller."""
+    size = len(msgspec.json.encode(new))
+    if size <= limit or (old is not None and size <= len(msgspec.json.encode(old))):
+        return None
+    return validate_size("the configuration with its attributes", size, limit, "bytes")
 
 
 class ConfigTable(PendingTable[str, C]):

@@ -13,15 +13,18 @@ from typing import Annotated, Any, TypeVar
 
 import msgspec
 
-from quorate._limits import FRAME_BYTES
+from quorate._limits import FRAME_BYTES, LIST_BODY_VALUES, SETTINGS_BYTES, WHOLE_REGISTRATION_TOPICS
 from quorate.remoting.codes import LANGUAGE_CODES, PERM_WRITE, VERSION, VERSION_STATIC_TOPIC_TAIL
 from quorate.remoting.errors import BodyError
-from quorate.remoting.fastjson import dumps, loads, queue_object, queue_of_key
+from quorate.remoting.fastjson import REQUEST_BUDGET, Budget, dumps, loads, may_exceed, queue_object, queue_of_key
 from quorate.remoting.lenient import JAVA_INT, names_of, reader_of
 from quorate.remoting.message import MessageQueue, java_hash
 
 B = TypeVar("B")
 INFLATED_LIMIT_BYTES = FRAME_BYTES
+_LIST_BUDGET = REQUEST_BUDGET._replace(values=LIST_BODY_VALUES)
+_REGISTRATION_BUDGET = REQUEST_BUDGET._replace(values=12 * WHOLE_REGISTRATION_TOPICS)
+_TOO_MANY_TOPICS = f"the registration exceeds the limit of {WHOLE_REGISTRATION_TOPICS} topics in one frame"
 _NULL_MEMBER = re.compile(rb',"\w+":null|"\w+":null,')
 """Matches a struct's field that is None. It matches nothing inside a string, because quotes are escaped there."""
 
@@ -67,6 +70,22 @@ def from_plain(value: Any, kind: type[B]) -> B:
 def decode_body(data: bytes | memoryview | str, kind: type[B]) -> B:
     """Decode a body in fastjson's JSON dialect into an instance of the type `kind`. Raises BodyError."""
     return from_plain(loads(data), kind)
+
+
+def decode_request(data: bytes | memoryview, kind: type[B]) -> B:
+    """Like `decode_body`, for servers: a body with too many values is rejected before it is parsed."""
+    is_list = kind in (TopicConfigList, SubscriptionGroupList)
+    return from_plain(loads(data, _LIST_BUDGET if is_list else REQUEST_BUDGET), kind)
+
+
+def decode_strict_request(data: bytes | memoryview, kind: type[B]) -> B:
+    """Decode the strict JSON body of one of Quorate's own requests. An empty body counts as {}. Raises BodyError."""
+    if may_exceed(data, REQUEST_BUDGET):
+        raise BodyError(f"invalid request body: more values than the limit of {REQUEST_BUDGET.values}")
+    try:
+        return msgspec.json.decode(data or b"{}", type=kind)
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+        raise BodyError(f"invalid request body: {error}") from error
 
 
 def to_plain(value: Any) -> Any:
@@ -304,7 +323,7 @@ class TopicConfig(Body, gc=False):
         if len(parts) < 5:
             raise BodyError(f"topic in text form has {len(parts)} parts: {text[:80]!r}")
         try:
-            attributes = loads(parts[5]) if len(parts) == 6 and parts[5] else {}
+            attributes = loads(parts[5], REQUEST_BUDGET) if len(parts) == 6 and parts[5] else {}
             return cls(
                 topic_name=parts[0],
                 read_queue_nums=int(parts[1]),
@@ -459,10 +478,12 @@ def encode_register_broker(body: RegisterBrokerBody, *, compressed: bool = False
 def _decode_plain_registration(raw: bytes) -> RegisterBrokerBody:
     """Decode an uncompressed REGISTER_BROKER body, with a fast path for the standard JSON that Quorate's brokers
     send."""
+    if raw.count(b"{") > 2 * WHOLE_REGISTRATION_TOPICS or may_exceed(raw, _REGISTRATION_BUDGET):
+        raise BodyError(_TOO_MANY_TOPICS)
     try:
         return msgspec.json.decode(raw, type=RegisterBrokerBody)
-    except msgspec.MsgspecError:
-        return decode_body(raw, RegisterBrokerBody)
+    except (msgspec.MsgspecError, RecursionError):
+        return from_plain(loads(raw, _LIST_BUDGET), RegisterBrokerBody)
 
 
 def decode_register_broker(data: bytes | memoryview, *, version: int = VERSION) -> RegisterBrokerBody:
@@ -481,14 +502,18 @@ def decode_register_broker(data: bytes | memoryview, *, version: int = VERSION) 
         raise BodyError(f"registration body: {error}") from error
     if inflater.unconsumed_tail:
         raise BodyError(f"registration body inflates to more than {INFLATED_LIMIT_BYTES} bytes")
+    if may_exceed(text, _REGISTRATION_BUDGET):
+        raise BodyError(_TOO_MANY_TOPICS)
     position = 0
 
-    def number() -> int:
+    def number(limit: int = FRAME_BYTES) -> int:
         nonlocal position
         value = text[position : position + 4]
         if len(value) < 4:
             raise BodyError("registration body ends within a number")
         position += 4
+        if int.from_bytes(value) > limit:
+            raise BodyError(f"registration body: a count or length exceeds the limit of {limit}")
         return int.from_bytes(value)
 
     def block() -> bytes:
@@ -500,18 +525,18 @@ def decode_register_broker(data: bytes | memoryview, *, version: int = VERSION) 
         position += length
         return value
 
-    wrapper = TopicConfigSerializeWrapper(data_version=decode_body(block(), DataVersion), topic_config_table={})
-    for _ in range(number()):
+    wrapper = TopicConfigSerializeWrapper(data_version=decode_request(block(), DataVersion), topic_config_table={})
+    for _ in range(number(WHOLE_REGISTRATION_TOPICS)):
         try:
             config = TopicConfig.from_text(block().decode())
         except UnicodeDecodeError as error:
             raise BodyError("registration body: topic is not UTF-8") from error
         wrapper.topic_config_table[config.topic_name] = config
-    filter_servers = loads(block())
+    filter_servers = loads(block(), REQUEST_BUDGET)
     if version >= VERSION_STATIC_TOPIC_TAIL and position < len(text):
         infos: dict[str, Any] = {}
-        for _ in range(number()):
-            info = loads(block())
+        for _ in range(number(WHOLE_REGISTRATION_TOPICS)):
+            info = loads(block(), REQUEST_BUDGET)
             if isinstance(info, dict):
                 infos[str(info.get("topic", ""))] = info
         wrapper.topic_queue_mapping_info_map = infos
@@ -567,8 +592,8 @@ class ConsumeStatsList(Body):
     total_inflight_diff: int = 0
 
 
-def _members(data: bytes | memoryview | str | Mapping[str, Any]) -> Mapping[str, Any]:
-    plain = data if isinstance(data, Mapping) else loads(data)
+def _members(data: bytes | memoryview | str | Mapping[str, Any], budget: Budget | None = None) -> Mapping[str, Any]:
+    plain = data if isinstance(data, Mapping) else loads(data, budget)
     if not isinstance(plain, Mapping):
         raise BodyError("an object was expected")
     return plain
@@ -631,8 +656,8 @@ def encode_reset_offset(body: ResetOffsetBody, *, list_form: bool = False) -> by
     return dumps({"offsetTable": rows}, raw_keys=True)
 
 
-def decode_consumer_status(data: bytes | memoryview | str) -> GetConsumerStatusBody:
-    members = _members(data)
+def decode_consumer_status(data: bytes | memoryview | str, budget: Budget | None = None) -> GetConsumerStatusBody:
+    members = _members(data, budget)
     consumers = members.get("consumerTable") or {}
     if not isinstance(consumers, Mapping):
         raise BodyError("consumerTable: an object was expected")
@@ -988,6 +1013,13 @@ def encode_properties_text(properties: Mapping[str, str]) -> bytes:
     return "".join(f"{name}={value}\n" for name, value in properties.items()).encode()
 
 
+def decode_settings_request(data: bytes | memoryview) -> dict[str, str]:
+    """Like `decode_properties_text`, for servers. Raises BodyError if the text is too long."""
+    if len(data) > SETTINGS_BYTES:
+        raise BodyError(f"the settings have {len(data)} bytes, over the limit of {SETTINGS_BYTES}")
+    return decode_properties_text(data)
+
+
 def decode_properties_text(data: bytes | memoryview) -> dict[str, str]:
     """Parse the text of a Java .properties file into a dict.
 
@@ -1001,7 +1033,7 @@ def decode_properties_text(data: bytes | memoryview) -> dict[str, str]:
         if not logical and (not line or line[0] in "#!"):
             continue
         logical += line
-        if (len(logical) - len(logical.rstrip("\\"))) % 2 == 1:
+        if (len(line) - len(line.rstrip("\\"))) % 2 == 1:
             logical = logical[:-1]
             continue
         name, value = _split_property(logical)

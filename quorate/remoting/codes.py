@@ -5,7 +5,9 @@ from __future__ import annotations
 from enum import IntEnum
 from typing import Final
 
-FRAME_LIMIT_BYTES: Final = 16 * 1024 * 1024
+from quorate._limits import FRAME_BYTES
+
+FRAME_LIMIT_BYTES: Final = FRAME_BYTES
 """Maximum frame size, excluding the length field. A receiver closes the connection on a longer frame."""
 
 SERIALIZE_JSON: Final = 0

@@ -10,6 +10,7 @@ from typing import Final
 
 import msgspec
 
+from quorate._limits import PROPERTIES_BYTES
 from quorate.remoting.errors import BodyError
 
 # sysFlag bits of a message.
@@ -98,7 +99,7 @@ WAITING_PROPERTIES: Final = frozenset(
 
 NAME_VALUE_SEPARATOR: Final = "\x01"
 PROPERTY_SEPARATOR: Final = "\x02"
-PROPERTIES_LIMIT_BYTES: Final = 32_767
+PROPERTIES_LIMIT_BYTES: Final = PROPERTIES_BYTES
 
 
 class MessageQueue(msgspec.Struct, frozen=True, order=True, rename="camel"):

@@ -5,10 +5,11 @@ from __future__ import annotations
 import re
 from typing import Final
 
+from quorate._limits import GROUP_NAME_CHARS, TOPIC_NAME_CHARS
 from quorate.remoting.codes import DLQ_TOPIC_PREFIX, RETRY_TOPIC_PREFIX
 
-TOPIC_NAME_LIMIT: Final = 127
-GROUP_NAME_LIMIT: Final = 255
+TOPIC_NAME_LIMIT: Final = TOPIC_NAME_CHARS
+GROUP_NAME_LIMIT: Final = GROUP_NAME_CHARS
 SYSTEM_NAMES = frozenset(
     {"TBW102", "SELF_TEST_TOPIC", "OFFSET_MOVED_EVENT", "SCHEDULE_TOPIC_XXXX", "BenchmarkTest", "CHECKPOINT_TOPIC"}
 )
@@ -43,6 +44,11 @@ def validate_subscription(group: str, topic: str) -> str | None:
         if topic.startswith(prefix):  # retry and dead-letter topics may exceed the usual length limit
             return validate_group(group) or validate_group(topic.removeprefix(prefix))
     return validate_group(group) or validate_topic(topic)
+
+
+def validate_size(what: str, size: int, limit: int, unit: str = "characters") -> str | None:
+    """Return an error message that names the limit if `size` exceeds it, otherwise None."""
+    return None if size <= limit else f"{what} has {size} {unit}, over the limit of {limit}"
 
 
 def is_system(name: str) -> bool:

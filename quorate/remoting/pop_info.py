@@ -10,6 +10,7 @@ from typing import Final
 
 from attrs import frozen
 
+from quorate._limits import PROPERTIES_BYTES
 from quorate.remoting.codes import RETRY_TOPIC_PREFIX
 from quorate.remoting.errors import HeaderError
 from quorate.remoting.headers import parse_int
@@ -23,7 +24,7 @@ _SEPARATORS: Final = {RETRY: "_", RETRY_V2: "+"}
 
 ORDERED: Final = 999
 """The special value of `PopInfo.revive_queue` which means that the message was delivered by an ordered POP."""
-PROPERTIES_MAX: Final = 32_767
+PROPERTIES_MAX: Final = PROPERTIES_BYTES
 """Maximum size of a message's properties that clients can decode, in bytes."""
 
 

@@ -12,7 +12,7 @@ from itertools import islice
 
 from benchmarks.harness import wire
 from benchmarks.many_topics import QUEUES, create_topics
-from quorate.remoting.codes import FLAG_ONEWAY, RETRY_TOPIC_PREFIX, RequestCode
+from quorate.remoting.codes import RETRY_TOPIC_PREFIX, RequestCode
 from quorate.remoting.command import encode_request
 from tests.support.env import HANG_S
 
@@ -70,7 +70,7 @@ def _pipeline(address: str, code: int, headers: Iterable[Mapping[str, str]], bod
     remaining = iter(headers)
     with wire.connect(address, HANG_S) as sock, sock.makefile("rb") as responses:
         while batch := list(islice(remaining, AT_ONCE)):
-            oneway = (encode_request(code, 0, ext, body, flag=FLAG_ONEWAY) for ext in batch[:-1])
+            oneway = (encode_request(code, 0, ext, body, oneway=True) for ext in batch[:-1])
             sock.sendall(b"".join(oneway) + encode_request(code, 1, batch[-1], body))
             _opaque, response = wire.decode_response(responses.read(int.from_bytes(responses.read(4))))
             if response.code != wire.SUCCESS:

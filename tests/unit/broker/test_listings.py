@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import random
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
@@ -12,9 +13,10 @@ import pytest
 import trio
 
 import quorate
-from broker.consume.groups import ClientInfo, ConsumerInfo
+from broker.consume.heartbeats import ClientInfo, ConsumerInfo
 from broker.consume.subscriptions import Subscription
 from broker.state.checkpoints import ROWS_PER_PART, CheckpointUnusable, decode_checkpoint
+from broker.state.offsets import OffsetTable
 from broker.state.table import materialized
 from quorate._admin.drain import DrainAdmin
 from quorate._admin.topic_reports import TopicReader
@@ -137,6 +139,24 @@ def test_large_tables_are_restored_row_by_row(tmp_path: Path) -> None:
     for length in range(0, len(blob), len(blob) // 20):
         with pytest.raises(CheckpointUnusable):
             decode_checkpoint(blob[:length])
+
+
+def test_a_snapshot_of_the_offsets_is_not_affected_by_later_changes() -> None:
+    offsets, rng = OffsetTable(), random.Random(1)
+    taken = []
+    for step in range(300):
+        group, topic = rng.choice("abcd"), rng.choice("tuv")
+        if step % 13 == 0:
+            offsets.remove_group(group)
+        elif step % 17 == 0:
+            offsets.remove_topic(topic)
+        else:
+            offsets.move(group, topic, rng.randrange(2), step)
+        if step % 7 == 0:
+            rows = [[g, t, list(own.items())] for g in "abcd" for t in "tuv" if (own := offsets.of_topic(g, t))]
+            assert sorted(offsets.groups_of("t")) == [row[0] for row in rows if row[1] == "t"]
+            taken.append((offsets.snapshot(), rows))
+    assert all((snapshot.length, list(snapshot)) == (len(rows), rows) for snapshot, rows in taken)
 
 
 async def test_the_admin_api_returns_the_same_from_small_pages(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

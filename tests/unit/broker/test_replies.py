@@ -138,9 +138,9 @@ async def test_a_reply_is_dropped_when_its_requester_has_stopped_waiting(group: 
 
 
 async def test_replies_for_absent_requesters_are_limited(group: Group, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(replies, "KEPT_BYTES_MAX", 10)
-    await group.reply(body=b"123456")
-    await group.reply(reply_ext("other"), body=b"123456")
+    monkeypatch.setattr(replies, "KEPT_BYTES_MAX", 10_000)
+    await group.reply(body=bytes(6_000))
+    await group.reply(reply_ext("other"), body=bytes(6_000))
     first, other = requester(group.leader), requester(group.leader, "other")
     await trio.sleep(1)
     assert len(first.pushed) == 1 and other.pushed == []

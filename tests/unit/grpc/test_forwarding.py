@@ -10,6 +10,7 @@ import trio
 
 from broker.grpc import backlog
 from broker.monitoring.metrics import metrics_page_in_steps
+from quorate._limits import CLIENT_ID_CHARS
 from quorate.grpc import messages as pb
 from quorate.grpc.http2 import GrpcCode
 from tests.support.broker.secured import T
@@ -220,7 +221,7 @@ async def test_unknown_rpcs_and_calls_without_a_client_id_are_rejected(tmp_path:
         with pytest.raises(GrpcError) as ended:
             await client.call("PullMessage", b"")
         assert ended.value.code == GrpcCode.UNIMPLEMENTED
-        for client_id in (None, "", "x" * 513):
+        for client_id in (None, "", "x" * (CLIENT_ID_CHARS + 1)):
             responses = await client.call("SendMessage", fifo(), headers={"x-mq-client-id": client_id})
             assert status_in(responses).code == pb.Code.CLIENT_ID_REQUIRED
         assert stored(rig) == 0

@@ -9,8 +9,9 @@ from typing import Any
 
 import pytest
 
-from broker.grpc.incoming import BATCH_MESSAGES_MAX, InvalidMessage, read_send
+from broker.grpc.incoming import InvalidMessage, read_send
 from broker.storage.records import properties_dict
+from quorate._limits import GRPC_SEND_MESSAGES
 from quorate.grpc import messages as pb
 from tests.support.grpc.sends import message, timestamp
 
@@ -47,7 +48,7 @@ REJECTED: dict[str, tuple[list[Any], int]] = {
     "delay in a batch": ([message("A"), message("B", delivery_timestamp=timestamp(1))], Code.MESSAGE_CORRUPTED),
     "batch of transactions": ([message("A", message_type=TRANSACTION)] * 2, Code.MESSAGE_CORRUPTED),
     "large batch": ([message("A", bytes(600))] * 2, Code.MESSAGE_BODY_TOO_LARGE),
-    "long batch": ([message("A")] * (BATCH_MESSAGES_MAX + 1), Code.MESSAGE_CORRUPTED),
+    "long batch": ([message("A")] * (GRPC_SEND_MESSAGES + 1), Code.MESSAGE_CORRUPTED),
 }
 
 

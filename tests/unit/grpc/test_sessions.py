@@ -9,6 +9,7 @@ import pytest
 import trio
 
 from broker.consume.sessions import RECONNECT_S
+from quorate._limits import FILTER_CHARS, HEARTBEAT_SUBSCRIPTIONS
 from quorate.access.config import AccessMode
 from quorate.grpc import messages as pb
 from quorate.grpc.http2 import GrpcCode
@@ -143,3 +144,27 @@ async def test_a_client_id_is_reserved_for_its_user_on_every_member(tmp_path: Pa
         (response,) = await other.call("NotifyClientTermination", pb.NotifyClientTerminationRequest())
         assert response.status.code == pb.Code.FORBIDDEN
         assert rig.broker().sessions.is_alive("app@1")
+
+
+async def test_settings_beyond_a_limit_end_the_stream_and_are_not_kept(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("broker.grpc.sessions.GRPC_SESSIONS_BYTES", 2 * FILTER_CHARS)
+    async with grpc_rig(tmp_path) as rig:
+        client = await rig.connect(rig.leader, APP)
+
+        async def register(chars: int, count: int = 1) -> None:
+            entry = {"topic": {"name": T}, "expression": {"type": pb.FilterType.TAG, "expression": "x" * chars}}
+            subscription = {"group": {"name": G}, "subscriptions": [entry] * count}
+            stream = client.open("Telemetry")
+            stream.send(pb.TelemetryCommand(settings={"subscription": subscription}))
+            await stream.receive()
+
+        with pytest.raises(GrpcError, match=f"limit of {FILTER_CHARS}"):
+            await register(FILTER_CHARS + 1)
+        with pytest.raises(GrpcError, match=f"limit of {HEARTBEAT_SUBSCRIPTIONS}"):
+            await register(1, HEARTBEAT_SUBSCRIPTIONS + 1)
+        assert rig.broker().clients.nbytes == 0 and not rig.broker().sessions.is_alive("app@1")
+        await register(FILTER_CHARS)
+        with pytest.raises(GrpcError, match=f"limit of {2 * FILTER_CHARS}"):
+            await register(FILTER_CHARS)  # a second stream of the same client

@@ -10,15 +10,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from namesrv.mirror import Mirror, MirrorDamaged
-from namesrv.registry import (
-    COMMAND_LIMIT_BYTES,
-    Command,
-    CommandRejected,
-    ControlState,
-    LocalRegistry,
-    Outcome,
-    RegistryUnavailable,
-)
+from namesrv.registry import Command, CommandRejected, ControlState, LocalRegistry, Outcome, RegistryUnavailable
+from quorate._limits import CONTROL_COMMAND_BYTES
 from tests.support.env import test_env
 
 names = st.sampled_from(["a", "b", "c", "ä"])
@@ -115,10 +108,13 @@ async def test_oversized_and_unknown_commands_are_refused(tmp_path: Path) -> Non
     async with trio.open_nursery() as nursery:
         registry = await started(nursery, tmp_path)
         with pytest.raises(CommandRejected, match="over the control plane's limit"):
-            await registry.propose(("kv_put", "ns", "k", "v" * COMMAND_LIMIT_BYTES))
+            await registry.propose(("kv_put", "ns", "k", "v" * CONTROL_COMMAND_BYTES))
         with pytest.raises(CommandRejected, match="unknown control-plane command"):
             await registry.propose(("kv_put", "ns", "k"))
-        with mock.patch("namesrv.registry.STATE_LIMIT_BYTES", 100), pytest.raises(CommandRejected, match="would hold"):
+        with (
+            mock.patch("namesrv.registry.CONTROL_STATE_BYTES", 100),
+            pytest.raises(CommandRejected, match="would hold"),
+        ):
             await registry.propose(("kv_put", "ns", "k", "v" * 100))
         assert registry.state.version == 0
         nursery.cancel_scope.cancel()

@@ -62,7 +62,7 @@ def test_dumps_are_checked(tmp_path: Path) -> None:
 def test_a_state_that_grows_too_large_is_refused_everywhere_alike(monkeypatch: pytest.MonkeyPatch) -> None:
     import cbor2
 
-    monkeypatch.setattr("namesrv.registry_pysyncobj.STATE_LIMIT_BYTES", 200)
+    monkeypatch.setattr("namesrv.registry_pysyncobj.CONTROL_STATE_BYTES", 200)
     machine = _Machine(test_env().files, lambda snapshot: None)
     assert machine.apply(b"1", cbor2.dumps(["kv_put", "ns", "k", "v"])) == (1, True)
     assert "would hold more" in str(machine.apply(b"2", cbor2.dumps(["kv_put", "ns", "k", "v" * 200])))

@@ -66,7 +66,7 @@ async def test_the_list_has_ages_and_can_be_limited_to_groups_or_topics(tmp_path
         assert all(queue.is_pop for queue in (await mq.admin.group_progress("popper")).queues if queue.topic == "jobs")
         with pytest.raises(quorate.NoGroup):
             await mq.admin.group_progress("unknown")
-        with pytest.raises(quorate.RequestRefused, match="not a valid query"):
+        with pytest.raises(quorate.RequestRefused, match="invalid request body"):
             await mq.admin.call(cluster.address("n0"), RequestCode.GROUP_LAGS, None, b'{"groups": 1}')
 
 
