@@ -54,8 +54,12 @@ SQL92_CHARS: Final = 8_192
 """An SQL92 expression that compiles."""
 GROUP_FILTER_CHARS: Final = 262_144
 """All filter expressions of one client in one consumer group."""
-HEARTBEAT_SQL92_CHARS: Final = 65_536
+GROUP_TAGS: Final = 16_384
+"""The tags in those expressions."""
+HEARTBEAT_SQL92_FILTERS: Final = 2_000
 """The distinct SQL92 expressions of one heartbeat, each of which must be compiled."""
+HEARTBEAT_SQL92_CHARS: Final = 65_536
+"""The total length of those expressions."""
 HEARTBEAT_SUBSCRIPTIONS: Final = 10_000
 """The subscriptions of one heartbeat."""
 CONNECTION_GROUPS: Final = 10_000

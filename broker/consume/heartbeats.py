@@ -71,7 +71,10 @@ def _problems(client: ClientInfo, consumers: Sequence[ConsumerInfo], producers: 
     for consumer in consumers:
         chars = sum(len(each.expression) for each in consumer.subscriptions or ())
         yield validate_size("the set of filters of one consumer group", chars, _limits.GROUP_FILTER_CHARS)
+        tags = sum(each.expression.count("||") + 1 for each in consumer.subscriptions or ())
+        yield validate_size("the set of filters of one consumer group", tags, _limits.GROUP_TAGS, "tags")
     sql92 = {each.expression for each in subscriptions if each.expression_type == SQL92}
+    yield validate_size("the heartbeat", len(sql92), _limits.HEARTBEAT_SQL92_FILTERS, "SQL92 filters")
     yield validate_size("the set of SQL92 filters", sum(map(len, sql92)), _limits.HEARTBEAT_SQL92_CHARS)
 
 

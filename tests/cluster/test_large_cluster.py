@@ -31,7 +31,13 @@ MEMORY_BYTES = 512 * 1024 * 1024
 GROUP, TOPIC = group_name(GROUPS - 1), topic_name(TOPICS - 1)
 COMMANDS = (
     *(("group", "list"), ("group", "describe", GROUP), ("group", "delete", GROUP, "--preview")),
-    *(("topic", "list"), ("topic", "list", "--all"), ("topic", "describe", TOPIC), ("topic", "route", TOPIC)),
+    *(
+        ("topic", "list"),
+        ("topic", "list", "--all"),
+        ("topic", "describe", TOPIC),
+        ("topic", "route", TOPIC),
+        ("topic", "status", TOPIC),
+    ),
     *(
         ("status",),
         ("health",),
@@ -48,9 +54,9 @@ PAGES = (
         f"/group/reset?name={GROUP}&topic={TOPIC}",
         f"/dead-letters?group={GROUP}",
         "/messages",
-        f"/messages?topic={TOPIC}",
+        f"/messages?q={TOPIC}",
     ),
-    *("/nodes", "/node?name=n0", "/clients", "/access", "/audit", "/chaos", "/about"),
+    *("/nodes", "/node?name=broker-a/n0", "/clients", "/access", "/audit", "/chaos", "/about"),
 )
 
 
@@ -137,6 +143,9 @@ def test_every_listing_works_without_an_election(tmp_path: Path, other_ports: in
         check_stock_requests(leader)
         for page in PAGES:
             fetch(running.document["console"] + page)
+        listed = f"{running.document['console']}/groups?format=json"  # the console reads the groups in the background
+        shown = wait_for(lambda: (found := json.loads(fetch(listed)))["groups"] and found, HANG_S, "the groups", 1.0)
+        assert shown["summary"]["groups"] == shown["summary"]["lag"] == GROUPS
         metrics = "".join(fetch(f"http://127.0.0.1:{other_ports + port}/metrics") for port in (1, 11, 21, 31))
         assert sum(map(float, re.findall(r"(?m)^rocketmq_consumer_lag_messages\{.* (\S+)$", metrics))) == GROUPS
         running.verb("topic", "create", "short-lived")

@@ -60,6 +60,11 @@ HEARTBEATS = {
     "filter": (_limits.FILTER_CHARS, lambda size: heartbeat({"subString": "x" * size})),
     "filters": (_limits.GROUP_FILTER_CHARS, lambda size: heartbeat(*filters(size, _limits.FILTER_CHARS))),
     "SQL92": (_limits.HEARTBEAT_SQL92_CHARS, lambda size: heartbeat(*filters(size, _limits.SQL92_CHARS, "SQL92"))),
+    "tags": (_limits.GROUP_TAGS, lambda size: heartbeat({"subString": "||".join("x" * size)})),
+    "SQL92 filters": (
+        _limits.HEARTBEAT_SQL92_FILTERS,
+        lambda size: heartbeat(*({"subString": f"a={number}", "expressionType": "SQL92"} for number in range(size))),
+    ),
     "subscriptions": (_limits.HEARTBEAT_SUBSCRIPTIONS, lambda size: heartbeat(*[{}] * size)),
     "groups": (
         _limits.CONNECTION_GROUPS,
