@@ -297,7 +297,7 @@ async def test_a_handshake_evicts_the_stalest_one_of_its_own_port(
         assert await peers.is_served(node.peers)
         assert clients.ended == 0
         assert await clients.is_served(dialler(certificates.client()))
-        await wait_until(lambda: node.clients.rejected == 1)
+        assert node.clients.rejected == 1
         first.abort()
 
 
