@@ -451,6 +451,7 @@ class LifeCycle:
             env, config.data_dir, self._machine, self._log, store, segment_bytes, log.recovered.commit_hint
         )
         configs = known_members(config, store, checkpoint)[1:]
+        del checkpoint  # it can be large, and this method runs for as long as the node serves
         client = FetchClient(env)
         source = LogSource(
             env,

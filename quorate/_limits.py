@@ -64,6 +64,10 @@ HEARTBEAT_SUBSCRIPTIONS: Final = 10_000
 """The subscriptions of one heartbeat."""
 CONNECTION_GROUPS: Final = 10_000
 """The consumer groups that one connection has joined, and likewise its producer groups."""
+WAITING_POLLS: Final = 100_000
+"""The pulls that wait for messages on one broker, and likewise the pops. Further ones do not wait."""
+WAITING_FILTER_CHARS: Final = 128
+"""A waiting pull or pop counts once more for each full part of this length in its filter."""
 CLIENT_TABLE_BYTES: Final = 192 * 1024 * 1024
 """The estimated memory of a broker's members and subscriptions. Beyond it, only known members' heartbeats succeed."""
 GRPC_SETTINGS_BYTES: Final = 256 * 1024
@@ -103,6 +107,25 @@ GRPC_ACKS: Final = 1_024
 """The messages that one gRPC call acknowledges."""
 GRPC_HANDLE_CHARS: Final = 512
 """A receipt handle."""
+
+# Users and rules
+
+USERS: Final = 10_000
+"""The users of a cluster."""
+USER_NAME_CHARS: Final = 127
+"""A user's name, which is its access key."""
+USER_SECRET_CHARS: Final = 256
+"""A user's secret key."""
+USER_RULES: Final = 1_000
+"""The rules of one user."""
+RULE_RESOURCE_CHARS: Final = 512
+"""The name or prefix in a rule's resource."""
+RULE_SOURCES: Final = 100
+"""The source addresses of one rule."""
+ACCESS_TABLE_BYTES: Final = 1024 * 1024
+"""All users and rules, encoded."""
+ACCESS_BODY_VALUES: Final = 1_000_000
+"""The JSON values of a request that changes or imports users and rules."""
 
 # Name servers
 

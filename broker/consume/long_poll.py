@@ -14,9 +14,7 @@ from msgspec import Struct
 
 from broker.service import Caller
 from broker.storage.records import UNIT
-
-PARKED_MAX: Final = 100_000
-"""Maximum number of pulls that may wait for messages. Further pulls get an empty response at once."""
+from quorate._limits import WAITING_POLLS
 
 SWEEP_INTERVAL_S: Final = 1.0
 SKIPPED_INTERVAL_S: Final = 5.0
@@ -42,6 +40,8 @@ class Parked(Struct):
     """Returns whether a new message matches the pull's SQL92 filter."""
     has_skipped: bool = False
     """True if messages have arrived that do not match the filter."""
+    slots: int = 1
+    """How much of the limit on waiting pulls this one takes."""
 
 
 class LongPollTable:
@@ -51,6 +51,7 @@ class LongPollTable:
         self._queues: dict[tuple[str, int], list[Parked]] = {}
         self._notified: list[Parked] = []
         self._count = 0
+        self._slots = 0
         self._next_skipped = 0.0
 
     def __len__(self) -> int:
@@ -61,7 +62,7 @@ class LongPollTable:
 
         Return False if too many pulls are waiting. The caller must then respond at once.
         """
-        if self._count >= PARKED_MAX:
+        if self._slots >= WAITING_POLLS:
             return False
         key = parked.queue
         held = self._queues.get(key)
@@ -70,6 +71,7 @@ class LongPollTable:
         else:
             held.append(parked)
         self._count += 1
+        self._slots += parked.slots
         return True
 
     def notify(self, topic: str, queue_id: int, max_offset: int, units: bytes) -> None:
@@ -141,17 +143,15 @@ class LongPollTable:
             del self._queues[key]
             keep = []
             for parked in held:
-                if parked.caller.is_closed:
-                    self._count -= 1
-                elif parked.deadline <= now or (with_skipped and parked.has_skipped):
-                    self._count -= 1
-                    parked.resume()
+                if parked.caller.is_closed or parked.deadline <= now or (with_skipped and parked.has_skipped):
+                    self._release(parked)
                 else:
                     keep.append(parked)
             self._put_back(key, keep)
 
     def _release(self, parked: Parked) -> None:
         self._count -= 1
+        self._slots -= parked.slots
         if not parked.caller.is_closed:
             parked.resume()
 

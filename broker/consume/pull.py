@@ -22,7 +22,15 @@ from broker.consume.groups import GroupService
 from broker.consume.leader_checks import WAIT_MS_MAX, LeaderChecks, Move, Position
 from broker.consume.long_poll import SHORT_POLLING_MS, SUSPEND_MAX_MS, LongPollTable, Parked
 from broker.consume.offsets import LOG_UNAVAILABLE, OffsetService
-from broker.consume.subscriptions import ALL, SQL92, Subscription, is_tag_type, tag_hashes, validate_filter
+from broker.consume.subscriptions import (
+    ALL,
+    SQL92,
+    Subscription,
+    is_tag_type,
+    tag_hashes,
+    validate_filter,
+    waiting_slots,
+)
 from broker.monitoring.stats import BrokerStats
 from broker.service import Callback, Caller, ErrorCode, Failure
 from broker.settings import BrokerSettings
@@ -390,6 +398,7 @@ class PullService:
             deadline = self._monotonic() + wait_s
             queue = request.topic, request.queue_id
             parked = Parked(pull.caller, queue, request.offset, deadline, partial(self._resume, pull))
+            parked.slots = waiting_slots(request.expression)
             if pull.sql92 is None:
                 parked.codes = tag_hashes(request.expression)
             else:

@@ -8,7 +8,7 @@ from attrs import evolve, frozen
 
 from broker.sql92.errors import InvalidExpression
 from broker.sql92.filters import filter_of
-from quorate._limits import FILTER_CHARS
+from quorate._limits import FILTER_CHARS, WAITING_FILTER_CHARS
 from quorate.remoting.message import java_hash
 from quorate.remoting.names import validate_size
 
@@ -28,6 +28,11 @@ _cached_chars = 0
 def validate_filter(expression: str | None) -> str | None:
     """Return an error message if a filter expression of any type is too long, else None."""
     return validate_size("the filter expression", len(expression or ""), FILTER_CHARS)
+
+
+def waiting_slots(expression: str | None) -> int:
+    """Return how much of the limit on waiting requests a pull or pop with this filter takes."""
+    return 1 + len(expression or "") // WAITING_FILTER_CHARS
 
 
 def is_tag_type(expression_type: str | None) -> bool:

@@ -19,6 +19,7 @@ from broker.pop.service import MESSAGES_MAX, Popped, PopRequest
 from broker.service import Failure, ignore_result
 from broker.state.topics import is_forbidden_to_send
 from broker.storage.records import decode_record
+from quorate._limits import WAITING_FILTER_CHARS
 from quorate.grpc import messages as pb
 from quorate.grpc.status import OK_RESPONSE, status_response
 from quorate.remoting.codes import DLQ_TOPIC_PREFIX, SYSTEM_TOPIC_TEMPLATE
@@ -105,6 +106,7 @@ class ReceiveHandler:
             return True
 
         waiting = Waiting(rpc, self._clock.monotonic() + wait_ms / 1000, retry, partial(rpc.reply, NO_MESSAGE))
+        waiting.slots += request.ByteSize() // WAITING_FILTER_CHARS  # the whole request is kept
         if wait_ms <= 0:
             rpc.reply(NO_MESSAGE)
         elif not self._waits.park((request.group.name, topic, ANY_QUEUE), (topic,), waiting):

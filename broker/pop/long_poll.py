@@ -13,11 +13,11 @@ from typing import TYPE_CHECKING, Final
 from attrs import define
 
 from broker.service import Caller
+from quorate._limits import WAITING_POLLS
 
 if TYPE_CHECKING:
     from broker.state.machine import BrokerState
 
-WAITING_MAX: Final = 100_000
 WAITING_PER_QUEUE: Final = 1_024
 """Maximum waiting requests per (group, topic, queue), as in RocketMQ."""
 ANY_QUEUE: Final = -1
@@ -36,6 +36,8 @@ class Waiting:
     """Runs the request again. Returns False if the request must keep waiting."""
     expire: Callable[[], None]
     """Completes the request with an empty result."""
+    slots: int = 1
+    """How much of the limit on waiting requests this one takes."""
 
 
 @define(eq=False)
@@ -55,7 +57,7 @@ class PopWaits:
         self._by_key: dict[WaitKey, _WaitQueue] = {}
         self._by_topic: dict[str, dict[WaitKey, None]] = {}
         self._woken: dict[WaitKey, None] = {}
-        self._count = 0
+        self._count = self._slots = 0
         self._timers: dict[tuple[str, str, int], float] = {}
         """For each queue that is blocked by unacknowledged ordered messages, the time at which to retry its pops."""
 
@@ -69,7 +71,7 @@ class PopWaits:
     def park(self, key: WaitKey, topics: tuple[str, ...], waiting: Waiting) -> bool:
         """Hold a request until one of `topics` has messages. Return False if too many requests are waiting."""
         waiters = self._by_key.get(key)
-        if self._count >= WAITING_MAX or (waiters is not None and len(waiters.waiting) >= WAITING_PER_QUEUE):
+        if self._slots >= WAITING_POLLS or (waiters is not None and len(waiters.waiting) >= WAITING_PER_QUEUE):
             return False
         if waiters is None:
             if not self._by_key:
@@ -79,6 +81,7 @@ class PopWaits:
                 self._by_topic.setdefault(topic, {})[key] = None
         waiters.waiting.append(waiting)
         self._count += 1
+        self._slots += waiting.slots
         return True
 
     def _dispatched(self, topic: str, queue_id: int, _max_offset: int, _units: bytes) -> None:
@@ -132,6 +135,7 @@ class PopWaits:
                     break
                 waiters.waiting.popleft()
                 self._count -= 1
+                self._slots -= first.slots
             if not waiters.waiting:
                 self._remove(key)
 
@@ -151,7 +155,7 @@ class PopWaits:
             self._remove(key)
             for waiting in waiters.waiting:
                 self._end(waiting)
-        self._count = 0
+        self._count = self._slots = 0
         self._timers.clear()
 
     def sweep(self, now: float) -> None:
@@ -173,6 +177,7 @@ class PopWaits:
             for waiting in waiters.waiting:
                 if is_over(waiting):
                     self._count -= 1
+                    self._slots -= waiting.slots
                     self._end(waiting)
                 else:
                     keep.append(waiting)

@@ -17,7 +17,7 @@ from broker.access.service import AccessService
 from broker.consume.groups import GroupService
 from broker.consume.long_poll import SHORT_POLLING_MS, SUSPEND_MAX_MS
 from broker.consume.offsets import OffsetService
-from broker.consume.subscriptions import is_tag_type, tag_hashes, validate_filter
+from broker.consume.subscriptions import is_tag_type, tag_hashes, validate_filter, waiting_slots
 from broker.jobs import Jobs
 from broker.monitoring.stats import BrokerStats
 from broker.pop.ack import validate_invisible_time
@@ -405,7 +405,8 @@ class PopService:
         if pop.caller.is_forwarded and request.deadline is None:
             wait_ms = min(wait_ms, FORWARDED_WAIT_MS)
         key = request.group, request.topic, request.queue_id
-        if not self._park(pop.caller, key, wait_ms, partial(self._retry, pop), partial(self._complete_empty, pop)):
+        retry, expire = partial(self._retry, pop), partial(self._complete_empty, pop)
+        if not self._park(pop.caller, key, wait_ms, retry, expire, waiting_slots(request.expression)):
             pop.done(TOO_MANY_POLLS)
 
     def _retry(self, pop: _Pop) -> bool:
@@ -419,7 +420,13 @@ class PopService:
         return self._access.recheck_consume(pop.principal, pop.request.group, [pop.request.topic])
 
     def _park(
-        self, caller: Caller, key: WaitKey, wait_ms: int, retry: Callable[[], bool], expire: Callable[[], None]
+        self,
+        caller: Caller,
+        key: WaitKey,
+        wait_ms: int,
+        retry: Callable[[], bool],
+        expire: Callable[[], None],
+        slots: int = 1,
     ) -> bool:
         """Hold a long-polling request for up to `wait_ms`. Return False if too many requests are already waiting.
 
@@ -431,7 +438,9 @@ class PopService:
             return True
         group, topic, _queue_id = key
         topics = (topic, *(pop_retry_topic(group, topic, kind) for kind in (RETRY, RETRY_V2)))
-        return self._waits.park(key, topics, Waiting(caller, self._clock.monotonic() + wait_ms / 1000, retry, expire))
+        return self._waits.park(
+            key, topics, Waiting(caller, self._clock.monotonic() + wait_ms / 1000, retry, expire, slots)
+        )
 
     def watch(self, caller: Caller, key: WaitKey, wait_ms: int, attempt_id: str | None, done: Callback[bool]) -> None:
         """Wait up to `wait_ms` for a message to become available, without popping it.

@@ -53,7 +53,7 @@ class PopProcessor:
         )
         revive_queue = ORDERED if pop.is_ordered else self._unordered_pops % REVIVE_QUEUES
         self._unordered_pops += not pop.is_ordered
-        self._service.receive(conn, pop, partial(self._respond, request, conn, pop, revive_queue))
+        self._service.receive(conn, pop, partial(self._respond, _envelope(request), conn, pop, revive_queue))
 
     def _respond(
         self, request: Command, conn: Client, pop: PopRequest, revive_queue: int, result: Popped | Failure
@@ -106,7 +106,7 @@ class PopProcessor:
 
     def notification(self, request: Command, conn: Client) -> None:
         """Handle NOTIFICATION: respond when the group could pop a message, or when the poll time expires."""
-        ext = request.ext
+        ext, request = request.ext, _envelope(request)
         key = require(ext, "consumerGroup", str), require(ext, "topic", str), optional(ext, "queueId", int, 0, bits=32)
         wait_ms = optional(ext, "pollTime", int, 0)
         attempt_id = ext.get("attemptId") or "" if optional(ext, "order", bool, False) else None
@@ -129,6 +129,11 @@ class PopProcessor:
         if isinstance(count, Failure):
             return failure_response(request, count, {"pollingNum": 0})
         return encode_response(request, ResponseCode.SUCCESS, {"pollingNum": count})
+
+
+def _envelope(request: Command) -> Command:
+    """Return the part of a request that its response needs, so that a long poll does not keep the rest in memory."""
+    return Command(request.code, request.opaque, request.flag, request.version, serialize=request.serialize)
 
 
 def _is_rejection(failure: Failure) -> bool:

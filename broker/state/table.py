@@ -188,7 +188,17 @@ class ConfigTable(PendingTable[str, C]):
     configurations, which exist without a log entry. Never modify a stored configuration in place.
     """
 
-    __slots__ = ("_defaults", "_key", "_kind", "_plain_key", "data_version", "names", "on_changed", "on_outdated")
+    __slots__ = (
+        "_defaults",
+        "_key",
+        "_kind",
+        "_plain_key",
+        "_shared",
+        "data_version",
+        "names",
+        "on_changed",
+        "on_outdated",
+    )
 
     def __init__(self, kind: type[C], key: str, defaults: list[C]) -> None:
         super().__init__()
@@ -196,6 +206,10 @@ class ConfigTable(PendingTable[str, C]):
         self._key = key
         self._plain_key = next(field.encode_name for field in msgspec.structs.fields(kind) if field.name == key)
         self._defaults = defaults
+        sample = kind(**{key: ""})
+        values = ((name, getattr(sample, name)) for name in sample.__struct_fields__)
+        self._shared = [(name, value) for name, value in values if value is not None and not isinstance(value, int)]
+        """The default values that would otherwise take memory in every configuration, by field name."""
         self.data_version = DataVersion()
         self.on_changed: list[Callable[[list[str]], None]] = []
         """Listeners that are called with the names of the changed configurations.
@@ -214,6 +228,13 @@ class ConfigTable(PendingTable[str, C]):
             self.committed.setdefault(getattr(config, self._key), config)
         self.names = SortedNames(self.committed)
         """The names of the committed configurations."""
+
+    def _convert(self, plain: dict[str, Any]) -> C:
+        config = msgspec.convert(plain, self._kind)
+        for name, value in self._shared:
+            if getattr(config, name) == value:
+                setattr(config, name, value)
+        return config
 
     def configs(self, names: Iterable[str]) -> Iterator[tuple[str, C]]:
         """Yield those of `names` that are committed, with their configurations. The table may change meanwhile."""
@@ -234,7 +255,7 @@ class ConfigTable(PendingTable[str, C]):
         return Operation(self._stage_put, self._apply_put, self._discard_put, self._put_applied, has_timestamp=True)
 
     def _stage_put(self, plain: dict[str, Any], _wall_ms: int) -> None:
-        config = msgspec.convert(plain, self._kind)
+        config = self._convert(plain)
         self.stage_change(getattr(config, self._key), config)
 
     def _apply_put(self, term: int, plain: dict[str, Any], wall_ms: int) -> None:
@@ -284,6 +305,6 @@ class ConfigTable(PendingTable[str, C]):
         if snapshot is not None:
             self.data_version = msgspec.convert(snapshot["version"], DataVersion)
             for plain in snapshot["configs"]:
-                config = msgspec.convert(plain, self._kind)
+                config = self._convert(plain)
                 self.committed[getattr(config, self._key)] = config
         self._add_defaults()

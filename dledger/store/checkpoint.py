@@ -72,8 +72,11 @@ def pack_checkpoint(checkpoint: Checkpoint) -> bytes:
     return b"".join((covered, crc32(covered).to_bytes(4, "little"), checkpoint.config, checkpoint.blob))
 
 
-def unpack_checkpoint(data: bytes) -> Checkpoint | None:
-    """Decode a checkpoint file, or return None if it is damaged or its version is too new."""
+def unpack_checkpoint(data: bytes, *, with_blob: bool = True) -> Checkpoint | None:
+    """Decode a checkpoint file, or return None if it is damaged or its version is too new.
+
+    Without `with_blob`, the blob is checked but left empty, which saves a copy of all tables.
+    """
     if len(data) < _HEADER_1.size:
         return None
     magic, version, _ = _PREFIX.unpack_from(data)
@@ -85,10 +88,10 @@ def unpack_checkpoint(data: bytes) -> Checkpoint | None:
     index, blob_len, blob_crc, *rest = header.unpack_from(data)[3:-1]
     config_index, config_len, config_crc, trimmed = (*rest, 0, 0, 0, 0)[:4]
     config = data[header.size : header.size + config_len]
-    blob = data[header.size + config_len :]
+    blob = memoryview(data)[header.size + config_len :]
     if len(blob) != blob_len or crc32(blob) != blob_crc or crc32(config) != config_crc:
         return None
-    return Checkpoint(index, blob, config, config_index, trimmed)
+    return Checkpoint(index, bytes(blob) if with_blob else b"", config, config_index, trimmed)
 
 
 def write_checkpoint(
@@ -108,7 +111,7 @@ def write_checkpoint(
     `trimmed_position` is where the retained log starts.
     """
     newest, older = (f"{folder}/{name}" for name in CHECKPOINT_FILES)
-    if _read(files, newest) is not None:  # a damaged one must not push out the good one
+    if _read(files, newest, with_blob=False) is not None:  # a damaged one must not push out the good one
         files.rename(newest, older)
     files.write_atomic(newest, pack_checkpoint(Checkpoint(index, blob, config, config_index, trimmed_position)))
 
@@ -133,7 +136,7 @@ def scan_checkpoints(files: Files, folder: str, *, last_index: int) -> Checkpoin
     covered: list[int] = []
     dropped: list[int] = []
     for name in CHECKPOINT_FILES:
-        found = _read(files, f"{folder}/{name}")
+        found = _read(files, f"{folder}/{name}", with_blob=newest is None)
         if found is not None and found.index > last_index:
             files.unlink(f"{folder}/{name}")
             dropped.append(found.index)
@@ -149,8 +152,8 @@ def scan_checkpoints(files: Files, folder: str, *, last_index: int) -> Checkpoin
     return CheckpointInventory(newest, (covered[1], covered[0]), dropped)
 
 
-def _read(files: Files, path: str) -> Checkpoint | None:
+def _read(files: Files, path: str, *, with_blob: bool = True) -> Checkpoint | None:
     try:
-        return unpack_checkpoint(files.read_bytes(path))
+        return unpack_checkpoint(files.read_bytes(path), with_blob=with_blob)
     except OSError:
         return None

@@ -12,8 +12,10 @@ from typing import Any, Final, TypeVar
 import msgspec
 from attrs import field, frozen
 
+from quorate._limits import ACCESS_BODY_VALUES
 from quorate.access.model import Rule, User, validate_user_name
 from quorate.access.table import AccessTable, parse_choice, rule_from_plain, rule_to_plain
+from quorate.remoting.fastjson import REQUEST_BUDGET, may_exceed
 from quorate.runtime.env import Buffer
 
 _T = TypeVar("_T")
@@ -86,6 +88,8 @@ class _ExportOutline(msgspec.Struct):
 
 
 def _decode(body: Buffer, shape: type[_T]) -> _T:
+    if may_exceed(body, REQUEST_BUDGET._replace(values=ACCESS_BODY_VALUES)):
+        raise ValueError(f"the JSON has more values than the limit of {ACCESS_BODY_VALUES}")
     try:
         return msgspec.json.decode(body, type=shape)
     except msgspec.DecodeError as error:

@@ -11,16 +11,17 @@ from typing import Final
 
 from attrs import field, frozen
 
+from quorate import _limits
 from quorate.remoting.codes import RETRY_TOPIC_PREFIX
 
-USERS_MAX: Final = 10_000
-RULES_PER_USER_MAX: Final = 1_000
-SOURCES_PER_RULE_MAX: Final = 100
+USERS_MAX: Final = _limits.USERS
+RULES_PER_USER_MAX: Final = _limits.USER_RULES
+SOURCES_PER_RULE_MAX: Final = _limits.RULE_SOURCES
 SECRET_LENGTH_MIN: Final = 6
-SECRET_LENGTH_MAX: Final = 256
+SECRET_LENGTH_MAX: Final = _limits.USER_SECRET_CHARS
 
-_USER_NAME: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.@-]{0,126}")
-_RESOURCE_NAME: Final = re.compile(r"[%|A-Za-z0-9_.-]{0,512}")
+_USER_NAME: Final = re.compile(rf"[A-Za-z0-9_][A-Za-z0-9_.@-]{{0,{_limits.USER_NAME_CHARS - 1}}}")
+_RESOURCE_NAME: Final = re.compile(rf"[%|A-Za-z0-9_.-]{{0,{_limits.RULE_RESOURCE_CHARS}}}")
 
 
 class Action(Flag):

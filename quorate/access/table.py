@@ -10,10 +10,11 @@ from zlib import crc32
 import msgspec
 from attrs import field, frozen
 
+from quorate._limits import ACCESS_TABLE_BYTES
 from quorate.access.model import Resource, Rule, User, action_names, parse_actions
 from quorate.runtime.env import Files
 
-TABLE_BYTES_MAX: Final = 1024 * 1024
+TABLE_BYTES_MAX: Final = ACCESS_TABLE_BYTES
 """About 10,000 rules. A lost table is restored in one change, which name servers must apply within their timeouts."""
 FETCH_HOLD_S: Final = 2.0
 """The longest time for which a name server holds a broker's request for a newer table."""

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import math
+import tracemalloc
 from pathlib import Path
 from typing import Any
 
@@ -133,6 +135,35 @@ async def test_pops_and_pulls_reject_long_attempt_ids_and_filters(rig: Processor
         assert_rejected(rig.ask(code, {**pop, "attemptId": attempt}), _limits.ATTEMPT_ID_CHARS)
     assert_rejected(rig.ask(RequestCode.POP_MESSAGE, {**pop, "exp": tags}), _limits.FILTER_CHARS)
     assert_rejected(rig.ask(RequestCode.PULL_MESSAGE, rig.pull_ext("T", 0, subscription=tags)), _limits.FILTER_CHARS)
+
+
+async def test_waiting_requests_with_long_filters_take_more_of_the_limit(
+    rig: ProcessorRig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for module in ("consume", "pop"):
+        monkeypatch.setattr(f"broker.{module}.long_poll.WAITING_POLLS", 20)
+    tags = "x" * 9 * _limits.WAITING_FILTER_CHARS
+    pull = rig.pull_ext("T", 0, subscription=tags, sysFlag=6, suspendTimeoutMillis=5_000)
+    pop = {"consumerGroup": "G", "topic": "T", "maxMsgNums": 1, "invisibleTime": 10_000, "pollTime": 5_000, "exp": tags}
+    for _round in range(2):
+        for _ in range(5):
+            rig.tell(RequestCode.PULL_MESSAGE, pull, conn=RigConnection())
+            rig.tell(RequestCode.POP_MESSAGE, pop)
+            rig.group.commit()
+        assert (len(rig.broker.long_poll), len(rig.broker.pop_waits)) == (2, 2)
+        rig.broker.long_poll.sweep(math.inf)
+        rig.broker.pop_waits.sweep(math.inf)
+
+
+async def test_a_waiting_pop_does_not_keep_its_body(rig: ProcessorRig) -> None:
+    pop = {"consumerGroup": "G", "topic": "T", "maxMsgNums": 1, "invisibleTime": 10_000, "pollTime": 5_000}
+    tracemalloc.start()
+    for code in (RequestCode.POP_MESSAGE, RequestCode.NOTIFICATION):
+        rig.tell(code, pop, bytes(4 << 20))
+        rig.group.commit()
+    kept, _peak = tracemalloc.get_traced_memory()
+    tracemalloc.stop()
+    assert len(rig.broker.pop_waits) == 2 and kept < 1 << 20
 
 
 def test_the_cache_of_tag_hashes_is_bounded_by_length(monkeypatch: pytest.MonkeyPatch) -> None:

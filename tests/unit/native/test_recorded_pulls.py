@@ -190,7 +190,7 @@ async def test_a_waiting_pull_is_checked_again_after_a_change(nodes: Nodes) -> N
 async def test_a_pull_that_finds_the_long_poll_table_full_gets_an_empty_response(
     nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(long_poll, "PARKED_MAX", 0)
+    monkeypatch.setattr(long_poll, "WAITING_POLLS", 0)
     for way in ("socket", "tls", "router"):
         assert remarks(nodes.pull(changed(nodes.frames[0], queueOffset=nodes.end), way)) == ["OFFSET_OVERFLOW_ONE"]
 
