@@ -23,7 +23,8 @@ from tests.support.fuzzing import INPUT_BYTES_MAX, Target, check, stretched, wit
 from tests.support.trees import ROOT
 
 OUTPUT = ROOT / ".cache" / "fuzz"
-STRETCHED_ONE_IN = 500
+CHANGES = ((with_odd_value, 3), (stretched, 500))
+"""Further changes, with which one in so many inputs is tried again. A preloaded libFuzzer ignores custom mutators."""
 ALLOCATION_MIB_MAX = 96
 HANG_S = 300
 
@@ -43,10 +44,6 @@ def instrument(modules: set[str]) -> None:
             atheris.instrument_func(function)
 
 
-def mutate(data: bytes, size_max: int, seed: int) -> bytes:
-    return with_odd_value(data, random.Random(seed))[:size_max] if seed % 4 == 0 else atheris.Mutate(data, size_max)
-
-
 def fuzz(name: str, seconds: int, seed: int) -> None:
     """Fuzz one target, and exit. The search continues after an exception, and keeps one input for each cause."""
     target, corpus, found = TARGETS[name], Path(tempfile.mkdtemp()), OUTPUT / "findings" / name
@@ -57,9 +54,10 @@ def fuzz(name: str, seconds: int, seed: int) -> None:
         checksum = zlib.crc32(data)
         try:
             check(target, data)
-            if checksum % STRETCHED_ONE_IN == 1:
-                data = stretched(data, random.Random(checksum))
-                check(target, data)
+            for change, one_in in CHANGES:
+                if checksum % one_in == 1:
+                    data = change(data, random.Random(checksum))
+                    check(target, data)
         except Exception as error:
             place = traceback.extract_tb(error.__traceback__)[-1]
             contained = re.findall(r"^contained: .*, (\w+)\.py:(\d+)$", str(error), re.DOTALL)
@@ -76,7 +74,6 @@ def fuzz(name: str, seconds: int, seed: int) -> None:
         "seed": seed,
         "max_total_time": seconds,
         "max_len": INPUT_BYTES_MAX,
-        "len_control": 100,
         "timeout": HANG_S,
         "report_slow_units": HANG_S,
         "malloc_limit_mb": ALLOCATION_MIB_MAX,
@@ -85,7 +82,7 @@ def fuzz(name: str, seconds: int, seed: int) -> None:
         "print_funcs": 0,
     }
     atheris.Setup(
-        [name, *(f"-{key}={value}" for key, value in options.items()), str(corpus)], run_one, custom_mutator=mutate
+        [name, *(f"-{key}={value}" for key, value in options.items()), str(corpus)], run_one
     )
     trio.run(run_all)
 
