@@ -5,6 +5,7 @@ from __future__ import annotations
 import signal
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
+from itertools import count
 from typing import Any, ClassVar, Final
 
 import attrs
@@ -30,6 +31,7 @@ from quorate.cluster.credentials import cluster_credentials
 from quorate.cluster.layout import Layout, RunningNode
 from quorate.cluster.secure_up import generate_files, with_generated_security
 from quorate.cluster.supervisor import Event, Supervisor
+from quorate.runtime.boundaries import REPORT_VARIABLE
 from quorate.runtime.env import Env
 from quorate.runtime.system.ports import take_ports
 from quorate.runtime.system.processes import ProcessId
@@ -37,6 +39,9 @@ from quorate.runtime.system.processes import ProcessId
 POLL_S: Final = 0.01
 SEGMENT_BYTES: Final = 16 << 20
 """The log segment size, small enough that a short run fills several segments."""
+CONTAINED_FILE: Final = "contained-exceptions.txt"
+METRICS_PORTS_FROM: Final = 50
+"""The first metrics port, relative to the base port. The other ports of a single Raft group lie below it."""
 WORKLOAD_USER: Final = "chaos-workloads"
 CHECKED_PORT_BASE: Final = 20_000
 """A placeholder base port for configurations that are validated but never started."""
@@ -54,6 +59,8 @@ class Cluster:
     """The keys of the workloads' own user, or None if the workloads connect like the rest of the kit."""
     lost: frozenset[str] = frozenset()
     """The nodes that were killed for good. The final checks leave them out."""
+    contained_report: str | None = None
+    """The file to which the nodes report contained exceptions, or None if the kit has not started them itself."""
 
     def __init__(self, env: Env, supervisor: Supervisor, disks: Disks | None, links: Links | None) -> None:
         self.env = env
@@ -63,6 +70,7 @@ class Cluster:
         """The network fault injector, or None if the nodes were started without one."""
         self._supervisor = supervisor
         self.data = supervisor.layout.data
+        self.contained_report = f"{self.data}/{CONTAINED_FILE}"
 
     @property
     def config(self) -> ClusterConfig:
@@ -169,6 +177,13 @@ def shape_config(topology: Topology, base: int) -> ClusterConfig:
     return with_port_base(config, base)
 
 
+def _with_metrics(config: ClusterConfig, first_port: int) -> ClusterConfig:
+    ports, group = count(first_port), config.groups[0]
+    nodes = tuple(attrs.evolve(node, metrics=node.listen.at(next(ports))) for node in group.nodes)
+    namesrvs = tuple(attrs.evolve(node, metrics=node.listen.at(next(ports))) for node in config.namesrvs)
+    return attrs.evolve(config, namesrvs=namesrvs, groups=(attrs.evolve(group, nodes=nodes),))
+
+
 @asynccontextmanager
 async def running_cluster(
     env: Env,
@@ -179,13 +194,14 @@ async def running_cluster(
     faults: Mapping[str, Any] | None = None,
     links: Links | None = None,
     secured_topics: Sequence[str] | None = None,
+    has_metrics: bool = False,
 ) -> AsyncIterator[Cluster]:
     """Run a cluster in the empty directory `data` for the duration of the `async with` block.
 
     Node starts, exits and role changes are recorded in `history`. `faults` holds the initial disk faults of every
     broker, or is None to disable disk fault injection. `links` is the network fault injector, if the run needs one.
     With `secured_topics`, the cluster is secured as by `quorate up --secure`, and the workloads get a user who may use
-    only these topics. Raises ConfigError or ClusterError.
+    only these topics. `has_metrics` gives every node a metrics port. Raises ConfigError or ClusterError.
     """
     with take_ports() as base, nullcontext() if links is None else links.returning():
         config = shape_config(topology, base)
@@ -205,6 +221,8 @@ async def running_cluster(
         async with trio.open_nursery() as nursery:
             if links is not None:
                 config = await links.put_between(config, nursery)
+            if has_metrics:
+                config = _with_metrics(config, base + METRICS_PORTS_FROM)
             if secured_topics is not None:
                 config = with_generated_security(config, Layout(data))
                 generate_files(env, config, Layout(data))
@@ -215,7 +233,10 @@ async def running_cluster(
                 restarts_dead_nodes=False,
                 on_event=event,
                 on_role=role,
-                environment=None if disks is None else disks.environment,
+                environment={
+                    REPORT_VARIABLE: f"{data}/{CONTAINED_FILE}",
+                    **({} if disks is None else disks.environment),
+                },
                 enter_machine=None if links is None else links.enter_machine,
             )
             nursery.start_soon(_run_to_the_end, supervisor, nursery)

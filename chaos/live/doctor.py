@@ -10,7 +10,7 @@ import trio
 from attrs import frozen
 
 from chaos.live.faults.fault import Fault
-from chaos.live.faults.limits import FewDescriptors
+from chaos.live.faults.limits import LimitFault
 from chaos.live.play import kinds_in
 from chaos.live.scenario import Scenario
 from quorate.runtime.env import Env
@@ -48,7 +48,7 @@ class Examination:
 def _needed_by(kind: type[Fault]) -> str:
     if kind.needs_links:
         return "links"
-    return "limits" if issubclass(kind, FewDescriptors) else "signals"
+    return "limits" if issubclass(kind, LimitFault) else "signals"
 
 
 async def examine(env: Env, directory: str = ".") -> Examination:

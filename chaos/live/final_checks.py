@@ -5,7 +5,7 @@ A scenario can also limit how often a lagging broker may copy whole log segments
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from hashlib import blake2b
 from typing import Any, Final
 
@@ -14,6 +14,7 @@ from attrs import frozen
 import quorate
 from chaos.checkers.verdict import Verdict, Violation
 from chaos.live.cluster import Cluster
+from chaos.live.faults.fault import Fault
 from chaos.live.replication import why_not_caught_up
 from quorate.errors import QuorateError
 from quorate.remoting.codes import RequestCode, ResponseCode
@@ -25,6 +26,7 @@ REPLICAS: Final = "replicas"
 KEYS: Final = "key-index"
 OPEN_FILES: Final = "open-files"
 CATCH_UP: Final = "catch-up"
+EXCEPTIONS: Final = "exceptions"
 CHUNK_BYTES: Final = 1 << 20
 LOOKED_UP_MAX: Final = 200
 """The maximum number of messages to look up by key on each broker."""
@@ -63,7 +65,7 @@ async def compare(
     """
     behind = await _wait_for_catch_up(cluster)
     if behind is not None:
-        return [_broken(REPLICAS, f"{CATCH_UP_TIMEOUT_S:g} s after the load, {behind}", {})]
+        return [broken(REPLICAS, f"{CATCH_UP_TIMEOUT_S:g} s after the load, {behind}", {})]
     async with cluster.connect() as client:
         nodes = cluster.nodes()
         addresses = {name: nodes[name].listen for name in cluster.remaining_brokers()}
@@ -99,7 +101,7 @@ async def _compare_logs(cluster: Cluster, statuses: Mapping[str, Mapping[str, An
     }
     numbers = {"bytes": float(end - begin)}
     if len(set(digests.values())) > 1:
-        return _broken(REPLICAS, f"the logs of {' and '.join(statuses)} differ between {begin} and {end}", numbers)
+        return broken(REPLICAS, f"the logs of {' and '.join(statuses)} differ between {begin} and {end}", numbers)
     if end <= begin:
         return Verdict(REPLICAS, "unknown", "the logs have no part in common", numbers)
     return Verdict(REPLICAS, "valid", f"{len(statuses)} logs are equal over {end - begin:,} bytes", numbers)
@@ -144,7 +146,7 @@ async def _look_up(client: quorate.Client, addresses: Mapping[str, str], message
             found = decode_stored_many(response.body) if response.code == ResponseCode.SUCCESS else []
             if message.physical_offset not in [each.physical_offset for each in found]:
                 place = f"at {message.physical_offset} of the log"
-                return _broken(KEYS, f"{name} does not find {message.unique_key} of {message.topic}, {place}", numbers)
+                return broken(KEYS, f"{name} does not find {message.unique_key} of {message.topic}, {place}", numbers)
     if not some:
         return Verdict(KEYS, "unknown", "no message could be looked up", numbers)
     return Verdict(KEYS, "valid", f"each broker finds {len(some)} messages by their keys", numbers)
@@ -162,7 +164,7 @@ def _count_open(now: Mapping[str, int], before: Mapping[str, int]) -> Verdict:
         return Verdict(OPEN_FILES, "unknown", "no broker runs", numbers)
     if kept[name] > OPENED_MAX:
         sentence = f"{name} has {now[name]} files and connections open; when the run began it had {before[name]}"
-        return _broken(OPEN_FILES, sentence, numbers)
+        return broken(OPEN_FILES, sentence, numbers)
     return Verdict(OPEN_FILES, "valid", f"no broker has more than {max(now.values())} files open", numbers)
 
 
@@ -172,11 +174,24 @@ def _count_installs(statuses: Mapping[str, Mapping[str, Any]], allowed: int) -> 
     name = max(numbers, key=lambda name: numbers[name])
     if numbers[name] > allowed:
         sentence = f"{name} installed segments {numbers[name]:g} times, and the scenario allows {allowed}"
-        return _broken(CATCH_UP, sentence, numbers)
+        return broken(CATCH_UP, sentence, numbers)
     if allowed and not numbers[name]:
         return Verdict(CATCH_UP, "unknown", "no broker was far enough behind to install segments", numbers)
     return Verdict(CATCH_UP, "valid", f"the most installs on one broker were {numbers[name]:g}", numbers)
 
 
-def _broken(checker: str, sentence: str, numbers: Mapping[str, float]) -> Verdict:
+def check_exceptions(files: Files, report: str, faults: Iterable[type[Fault]]) -> Verdict:
+    """Check that no node has contained an exception, other than those that the injected `faults` raise.
+
+    `report` is the file in which the nodes list them.
+    """
+    causes = {OSError if fault.disks is not None else fault.causes for fault in faults}
+    lines = files.read_bytes(report).decode(errors="replace").splitlines() if files.exists(report) else []
+    for line in lines:
+        if not any(f": {cause.__name__}: " in line for cause in causes if cause is not None):
+            return broken(EXCEPTIONS, f"a node contained an exception, which its log shows: {line}", {})
+    return Verdict(EXCEPTIONS, "valid", "no node contained an unexpected exception")
+
+
+def broken(checker: str, sentence: str, numbers: Mapping[str, float]) -> Verdict:
     return Verdict(checker, "broken", sentence, numbers, (Violation(sentence, ()),))

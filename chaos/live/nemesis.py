@@ -46,6 +46,8 @@ class Nemesis:
 
         A fault is skipped if no node matches its target, or if it is postponed past the end of the fault phase.
         """
+        self.violations: list[tuple[str, str]] = []
+        """The kind of fault and the description of each violation that a fault has observed."""
         self._shown: Counter[str] = Counter()
         """For each kind of fault, how often starting or ending such a fault had an observable effect."""
         self._unshown: Counter[str] = Counter()
@@ -106,12 +108,13 @@ class Nemesis:
         history.add(FaultBegan(history.now(), step.do, step.number, targets))
         try:
             await self._prove(step, fault.begin)
-            await self._cluster.env.clock.sleep(step.seconds)
+            await fault.last(step.seconds)
             await self._prove(step, fault.end)
             if fault.takes_data and step.target not in MANY:
                 await self._wait_until_caught_up()
         finally:
             del self._active[step.number]
+            self.violations += [(step.do, sentence) for sentence in fault.violations]
             history.add(FaultEnded(history.now(), step.do, step.number))
         self.played.add(step.number)
 

@@ -177,7 +177,14 @@ def own_cluster(
     links = make_links(env, backend) if has_links else None
     topics = topics_of(scenario) if is_secure else None
     return running_cluster(
-        env, scenario.cluster, data, history, faults=_disks_for(kinds), links=links, secured_topics=topics
+        env,
+        scenario.cluster,
+        data,
+        history,
+        faults=_disks_for(kinds),
+        links=links,
+        secured_topics=topics,
+        has_metrics=any(kind.needs_metrics for kind in kinds),
     )
 
 

@@ -19,8 +19,9 @@ from chaos.checkers.verdict import Checker, Verdict
 from chaos.history import History, ReadToTheEnd, Sent, Stored
 from chaos.live.cluster import Cluster
 from chaos.live.expectations import ExpectationsMet
+from chaos.live.faults.catalogue import FAULTS
 from chaos.live.faults.machines import WALL_CLOCK_FAULTS
-from chaos.live.final_checks import Known, compare, open_files
+from chaos.live.final_checks import Known, broken, check_exceptions, compare, open_files
 from chaos.live.nemesis import Nemesis
 from chaos.live.scenario import Scenario, Step, draw_steps, unplayed_faults
 from chaos.live.watch import watch_routes
@@ -120,9 +121,13 @@ class Run:
                 chaos.start_soon(self._nemesis.play, steps, chaos_seconds)
             missing = await self._settle(phases.settle.draw(rng))
             nursery.cancel_scope.cancel()
-        stored = await self._read_topics()
-        installs = self._scenario.expect.max_installs
-        compared = await compare(self._cluster, stored, opened_before, installs) if self._cluster.is_ours else []
+        compared: list[Verdict] = []
+        if not self._nemesis.violations:  # otherwise the run has failed, and the cluster may be unable to respond
+            stored = await self._read_topics()
+            if self._cluster.is_ours:
+                compared = await compare(self._cluster, stored, opened_before, self._scenario.expect.max_installs)
+        if (report := self._cluster.contained_report) is not None:
+            compared.append(check_exceptions(self._env.files, report, [FAULTS[step.do] for step in steps]))
         return self._conclude(steps, missing, compared, clock.monotonic() - begin)
 
     def _start_workloads(self, nursery: trio.Nursery, steps: Sequence[Step]) -> None:
@@ -207,13 +212,14 @@ class Run:
         self, steps: Sequence[Step], missing: str | None, compared: Sequence[Verdict], seconds: float
     ) -> Outcome:
         seen = [] if self._java_orders is None else [self._java_orders.seen()]
-        verdicts = (*(checker.finish() for checker in self._checkers), *seen, *compared)
-        broken = [verdict for verdict in verdicts if verdict.outcome == "broken"]
+        observed = [broken(kind, sentence, {}) for kind, sentence in dict.fromkeys(self._nemesis.violations)]
+        verdicts = (*observed, *(checker.finish() for checker in self._checkers), *seen, *compared)
+        violated = [verdict for verdict in verdicts if verdict.outcome == "broken"]
         unknown = [verdict for verdict in verdicts if verdict.outcome == "unknown"]
         outcome: Literal["valid", "broken", "unknown"] = "valid"
         sentence = f"{self._acknowledged:,} acknowledged, 0 lost"
-        if broken:
-            outcome, sentence = "broken", f"{broken[0].checker}: {broken[0].sentence}"
+        if violated:
+            outcome, sentence = "broken", f"{violated[0].checker}: {violated[0].sentence}"
         elif missing is not None:
             outcome, sentence = "broken", f"not settled in time: {missing}"
         elif doubt := self._nemesis.doubt():

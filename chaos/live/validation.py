@@ -12,7 +12,7 @@ from chaos.live.targets import TARGETS
 from chaos.live.workloads import WORKLOADS
 
 ON_NAME_SERVERS: Final = frozenset(
-    {"kill", "pause", "restart", "power-cut", "wipe", "few-descriptors", "little-memory"}
+    {"kill", "pause", "restart", "power-cut", "wipe", "few-descriptors", "little-memory", "bad-input"}
 )
 """The faults that can target a name server, in addition to network faults."""
 

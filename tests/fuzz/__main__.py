@@ -81,9 +81,7 @@ def fuzz(name: str, seconds: int, seed: int) -> None:
         "reload": 0,
         "print_funcs": 0,
     }
-    atheris.Setup(
-        [name, *(f"-{key}={value}" for key, value in options.items()), str(corpus)], run_one
-    )
+    atheris.Setup([name, *(f"-{key}={value}" for key, value in options.items()), str(corpus)], run_one)
     trio.run(run_all)
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from chaos.live.faults import limits, links, machines, mistakes, operators, processes
+from chaos.live.faults import bad_input, limits, links, machines, mistakes, operators, processes
 from chaos.live.faults.fault import Fault
 
 KINDS: Final[tuple[type[Fault], ...]] = (
@@ -28,6 +28,7 @@ KINDS: Final[tuple[type[Fault], ...]] = (
     machines.WallClockBack,
     limits.FewDescriptors,
     limits.LittleMemory,
+    bad_input.BadInput,
     links.Isolate,
     links.IsolateFromAll,
     links.Deaf,

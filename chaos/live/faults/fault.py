@@ -30,16 +30,26 @@ class Fault(ABC):
     """Whether this fault can make a node lose data that the node has acknowledged."""
     needs_links: ClassVar[bool] = False
     """Whether this fault needs the network fault injector (proxies or network namespaces)."""
+    needs_metrics: ClassVar[bool] = False
+    """Whether the nodes must be started with metrics ports."""
+    causes: ClassVar[type[Exception] | None] = None
+    """The exception that this fault may raise anywhere in a node. A disk fault may always raise OSError."""
 
     def __init__(self, cluster: Cluster, targets: Sequence[str], rng: Random) -> None:
         """Create a fault for the nodes named in `targets`, without injecting it yet."""
         self.cluster = cluster
         self.targets = tuple(targets)
         self.rng = rng
+        self.violations: list[str] = []
+        """The violated guarantees that only the fault itself can observe."""
 
     @abstractmethod
     async def begin(self) -> str:
         """Inject the fault, and return a description of its observed effect. Raises NoEffect."""
+
+    async def last(self, seconds: float) -> None:
+        """Keep the fault active between `begin` and `end`."""
+        await self.cluster.env.clock.sleep(seconds)
 
     @abstractmethod
     async def end(self) -> str:

@@ -12,7 +12,7 @@ SPARE: Final = 5
 SPARE_BYTES: Final = 4 << 20
 
 
-class _LimitFault(Fault):
+class LimitFault(Fault):
     """Lowers a resource limit of each target node to slightly above the node's current usage."""
 
     spare: ClassVar[int]
@@ -34,6 +34,10 @@ class _LimitFault(Fault):
     def describe(self, has: int, allowed: int) -> str:
         """Format the current usage `has` and the limit `allowed` for the run's report."""
 
+    def allowed(self, has: int) -> int:
+        """Return the limit for a process whose usage is `has`."""
+        return has + self.spare
+
     async def begin(self) -> str:
         nodes = self.cluster.nodes()
         evidence = []
@@ -42,7 +46,7 @@ class _LimitFault(Fault):
             if pid is None:
                 raise NoEffect(f"{name} is not running")
             has = self.used_by(pid)
-            allowed = has + self.spare
+            allowed = self.allowed(has)
             self._limits[pid] = self.limit(pid, allowed)
             if not has or self.limit(pid, allowed) != allowed:
                 raise NoEffect(f"{name} has the same limit as before")
@@ -55,10 +59,11 @@ class _LimitFault(Fault):
         return "the limit is restored"
 
 
-class FewDescriptors(_LimitFault):
+class FewDescriptors(LimitFault):
     kind = "few-descriptors"
     sentence = "the targets may open only 5 more files and connections"
     spare = SPARE
+    causes = OSError
 
     def used_by(self, pid: int) -> int:
         return open_files_of(pid)
@@ -70,10 +75,11 @@ class FewDescriptors(_LimitFault):
         return f"{has} files open and may have {allowed}"
 
 
-class LittleMemory(_LimitFault):
+class LittleMemory(LimitFault):
     kind = "little-memory"
     sentence = "the targets may allocate only 4 MiB more memory, and may exit when it runs out"
     spare = SPARE_BYTES
+    causes: ClassVar[type[Exception] | None] = MemoryError
 
     def used_by(self, pid: int) -> int:
         return data_bytes_of(pid)

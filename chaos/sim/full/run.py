@@ -86,7 +86,8 @@ def run_scenario(scenario: Scenario, *, keep_trace: bool = False, until: float |
         nonlocal world, system
         world = World(plan, time, keep_trace=keep_trace)
         system = GroupSystem(world) if plan.kind == "groups" else ClusterSystem(world)
-        await run_phases(world, system, scenario.faults, until)
+        with world.checking_boundaries():
+            await run_phases(world, system, scenario.faults, until)
 
     def spins() -> None:
         assert world is not None

@@ -129,7 +129,7 @@ class SimulatedCluster:
         async def main(time: VirtualTime) -> None:
             self._world = world = _World(plan_for_program(self.seed), time, self.story)
             self._system = _Servers(world, lambda: self._run_program(program))
-            with world.scope:
+            with world.checking_boundaries(), world.scope:
                 async with trio.open_nursery() as nursery:
                     self._nemesis = Nemesis(world, self._system, nursery)
                     nursery.start_soon(world.watch, world.event_queue.run)

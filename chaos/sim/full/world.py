@@ -9,7 +9,8 @@ from __future__ import annotations
 import hashlib
 import sys
 from collections import Counter
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from contextlib import contextmanager
 from random import Random
 from typing import Any, Protocol
 from zlib import crc32
@@ -24,12 +25,14 @@ from chaos.sim.machines.network import Network
 from chaos.sim.machines.process import Process
 from chaos.sim.randomness import stream
 from dledger.group import RaftGroup
+from quorate.runtime.boundaries import CONNECTION, REQUEST, TASK, observe_contained
 from quorate.runtime.logs import Logger
 
 POLL_SECONDS = 0.05
 RESTART_SECONDS = 1.0
 """How long a supervisor waits before it restarts a node that stopped on its own."""
-REQUEST_FAILED = "request failed unexpectedly"
+CONTAINED_EVENTS = {f"{scope} failed unexpectedly": scope for scope in (REQUEST, CONNECTION, TASK)}
+"""The log events with which a failure boundary reports an exception, and what the exception has ended."""
 """The event that a broker logs when a request handler raises an exception."""
 
 
@@ -140,8 +143,8 @@ class SimLogger(Logger):
 
     def _log(self, level: str, event: str, fields: dict[str, Any], traceback: bool = False) -> None:
         self._world.logged[event] += 1
-        if event == REQUEST_FAILED:
-            self._world.request_failed(self._node, sys.exc_info()[1])
+        if event in CONTAINED_EVENTS:
+            self._world.contained(self._node, CONTAINED_EVENTS[event], sys.exc_info()[1])
         elif event in self._world.log_listeners:
             self._world.log_listeners[event](self._node, fields)
         if level != "debug" or self._world.keeps_trace:
@@ -253,11 +256,19 @@ class World:
             for error in leaves(raised):
                 self.fail(f"the simulator failed with {type(error).__name__}: {error}{where(error)}")
 
-    def request_failed(self, name: str, error: BaseException | None) -> None:
-        """Fail the run if a request handler raised an exception other than a disk error (OSError)."""
+    @contextmanager
+    def checking_boundaries(self) -> Iterator[None]:
+        """Fail the run if the block contains an exception that no node logs, and that `contained` therefore misses."""
+        with observe_contained() as seen:
+            yield
+        if len(seen) > sum(self.logged[event] for event in CONTAINED_EVENTS):
+            self.fail(f"an exception was contained in a {'; a '.join(seen)}")
+
+    def contained(self, name: str, scope: str, error: BaseException | None) -> None:
+        """Fail the run if a node has contained an exception other than a disk error (OSError)."""
         process = self.machines[name].process
         if process is not None and not process.is_dead and error is not None and not isinstance(error, OSError):
-            self.fail(f"{name} failed to handle a request: {type(error).__name__}: {error}{where(error)}")
+            self.fail(f"{name} failed to handle a {scope}: {type(error).__name__}: {error}{where(error)}")
 
     def stop_and_describe(self, system: SystemUnderTest) -> None:
         """End the run now, and record the state of each node."""

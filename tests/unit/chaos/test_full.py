@@ -34,6 +34,8 @@ from chaos.sim.scenario import Scenario, draw_schedule
 from chaos.sim.scenario_file import BadScenario, read_scenario, write_scenario
 from dledger import lifecycle
 from dledger.group import RaftGroup
+from quorate.runtime.boundaries import CONNECTION, TASK, Boundaries, Boundary
+from quorate.runtime.logs import get_logger
 from tests.support.simulator import short_full_plan
 
 
@@ -99,6 +101,31 @@ def test_an_exception_behind_a_request_is_found(monkeypatch: pytest.MonkeyPatch)
     monkeypatch.setattr(ConsumerProcessor, "update_offset", broken)
     violation = run_plan(short_full_plan(3, kind="cluster", fault_seconds=2.5, rate=10.0, kinds=("kill",))).violation
     assert violation is not None and "failed to handle a request: KeyError: 'queue'" in violation
+
+
+@pytest.mark.chaos
+@pytest.mark.parametrize(
+    ("scope", "has_node_log", "says"),
+    [
+        (CONNECTION, True, "failed to handle a connection: KeyError: 'queue'"),
+        (TASK, True, "failed to handle a task: KeyError: 'queue'"),
+        (TASK, False, "was contained in a task sweep: KeyError: 'queue'"),
+    ],
+)
+def test_any_contained_exception_fails_the_run(
+    monkeypatch: pytest.MonkeyPatch, scope: str, has_node_log: bool, says: str
+) -> None:
+    run_node = groups.GroupSystem.run_node
+
+    async def with_bug(self: Any, process: Process, task_status: Any) -> None:
+        log = self._world.logger(process.machine.name) if has_node_log else get_logger("elsewhere")
+        with Boundary(Boundaries(process.env.clock, log), scope, "sweep", "-", None):
+            raise KeyError("queue")
+        await run_node(self, process, task_status)
+
+    monkeypatch.setattr(groups.GroupSystem, "run_node", with_bug)
+    violation = run_plan(short_full_plan(3, fault_seconds=1.0)).violation
+    assert violation is not None and says in violation
 
 
 @pytest.mark.chaos
