@@ -11,6 +11,8 @@ from broker.service import ErrorCode, Failure
 from quorate.runtime.boundaries import Boundaries
 
 JOBS_MAX: Final = 256
+JOB_BYTES: Final = 256 * 1024
+"""A job counts once more against the limit for each this many bytes of the request that it keeps."""
 TOO_MANY_READS: Final = Failure(ErrorCode.OVERLOADED, "[OVERLOAD]too many queries wait for the disk")
 """The failure for a request that needs a disk read while too many background jobs are already running."""
 
@@ -28,11 +30,16 @@ class Jobs:
         self._limit = limit
         self.running = 0
 
-    def attach(self, nursery: trio.Nursery) -> None:
+    def attach(self, nursery: trio.Nursery | None) -> None:
         self._nursery = nursery
 
     def start(
-        self, job: Callable[[], Awaitable[None]], on_error: Callable[[Failure], None], peer: str, code: int = 0
+        self,
+        job: Callable[[], Awaitable[None]],
+        on_error: Callable[[Failure], None],
+        peer: str,
+        code: int = 0,
+        nbytes: int = 0,
     ) -> bool:
         """Start `job` in the background. Return False if too many jobs are running or the node is not running.
 
@@ -41,16 +48,17 @@ class Jobs:
         """
         if self._nursery is None or self.running >= self._limit:
             return False
-        self.running += 1
-        self._nursery.start_soon(self._run, job, on_error, peer, code)
+        weight = 1 + nbytes // JOB_BYTES
+        self._nursery.start_soon(self._run, job, on_error, peer, code, weight)
+        self.running += weight
         return True
 
     async def _run(
-        self, job: Callable[[], Awaitable[None]], on_error: Callable[[Failure], None], peer: str, code: int
+        self, job: Callable[[], Awaitable[None]], on_error: Callable[[Failure], None], peer: str, code: int, weight: int
     ) -> None:
         try:
             with self._failures.request(code, peer, lambda text: on_error(Failure(ErrorCode.INTERNAL, text))):
                 await job()
         finally:
-            self.running -= 1
+            self.running -= weight
         self._flush()

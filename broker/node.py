@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import ExitStack
-from functools import partial
+from functools import partial, wraps
 from importlib import import_module
 from typing import Any, Final, cast
 
@@ -47,6 +47,7 @@ from quorate.access.admin_file import AdminFile
 from quorate.remoting.bodies import TopicRouteData
 from quorate.remoting.connection import Limits
 from quorate.remoting.server import GrpcService, ServerResources, serve
+from quorate.runtime.boundaries import mark_fail_stop
 from quorate.runtime.clock import next_tick
 from quorate.runtime.env import Env, Listener, Net
 from quorate.runtime.files import Locked
@@ -275,9 +276,14 @@ class BrokerNode:
 
     def _service_tasks(self) -> Iterator[Task]:
         broker = self.broker
-        yield from (DelayService(self.state).run, TimerService(self.state).run)
-        yield from (CheckBackScheduler(broker, self.check_backs).run, self.check_backs.run)
-        yield from (PopReviver(broker).run, broker.leases.run)
+        readers = (
+            DelayService(self.state),
+            TimerService(self.state),
+            CheckBackScheduler(broker, self.check_backs),
+            PopReviver(broker),
+        )
+        yield from (_stopping_on_disk_errors(service.run) for service in readers)
+        yield from (self.check_backs.run, broker.leases.run)
         yield from (broker.forwarder.run, broker.replies.relay.run, broker.lost_pulls.run, self._housekeeping)
         yield from [broker.pulls.run_cold_reader] * COLD_READERS
 
@@ -482,6 +488,20 @@ class BrokerNode:
                 for conn in broker.clients.expire(now):
                     connection_of(conn).close("no heartbeat for too long")
             self.state.flush_responses()
+
+
+def _stopping_on_disk_errors(task: Task) -> Task:
+    """Make an OSError of `task` stop the node. A restart would not repair the disk, and another leader has its own."""
+
+    @wraps(task)
+    async def run() -> None:
+        try:
+            await task()
+        except* OSError as errors:
+            mark_fail_stop(_first(errors))
+            raise
+
+    return run
 
 
 def _first(errors: BaseExceptionGroup[BaseException]) -> BaseException:

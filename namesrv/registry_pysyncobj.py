@@ -4,6 +4,8 @@ This is the only module that imports PySyncObj. It is also the only one that byp
 library has its own thread, sockets and files. These precautions make the library safe to use:
 - PySyncObj unpickles every message before validating it. We replace its unpickler with one that loads no classes, and
   no function except the one that decodes bytes. A hostile pickle is thus rejected before it runs.
+- PySyncObj buffers any amount from anyone. We limit the number, time and input of the connections that have not yet
+  shown which peer they are.
 - We use our own journal (`control_journal`), and send no message before the state that it depends on is on disk.
 - PySyncObj is always given both a journal and a snapshot ("dump") file. With only a journal, it would lose everything
   at the first log compaction.
@@ -17,6 +19,7 @@ library has its own thread, sockets and files. These precautions make the librar
 from __future__ import annotations
 
 import encodings.latin_1  # noqa: F401 - pickle needs it for bytes, and would import it on first use
+import errno
 import io
 import os
 import pickle
@@ -48,7 +51,7 @@ from namesrv.registry import (
     check,
     decode_in_thread,
 )
-from quorate._limits import CONTROL_STATE_BYTES
+from quorate._limits import CONTROL_HANDSHAKE_BYTES, CONTROL_STATE_BYTES, PEER_HANDSHAKES
 from quorate.runtime.env import Env, Files
 from quorate.runtime.file_modes import FILE_MODE
 
@@ -172,6 +175,27 @@ class _TwoKeys:
         return self._keys[0].decrypt(token)
 
 
+class _HandshakeSocket:
+    """Wraps an accepted socket, and reads at most `CONTROL_HANDSHAKE_BYTES` from it."""
+
+    def __init__(self, socket: Any) -> None:
+        self.socket = socket
+        self.accepted_at = monotonic()
+        self._left = CONTROL_HANDSHAKE_BYTES
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.socket, name)
+
+    def recv(self, size: int) -> bytes:
+        """At the limit, first let the library parse what it has, and report the end of the stream the next time."""
+        if self._left == 0:
+            self._left = -1
+            raise BlockingIOError(errno.EAGAIN, "the handshake comes first")
+        data: bytes = self.socket.recv(min(size, self._left)) if self._left > 0 else b""
+        self._left -= len(data)
+        return data
+
+
 class _Transport(TCPTransport):  # type: ignore[misc]  # the library has no types
     """A TCP transport that fsyncs the journal before it sends a message.
 
@@ -181,10 +205,35 @@ class _Transport(TCPTransport):  # type: ignore[misc]  # the library has no type
     def __init__(self, state: _ReplicatedState, own: Any, others: Any) -> None:
         self._unaware: set[Any] = set()
         """The peers that have not been sent `_STOPPING` on their current connection."""
+        self._handshakes: dict[Any, _HandshakeSocket] = {}
+        """The accepted connections that have not named a peer yet, oldest first."""
         super().__init__(state, own, others)
+
+    def _onNewIncomingConnection(self, conn: Any) -> None:
+        if len(self._handshakes) >= PEER_HANDSHAKES:
+            next(iter(self._handshakes)).disconnect()
+        super()._onNewIncomingConnection(conn)
+        self._handshakes[conn] = conn._TcpConnection__socket = _HandshakeSocket(conn._TcpConnection__socket)
+
+    def _onIncomingMessageReceived(self, conn: Any, message: Any) -> None:
+        """Accept only a session key and then a peer's address, and none of the library's other roles and commands."""
+        if conn.encryptor and not conn.sendRandKey and isinstance(message, bytes):
+            super()._onIncomingMessageReceived(conn, message)
+        elif isinstance(message, str) and message in self._nodeAddrToNode and (conn.sendRandKey or not conn.encryptor):
+            conn._TcpConnection__socket = self._handshakes.pop(conn).socket
+            super()._onIncomingMessageReceived(conn, message)
+        else:
+            conn.disconnect()
+
+    def _onDisconnected(self, conn: Any) -> None:
+        self._handshakes.pop(conn, None)
+        super()._onDisconnected(conn)
 
     def _onTick(self) -> None:
         super()._onTick()
+        for conn, socket in list(self._handshakes.items()):
+            if monotonic() - socket.accepted_at > _CONNECTION_TIMEOUT_S:
+                conn.disconnect()
         if self._syncObj.is_stopping:
             for node in list(self._unaware):
                 if self.send(node, _STOPPING):

@@ -11,12 +11,12 @@ from typing import Final
 
 FRAME_BYTES: Final = 16 * 1024 * 1024
 """A remoting frame or gRPC message, in either direction."""
-HEADER_BYTES: Final = 256 * 1024
+HEADER_BYTES: Final = 512 * 1024
 """A remoting header. A send's header holds the message's properties, in which JSON escapes some bytes as six."""
-UNAUTHENTICATED_HEADER_BYTES: Final = 64 * 1024
+UNAUTHENTICATED_HEADER_BYTES: Final = 200 * 1024
 """A remoting header on a connection that has not yet presented a valid signature, if access control is enforced."""
 HEADER_VALUES: Final = 128
-"""The fields of a remoting header."""
+"""The fields of a remoting header. Unknown members of a strict JSON header are skipped, and do not count."""
 HEADER_DEPTH: Final = 4
 """The nesting of a field of a remoting header."""
 BODY_VALUES: Final = 100_000
@@ -31,6 +31,8 @@ LENIENT_JSON_BYTES: Final = 256 * 1024
 """The size of such a body."""
 JSON_DEPTH: Final = 64
 """The nesting of a JSON body."""
+CONTROL_HANDSHAKE_BYTES: Final = 4096
+"""What a name server reads on its `peer` port before the sender has proved the cluster secret."""
 REMARK_CHARS: Final = 4096
 """The error text of a remoting response, which may quote the request. A longer one is cut."""
 GRPC_METADATA_BYTES: Final = 1024 * 1024
@@ -166,7 +168,7 @@ METRICS_CONNECTIONS: Final = 128
 TLS_HANDSHAKES: Final = 512
 """The TLS handshakes in progress on one kind of port."""
 PEER_HANDSHAKES: Final = 64
-"""The connections to a broker's Raft port that have not yet proved the cluster secret."""
+"""The connections to a node's `peer` port that have not yet proved the cluster secret. Each has 2 s to do so."""
 
 # The console
 

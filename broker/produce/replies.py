@@ -315,6 +315,12 @@ class ReplyRelay:
 
         This includes the replies that `keep` holds until their requester reconnects.
         """
+        try:
+            await self._push_kept_replies(task_status)
+        finally:
+            self.jobs.attach(None)
+
+    async def _push_kept_replies(self, task_status: trio.TaskStatus[None]) -> None:
         async with trio.open_nursery() as nursery:
             self.jobs.attach(nursery)
             task_status.started()

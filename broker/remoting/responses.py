@@ -196,5 +196,9 @@ def start_job(
         respond(await job(request, conn, *args))
 
     return jobs.start(
-        run, lambda failure: respond(failure_response(request, failure, {})), conn.peer_text, request.code
+        run,
+        lambda failure: respond(failure_response(request, failure, {})),
+        conn.peer_text,
+        request.code,
+        len(request.body),
     )

@@ -386,7 +386,7 @@ static int convert_values(const Values *values, Request *request)
 }
 
 /* As in quorate/_limits.py. Larger headers are left to `FrameReader`, which knows the limit of the connection. */
-#define UNAUTHENTICATED_HEADER_BYTES 65536
+#define UNAUTHENTICATED_HEADER_BYTES (200 * 1024)
 
 int read_frame(Input *input, Frame *frame)
 {

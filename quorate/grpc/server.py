@@ -427,6 +427,8 @@ class GrpcConnection:
         self.connection.close(reason)
         for share in (self._unauthenticated, self._unfinished, self._blocked):
             share.update(0, made_progress=False)
+        for call in self._receiving.values():
+            call._buffer = None
 
     def cancel_calls(self) -> None:
         """Cancel every call that has not ended."""

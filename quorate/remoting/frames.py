@@ -69,6 +69,10 @@ class FrameReader:
         """Number of buffered bytes of an incomplete frame."""
         return len(self._pending)
 
+    def discard(self) -> None:
+        """Free the buffer of an incomplete frame. Do not use this FrameReader afterwards."""
+        self._pending = bytearray()
+
     def feed(self, data: bytes) -> None:
         """Parse `data` and store the frames that are now complete. `take` returns them."""
         self._ready += self.parse(data)

@@ -153,6 +153,7 @@ class Requests:
     def close(self, reason: str) -> None:
         """Close the connection, and release its share of the server's memory budget."""
         (self._partial or self._unfinished).release(self)
+        self._reader.discard()  # the connection's task may end only after many other reads
         self.connection.close(reason)
 
     def _dispatch(self, frames: list[Frame], *, may_hold_responses: bool = False) -> bool:

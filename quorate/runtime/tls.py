@@ -205,6 +205,31 @@ class WarningLog(Protocol):
     def warning(self, event: str, **fields: Any) -> None: ...
 
 
+class _NewestFirst:
+    """Lets one task pass per event loop iteration. The newest goes first, so that it never waits out a flood."""
+
+    def __init__(self) -> None:
+        self._waiting: dict[trio.Event, None] = {}
+        self._is_taken = False
+
+    async def wait_for_turn(self) -> None:
+        turn = trio.Event()
+        if self._is_taken:
+            self._waiting[turn] = None
+        else:
+            self._is_taken = True
+            turn.set()
+        try:
+            await turn.wait()
+        finally:
+            if not turn.is_set():
+                del self._waiting[turn]
+            elif self._waiting:
+                self._waiting.popitem()[0].set()
+            else:
+                self._is_taken = False
+
+
 class Acceptor:
     """Performs the server side of TLS handshakes on one kind of port, within limits on their number and duration."""
 
@@ -215,7 +240,7 @@ class Acceptor:
         self._clock = clock
         self._log = log
         self._handshakes = Slots(HANDSHAKES_MAX)
-        self._starts = trio.Lock()
+        self._starts = _NewestFirst()
         """Handshakes start one per event loop iteration and finish faster, so only stalled ones fill the pool."""
         self._steps = trio.CapacityLimiter(STEPS_PER_ITERATION)
         self._logged_at: dict[str, float] = {}
@@ -224,8 +249,7 @@ class Acceptor:
         with trio.move_on_after(HANDSHAKE_S_MAX):
             with suppress(trio.BrokenResourceError):  # the handshake reports it
                 await peek_record(plain)  # until then, the connection needs no memory in OpenSSL
-            async with self._starts:
-                pass
+            await self._starts.wait_for_turn()
             with self._handshakes.hold():
                 secure.channel_binding = binding
                 try:

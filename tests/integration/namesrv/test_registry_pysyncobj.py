@@ -11,7 +11,7 @@ import subprocess
 import sys
 import zlib
 from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
 import cbor2
@@ -22,6 +22,7 @@ from namesrv.control_journal import ControlJournal
 from namesrv.mirror import Mirror
 from namesrv.registry import CommandRejected, ControlState, Outcome, OutcomeUnknown, RegistryUnavailable
 from namesrv.registry_pysyncobj import _Transport
+from quorate._limits import CONTROL_HANDSHAKE_BYTES, PEER_HANDSHAKES
 from quorate.access.bodies import Export, UserInfo, encode_export
 from quorate.access.changes import DeleteUser, Import, PutRules
 from tests.support.control_plane import LOG, access_command, rule, secret_of
@@ -124,6 +125,24 @@ async def test_a_hostile_pickle_on_the_port_is_not_executed(tmp_path: Path) -> N
         assert not trap.exists()
         await nodes[1].registry.propose(("kv_put", "ns", "k", "w"))
         await wait_until(lambda: nodes[0].registry.state.kv == {"ns": {"k": "w"}}, what="the change")
+
+
+async def test_a_stranger_on_the_peer_port_gets_few_bytes_and_few_connections(tmp_path: Path) -> None:
+    async def is_closed(stream: trio.SocketStream) -> bool:
+        with trio.fail_after(HANG_S), suppress(trio.BrokenResourceError):
+            return await stream.receive_some() == b""
+        return True
+
+    peers, listed = three(), zlib.compress(pickle.dumps([], 2))
+    async with members(tmp_path, peers) as nodes:
+        endless = struct.pack("i", 2**31 - 1) + bytes(2 * CONTROL_HANDSHAKE_BYTES)
+        for data in (endless, struct.pack("i", len(listed)) + listed):
+            stream = await trio.open_tcp_stream(*peers["ns0"])
+            await stream.send_all(data)
+            assert await is_closed(stream)
+        idle = [await trio.open_tcp_stream(*peers["ns0"]) for _ in range(PEER_HANDSHAKES + 5)]
+        assert all([await is_closed(stream) for stream in idle])
+        await nodes[0].registry.propose(("kv_put", "ns", "k", "v"))
 
 
 def test_an_unrestricted_library_is_refused() -> None:

@@ -313,6 +313,22 @@ async def test_incomplete_hellos_take_no_slot(certificates: Certificates, monkey
             stream.abort()
 
 
+async def test_the_newest_hello_is_served_first() -> None:
+    starts, order = tls._NewestFirst(), []
+
+    async def start(number: int, task_status: Any) -> None:
+        task_status.started()
+        await starts.wait_for_turn()
+        order.append(number)
+
+    async with trio.open_nursery() as nursery:
+        for _ in range(50):
+            nursery.start_soon(start, 0, trio.TASK_STATUS_IGNORED)
+        await trio.lowlevel.checkpoint()
+        await nursery.start(start, 1)
+    assert len(order) == 51 and order.index(1) < 10
+
+
 async def test_handshakes_share_each_loop_iteration(
     certificates: Certificates, monkeypatch: pytest.MonkeyPatch
 ) -> None:

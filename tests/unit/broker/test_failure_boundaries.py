@@ -257,6 +257,18 @@ async def test_an_exception_in_the_state_machine_or_in_a_pending_change_stops_th
     assert has_leaf(raised.value, stops_with)
 
 
+async def test_a_disk_error_in_the_timer_service_stops_the_node(tmp_path, monkeypatch):
+    async def broken(_self):
+        await trio.sleep(1)
+        raise OSError("the disk has failed")
+
+    monkeypatch.setattr("broker.timers.service.TimerService._poll", broken)
+    with pytest.raises(BaseExceptionGroup) as raised:
+        async with cluster_of(1, tmp_path):
+            await trio.sleep(2)
+    assert has_leaf(raised.value, NodeStopped)
+
+
 async def test_a_boundary_logs_a_repeated_exception_once_and_lets_fail_stop_and_cancellation_pass(contained):
     failures, responses = Boundaries(RealClock(), LOG), []
     for _ in range(2):

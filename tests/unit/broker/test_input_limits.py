@@ -71,7 +71,7 @@ async def test_a_larger_header_is_accepted_only_after_authentication(tmp_path):
         assert await stream.receive_some() == b""
         await rig.ok("producer", send())
         await rig.ok("producer", large)
-        await rig.ok("producer", send(properties="k\x01" + "<" * 30_000 + "\x02"))
+        await rig.ok("producer", send(properties="k\x01" + "\x03" * 32_000 + "\x02"), via="a new connection")
 
 
 @pytest.mark.parametrize("serialize", [0, 1])
