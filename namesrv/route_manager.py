@@ -372,7 +372,7 @@ class RouteManager:
             if not queues:
                 del self._topics[topic]
         if len(self._topics) < count_before:
-            self._names = SortedNames(filter(self._topics.__contains__, self._names.at()))
+            self._names.retain(self._topics)
 
     # -------------------------------------------------------------------------------------------------------- liveness
 

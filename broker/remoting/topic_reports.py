@@ -120,7 +120,9 @@ class TopicReportProcessor:
             await work.step()
         for name, config in self._state.topics.configs(groups):
             its_groups = groups[name]  # those with members come first, in case not all can be described
-            its_groups.update(dict.fromkeys(self._state.offsets.groups_of(name)))
+            for group in self._state.offsets.groups_of(name):
+                its_groups[group] = None
+                await work.step()
             described = sorted(islice(its_groups, work.consumers_left))
             work.consumers_left -= len(described)
             consumers = [await self._consumer(config, each, work) for each in described]

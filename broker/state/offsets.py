@@ -33,7 +33,7 @@ _NO_TOPICS: Final[Mapping[str, dict[int, int]]] = {}
 
 
 def _has_any(queues: dict[int, int]) -> bool:
-    return max(queues.values(), default=BEGUN) >= 0
+    return bool(queues) and max(queues.values()) >= 0
 
 
 def _offsets_in(queues: dict[int, int]) -> dict[int, int]:
@@ -272,19 +272,16 @@ class OffsetTable:
 
     def _writable_row(self, group: str, topic: str) -> dict[int, int]:
         """Return a group's offsets in a topic for changing them. The row is created if it is missing."""
-        topics = self._writable_topics(group)
+        topics = self._writable.get(group)
+        if topics is None:
+            if group not in self._committed:
+                self.groups.add(group)
+            topics = {name: queues.copy() for name, queues in self._committed.get(group, _NO_TOPICS).items()}
+            self._committed[group] = self._writable[group] = topics
         if topic not in topics:
             topics[topic] = {}
             self._readers.setdefault(topic, []).append(group)
         return topics[topic]
-
-    def _writable_topics(self, group: str) -> dict[str, dict[int, int]]:
-        if group not in self._writable:
-            if group not in self._committed:
-                self.groups.add(group)
-            copy = {topic: queues.copy() for topic, queues in self._committed.get(group, _NO_TOPICS).items()}
-            self._committed[group] = self._writable[group] = copy
-        return self._writable[group]
 
     def _untrack(self, key: tuple[str, str, int]) -> None:
         count = self._in_flight.get(key, 0)
@@ -307,13 +304,18 @@ class OffsetTable:
     def remove_topic(self, topic: str) -> None:
         """Remove the offsets of a deleted topic, including buffered updates."""
         passed: dict[str, set[int]] = {}
+        count_before = len(self._committed)
         for group in self._readers.pop(topic, ()):
-            topics = self._writable_topics(group)
+            topics = self._committed[group].copy()  # a snapshot may share it
             if queues := {queue_id for queue_id, offset in topics.pop(topic).items() if offset > 0}:
                 passed[group] = queues
-            if not topics:
-                del self._committed[group], self._writable[group]
-                self.groups.discard(group)
+            self._writable.pop(group, None)
+            if topics:
+                self._committed[group] = topics
+            else:
+                del self._committed[group]
+        if len(self._committed) < count_before:
+            self.groups.retain(self._committed)
         self.former.add(topic, passed)
         for unlogged in [key for key in self._delta if key[1] == topic]:
             del self._delta[unlogged]

@@ -25,6 +25,8 @@ R = TypeVar("R")
 
 MEMBERS_ASKED_MAX: Final = 100
 """The maximum number of a group's members that are asked for their queues."""
+ASSUMED_AT_ONCE: Final = 900
+"""So many topic names fit into a header, even the longest."""
 MEMBERS_RESPOND_S: Final = 0.6
 """How long the members of a group may take in all to report their queues."""
 
@@ -275,6 +277,15 @@ class GroupProgressAdmin(GroupAdmin):
 
     async def _details(self, group: str, assumed: Sequence[str], name: str) -> GroupReport | None:
         """Return one Raft group's report, or None if it does not know the consumer group and no topic is `assumed`."""
+        report = await self._details_with(group, assumed[:ASSUMED_AT_ONCE], name)
+        for start in range(ASSUMED_AT_ONCE, len(assumed), ASSUMED_AT_ONCE):
+            more = await self._details_with(group, assumed[start : start + ASSUMED_AT_ONCE], name)
+            if report is not None and more is not None:
+                known = {each.topic for each in report.topics}
+                report.topics += [each for each in more.topics if each.topic not in known]
+        return report
+
+    async def _details_with(self, group: str, assumed: Sequence[str], name: str) -> GroupReport | None:
         fields = {"consumerGroup": group, "topicList": ";".join(assumed) or None}
         absent = (ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST,)
         try:

@@ -10,7 +10,7 @@ A listing is sorted by name. A name that exists throughout appears exactly once,
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator
 from typing import Final
 
 from quorate._limits import FRAME_BYTES, PAGE_BYTES, PAGE_ROWS
@@ -85,6 +85,10 @@ class SortedNames:
         at = bisect_left(self._names, name)
         if self._names[at : at + 1] == [name]:
             del self._names[at]
+
+    def retain(self, kept: Container[str]) -> None:
+        """Remove all names that are not in `kept`. For many names, this is much faster than `discard`."""
+        self._names = [name for name in self._names if name in kept]
 
     def at(self, start: int = 0, stop: int | None = None) -> list[str]:
         """Return the names from position `start` to just before position `stop`."""

@@ -152,7 +152,7 @@ def test_every_listing_works_without_an_election(tmp_path: Path, other_ports: in
         running.verb("topic", "delete", "short-lived", "--yes")  # makes every broker take a checkpoint
         assert children(running) == pids
         for other in (each for each in running.processes() if each != name):
-            check_peak_memory(running)
+            check_peak_memory(running)  # a restart resets it
             with timed(f"restart of {other}"):
                 running.restart(other)
         wait_for(lambda: len(running.verb("topic", "list")) == TOPICS, HANG_S, "the routes", 1.0)

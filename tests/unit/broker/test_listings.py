@@ -193,6 +193,7 @@ async def test_the_admin_api_returns_the_same_from_small_pages(tmp_path: Path, m
 
         whole = await read_all()
         monkeypatch.setattr("quorate.remoting.paging.PAGE_ROWS", 2)
+        monkeypatch.setattr("quorate._admin.group_progress.ASSUMED_AT_ONCE", 2)
         assert await read_all() == whole
         lags = {each.group: each.lag for each in await admin.groups()}
         assert [lags[f"g{number:02}"] for number in range(12)] == [2 * (1 + number % 5) for number in range(12)]
