@@ -16,6 +16,7 @@ from broker.consume.subscriptions import SQL92
 from broker.service import ErrorCode, Failure
 from broker.state.topics import TRACE_TOPIC
 from quorate.remoting.bodies import DataVersion
+from quorate.remoting.fastjson import DECODE_ERRORS
 from quorate.runtime.delay_levels import parse_levels
 
 if TYPE_CHECKING:
@@ -199,7 +200,7 @@ def read_overrides(data: bytes) -> dict[str, str]:
     """Decode the JSON file that stores the settings changed at run time. Raises ValueError."""
     try:
         return msgspec.json.decode(data, type=dict[str, str])
-    except msgspec.DecodeError as error:
+    except DECODE_ERRORS as error:
         raise ValueError(f"{OVERRIDES_FILE} cannot be read: {error}") from error
 
 

@@ -15,6 +15,7 @@ import msgspec
 
 from broker.cluster.forwarding import BUDGET_S, ForwardedConnection, Forwarder, Payload, Retry
 from broker.service import Caller, Failure
+from quorate.remoting.fastjson import DECODE_ERRORS
 
 if TYPE_CHECKING:
     from broker.state.machine import BrokerState
@@ -104,7 +105,7 @@ class LeaderChecks:
     def _serve(self, caller: ForwardedConnection, payload: Payload) -> None:
         try:
             position = msgspec.msgpack.decode(payload[1], type=Position)
-        except msgspec.DecodeError as error:
+        except DECODE_ERRORS as error:
             raise ValueError(str(error)) from error
         move = self._decide(caller, position)
         caller.write(b"" if move is None else msgspec.msgpack.encode(move))

@@ -22,6 +22,7 @@ from broker.service import Caller, ErrorCode, Failure
 from quorate._limits import GRPC_SESSIONS_BYTES, GRPC_SETTINGS_BYTES
 from quorate.access.control import Principal
 from quorate.remoting.codes import LANGUAGE_CODES, VERSION
+from quorate.remoting.fastjson import DECODE_ERRORS
 
 if TYPE_CHECKING:
     from broker.access.service import AccessService
@@ -189,7 +190,7 @@ class SessionTable:
     def _receive(self, peer: str, payload: bytes) -> None:
         try:
             event, report = _DECODER.decode(payload[1:])
-        except (msgspec.DecodeError, UnicodeDecodeError) as error:
+        except DECODE_ERRORS as error:
             self._state.log.warning("a report about a client cannot be read", peer=peer, reason=str(error))
             return
         if event is Event.ALIVE:

@@ -22,6 +22,7 @@ from dledger.core.types import BODY_BYTES_MAX
 from quorate.grpc import messages as pb
 from quorate.grpc.relay import RelayedCall
 from quorate.grpc.status import status_response
+from quorate.remoting.fastjson import DECODE_ERRORS
 
 if TYPE_CHECKING:
     from broker.state.machine import BrokerState
@@ -230,7 +231,7 @@ class LeaderForwarder:
     def _results_received(self, peer_id: str, payload: bytes) -> None:
         try:
             results = _decode_results(memoryview(payload)[1:])
-        except msgspec.DecodeError as error:
+        except DECODE_ERRORS as error:
             self._state.log.warning("forwarded gRPC results cannot be read", peer=peer_id, reason=str(error))
             return
         backlog = self.backlog
@@ -289,7 +290,7 @@ class LeaderForwarder:
     def _calls_received(self, peer_id: str, payload: bytes) -> None:
         try:
             calls, cancelled = _decode_calls(memoryview(payload)[1:])
-        except (msgspec.DecodeError, UnicodeDecodeError) as error:
+        except DECODE_ERRORS as error:
             self._state.log.warning("forwarded gRPC calls cannot be read", peer=peer_id, reason=str(error))
             return
         follower = self._followers.get(peer_id)

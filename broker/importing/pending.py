@@ -17,6 +17,7 @@ from broker.state.topics import HALF_TOPIC, OP_HALF_TOPIC, TIMER_TOPIC
 from broker.storage.records import Record, find_property, int_or_zero, properties_dict, time_of
 from broker.timers.levels import due_ms
 from quorate.remoting.codes import SCHEDULE_TOPIC
+from quorate.remoting.fastjson import DECODE_ERRORS
 
 REVIVE_PREFIX: Final = "rmq_sys_REVIVE_LOG_"
 """The prefix of the system topic in which Apache records pops and acknowledgements. The cluster's name follows."""
@@ -134,7 +135,7 @@ class PendingWork:
     def _see_pop(self, position: int, record: Record) -> None:
         try:
             marker = msgspec.json.decode(record.body, type=_PopMarker)
-        except msgspec.DecodeError as error:
+        except DECODE_ERRORS as error:
             raise StoreDamaged(f"the POP record at position {position} cannot be parsed: {error}") from None
         if find_property(record.properties, b"TAGS\x01") == b"ck":
             for bit, distance in enumerate(marker.distances or range(min(marker.count, 127))):

@@ -15,6 +15,7 @@ from attrs import define, field, frozen
 
 from broker.cluster.peer_messages import HEALTH_QUERY, HEALTH_REPORT, first_request_id
 from quorate.access.config import AccessMode
+from quorate.remoting.fastjson import DECODE_ERRORS
 from quorate.runtime.health import ALIVE, LEADER, READY, RUNNING, Verdict, safe_to_stop
 
 if TYPE_CHECKING:
@@ -164,7 +165,7 @@ class BrokerHealth:
     def _receive(self, peer: str, payload: bytes) -> None:
         try:
             report = msgspec.json.decode(payload[1:], type=Report)
-        except msgspec.DecodeError:
+        except DECODE_ERRORS:
             return  # the query times out, and the peer counts as unfit
         if payload[0] == HEALTH_QUERY:
             if report.is_stopping:

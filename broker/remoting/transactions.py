@@ -15,6 +15,7 @@ from quorate.remoting.codes import FLAG_ONEWAY, SERIALIZE_JSON, RequestCode, Res
 from quorate.remoting.command import Command, encode_response
 from quorate.remoting.connection import Connection
 from quorate.remoting.errors import ConnectionLost, HeaderError
+from quorate.remoting.fastjson import DECODE_ERRORS
 from quorate.remoting.frames import Frame
 from quorate.remoting.headers import require
 from quorate.remoting.message import offset_msg_id, parse_offset_msg_id
@@ -78,7 +79,7 @@ class TransactionProcessor:
             serialization, text, _body = frames[index]
             try:
                 header = _decode_end(text)
-            except (msgspec.DecodeError, RecursionError, UnicodeDecodeError):
+            except DECODE_ERRORS:
                 break
             fields = header.fields
             decision = DECISIONS.get(fields.decision)

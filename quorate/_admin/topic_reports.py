@@ -20,6 +20,7 @@ from quorate.remoting.bodies import TopicConfig, decode_body, decode_topic_stats
 from quorate.remoting.codes import RequestCode, ResponseCode
 from quorate.remoting.command import Command
 from quorate.remoting.errors import BodyError
+from quorate.remoting.fastjson import DECODE_ERRORS
 from quorate.remoting.message import MessageExt
 from quorate.remoting.message_codec import decode_stored_many
 from quorate.remoting.topic_reports import (
@@ -134,7 +135,7 @@ class TopicReader(AdminRequests):
         responses = await self._ask(code, fields)
         try:
             return {name: msgspec.json.decode(each.body, type=list[TopicReport]) for name, each in responses.items()}
-        except msgspec.DecodeError as error:
+        except DECODE_ERRORS as error:
             raise BodyError(f"TopicReport: {error}") from error
 
     async def _basic_reports(self, topic: str) -> dict[str, list[TopicReport]]:

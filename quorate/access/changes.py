@@ -15,6 +15,7 @@ from quorate.access.bodies import decode_export, outline_export
 from quorate.access.model import USERS_MAX, User
 from quorate.access.plain_acl import rules_of_account
 from quorate.access.table import TABLE_BYTES_MAX, AccessTable, rule_from_plain
+from quorate.remoting.fastjson import DECODE_ERRORS
 
 REPLACED_IDS_MAX: Final = 16
 CHANGE_BYTES_MAX: Final = 3 * TABLE_BYTES_MAX
@@ -191,7 +192,7 @@ class Proposal(msgspec.Struct, frozen=True):
         """Deserialize the result of `encode`. Raises ValueError."""
         try:
             return msgspec.json.decode(data, type=cls)
-        except (msgspec.DecodeError, UnicodeError, RecursionError):
+        except DECODE_ERRORS:
             raise ValueError("unknown change of the users; upgrade the name servers") from None
 
     def applied_to(self, table: AccessTable, new_id: str) -> AccessTable:

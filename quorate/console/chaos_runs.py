@@ -26,6 +26,7 @@ from quorate.cluster.checkup import nearest_existing
 from quorate.cluster.config import ConfigError
 from quorate.console.context import Console
 from quorate.console.page import Rejected
+from quorate.remoting.fastjson import DECODE_ERRORS
 from quorate.runtime.system.processes import absolute_path, describe_exit, unwritable_reason
 from quorate.runtime.system.programs import Program, start_program
 from quorate.runtime.system.stdio import decode_text
@@ -121,7 +122,7 @@ class Progress:
         for line in lines:
             try:
                 event = _decode_event(line)
-            except msgspec.DecodeError:
+            except DECODE_ERRORS:
                 continue  # a kind of event that only the checkers need
             self.at = event.at
             self.timeline.feed(event)
@@ -325,7 +326,7 @@ class ChaosRuns:
         try:
             data = self._env.files.read_bytes(f"{self.directory}/{name}/{SUMMARY_FILE}")
             return msgspec.structs.replace(msgspec.json.decode(data, type=Result), name=name)
-        except (OSError, msgspec.DecodeError):
+        except (OSError, *DECODE_ERRORS):
             return None
 
     def result(self, name: str) -> Result | None:

@@ -15,6 +15,7 @@ from quorate.grpc.signature import CLIENT_ID, LANGUAGE, Signature
 from quorate.remoting.codes import VERSION, RequestCode
 from quorate.remoting.command import Command
 from quorate.remoting.errors import BodyError
+from quorate.remoting.fastjson import DECODE_ERRORS
 
 
 class Sender(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -63,7 +64,7 @@ def decode_call(body: bytes) -> RelayedCall:
     """Parse the body of a GRPC_CALL request. Raises BodyError."""
     try:
         return _CALL.decode(body)
-    except (msgspec.DecodeError, UnicodeDecodeError) as error:
+    except DECODE_ERRORS as error:
         raise BodyError(f"the relayed gRPC call is malformed: {error}") from None
 
 
@@ -76,5 +77,5 @@ def decode_responses(body: bytes) -> list[bytes]:
     """Return the encoded response messages in the body of a successful response to GRPC_CALL. Raises BodyError."""
     try:
         return _RESPONSES.decode(body)
-    except msgspec.DecodeError as error:
+    except DECODE_ERRORS as error:
         raise BodyError(f"the response to a relayed gRPC call is malformed: {error}") from None

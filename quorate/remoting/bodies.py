@@ -16,7 +16,16 @@ import msgspec
 from quorate._limits import FRAME_BYTES, LIST_BODY_VALUES, SETTINGS_BYTES, WHOLE_REGISTRATION_TOPICS
 from quorate.remoting.codes import LANGUAGE_CODES, PERM_WRITE, VERSION, VERSION_STATIC_TOPIC_TAIL
 from quorate.remoting.errors import BodyError
-from quorate.remoting.fastjson import REQUEST_BUDGET, Budget, dumps, loads, may_exceed, queue_object, queue_of_key
+from quorate.remoting.fastjson import (
+    DECODE_ERRORS,
+    REQUEST_BUDGET,
+    Budget,
+    dumps,
+    loads,
+    may_exceed,
+    queue_object,
+    queue_of_key,
+)
 from quorate.remoting.lenient import JAVA_INT, names_of, reader_of
 from quorate.remoting.message import MessageQueue, java_hash
 
@@ -84,7 +93,7 @@ def decode_strict_request(data: bytes | memoryview, kind: type[B]) -> B:
         raise BodyError(f"invalid request body: more values than the limit of {REQUEST_BUDGET.values}")
     try:
         return msgspec.json.decode(data or b"{}", type=kind)
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+    except DECODE_ERRORS as error:
         raise BodyError(f"invalid request body: {error}") from error
 
 
@@ -482,7 +491,7 @@ def _decode_plain_registration(raw: bytes) -> RegisterBrokerBody:
         raise BodyError(_TOO_MANY_TOPICS)
     try:
         return msgspec.json.decode(raw, type=RegisterBrokerBody)
-    except (msgspec.MsgspecError, RecursionError):
+    except DECODE_ERRORS:
         return from_plain(loads(raw, _LIST_BUDGET), RegisterBrokerBody)
 
 

@@ -24,7 +24,7 @@ from quorate.remoting.codes import (
     ResponseCode,
 )
 from quorate.remoting.errors import BodyError, RemoteProtocolError
-from quorate.remoting.fastjson import HEADER_BUDGET, loads
+from quorate.remoting.fastjson import DECODE_ERRORS, HEADER_BUDGET, loads
 from quorate.remoting.lenient import JAVA_INT, reader_of, text_of
 
 _LENGTHS = struct.Struct(">II")
@@ -230,7 +230,7 @@ def decode_header(serialize: int, header: bytes, body: bytes | memoryview = b"")
 def _decode_json_header(header: bytes, body: bytes | memoryview) -> Command:
     try:
         plain = _decode_plain(header)
-    except (msgspec.DecodeError, RecursionError, UnicodeDecodeError):
+    except DECODE_ERRORS:
         return _decode_loose_json_header(header, body)
     if plain.extFields is not None and len(plain.extFields) > HEADER_VALUES:
         raise RemoteProtocolError(_TOO_MANY_FIELDS)

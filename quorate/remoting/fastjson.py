@@ -26,6 +26,9 @@ _SPACE: Final = re.compile(r"(?:[ \t\r\n\f\ufeff]+|/\*.*?\*/|//[^\n]*)*", re.DOT
 _SPACE_AND_COMMAS: Final = re.compile(r"(?:[, \t\r\n\f\ufeff]+|/\*.*?\*/|//[^\n]*)*", re.DOTALL)
 _BARE_WORD: Final = re.compile(r"[A-Za-z_$][A-Za-z0-9_$]*")
 
+DECODE_ERRORS: Final = (msgspec.DecodeError, UnicodeError, RecursionError)
+"""What msgspec raises for malformed input. Invalid UTF-8 and deep nesting are not a `DecodeError`."""
+
 _decode = msgspec.json.Decoder().decode
 _decode_text = msgspec.json.Decoder(str).decode
 _encode = msgspec.json.Encoder().encode
@@ -82,7 +85,7 @@ def loads(text: str | bytes | bytearray | memoryview, budget: Budget | None = No
     if budget is None or not may_exceed(text, budget):
         try:
             value = _decode(text)
-        except (msgspec.DecodeError, UnicodeError, RecursionError):
+        except DECODE_ERRORS:
             pass
         else:
             if budget is not None:
@@ -185,7 +188,7 @@ class _Reader:
         text = text.replace("\\'", "'").replace('\\"', '"').replace('"', '\\"').translate(_CONTROLS)
         try:
             value = _decode_text(f'"{text}"'.encode("utf-8", "surrogatepass"))
-        except (msgspec.DecodeError, UnicodeDecodeError) as error:
+        except DECODE_ERRORS as error:
             raise self.error("string cannot be read") from error
         self.position = match.end()
         return value

@@ -15,6 +15,7 @@ import msgspec
 from quorate.remoting.codes import FRAME_LIMIT_BYTES, SERIALIZE_JSON, SERIALIZE_ROCKETMQ, RequestCode
 from quorate.remoting.command import Command, Int32, decode_header
 from quorate.remoting.errors import RemoteProtocolError
+from quorate.remoting.fastjson import DECODE_ERRORS
 
 Frame: TypeAlias = tuple[int, bytes, bytes]
 """An undecoded frame: (serialization type, header, body)."""
@@ -259,7 +260,7 @@ def peek_code(frame: Frame) -> int:
                     pass
         try:
             return _decode_code(header).code
-        except (msgspec.DecodeError, RecursionError, UnicodeDecodeError):
+        except DECODE_ERRORS:
             return decode_frame(frame).code
     if serialize == SERIALIZE_ROCKETMQ and len(header) >= 2:
         code: int = _unpack_code(header)[0]
