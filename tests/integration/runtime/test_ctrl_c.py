@@ -24,6 +24,8 @@ def is_interrupted(action, moment):
     places = itertools.count()
 
     def look(frame, event, argument):
+        if event == "c_return" and argument.__name__ == "__enter__":
+            return  # Python 3.14 and newer report this call to a profiler, but handle no signal after it
         if event in ("call", "c_return") and next(places) == moment:
             raise KeyboardInterrupt
 
