@@ -208,17 +208,18 @@ class ApacheStore:
         parts = {int(name): _parts_in(self._files, [f"{folder}/{name}"]) for name in ids}
         return {queue_id: ConsumeQueue(found) for queue_id, found in parts.items() if found}
 
-    def table(self, name: str, key: str, kind: type[T]) -> dict[Any, T]:
+    def table(self, name: str, key: str, kind: type[T], row_kind: type = str) -> dict[Any, T]:
         """Return the JSON object `key` of the file `config/<name>`, with values of type `kind`. Raises StoreDamaged.
 
-        As in Apache's broker, a missing or empty file is replaced by its `.bak` copy, or else counts as an empty table.
+        `row_kind` is the type of the object's keys. As in Apache's broker, a missing or empty file is replaced by its
+        `.bak` copy, or else counts as an empty table.
         """
         for path in (f"{self.folder}/config/{name}", f"{self.folder}/config/{name}.bak"):
             data = self._files.read_bytes(path) if self._files.exists(path) else b""
             if data:
                 try:
                     rows = loads(data).get(key) or {}
-                    return {row: from_plain(value, kind) for row, value in rows.items()}
+                    return {from_plain(row, row_kind): from_plain(value, kind) for row, value in rows.items()}
                 except (BodyError, AttributeError) as error:
                     raise StoreDamaged(f"{path} cannot be parsed ({error}); copy the store again") from None
         return {}

@@ -67,8 +67,7 @@ class PendingWork:
     def __init__(self, store: ApacheStore, offsets: Offsets) -> None:
         self._offsets = offsets
         self._schedule = store.queues_of(SCHEDULE_TOPIC)
-        progress = store.table("delayOffset.json", "offsetTable", int)
-        self._next_of_level = {int(level): offset for level, offset in progress.items()}
+        self._next_of_level = store.table("delayOffset.json", "offsetTable", int, row_kind=int)
         self._timers_read_ms, self._timers_read_offset = store.timer_progress()
         self._timers: dict[tuple[bytes, int], list[int]] = {}
         """The positions of pending timer messages, by ("topic+message id", due time)."""
@@ -90,7 +89,7 @@ class PendingWork:
             self._see_half(position, record)
         elif topic == OP_HALF_TOPIC:
             for offset in record.body.split(b","):
-                if offset.isdigit():
+                if offset.isdigit() and len(offset) < 20:
                     self._halves.pop(self._half_ids.pop(int(offset), b""), None)
         # The committed offset of the revive topic is that of the last processed message, not of the next one.
         elif record.queue_offset > self._offsets.get(f"{topic}@{_REVIVE_GROUP}", {}).get(record.queue_id, -1):

@@ -13,13 +13,16 @@ from typing import Any, NoReturn
 import pytest
 
 from broker.importing import convert
+from broker.importing.apache_store import StoreDamaged, open_store
 from broker.importing.log_writer import LogWriter
+from broker.importing.pending import PendingWork
 from broker.storage.records import UNIT, decode_record, find_property
 from quorate.cli.exits import CHECK_FAILED, CLUSTER_ANSWERED_ERROR, USAGE
 from quorate.cluster.config import default_text
 from quorate.remoting.message_codec import encode_record
 from tests.support.apache_stores import sample_store
 from tests.support.cli import invoke
+from tests.support.env import test_env
 
 FILE_BYTES = 8_192
 
@@ -203,3 +206,15 @@ def test_unsupported_state_is_reported(store: Path) -> None:
     warnings = " ".join(imported(store)["warnings"])
     assert "topic orders: cleanup.policy=COMPACTION is not supported" in warnings
     assert "bans of a consumer group from single topics: 1" in warnings
+
+
+def test_a_delay_level_that_is_no_number_is_explained(store: Path) -> None:
+    (store / "config" / "delayOffset.json").write_text('{"offsetTable":{"x":1}}')
+    assert "delayOffset.json cannot be parsed" in refusal(store, CHECK_FAILED)
+
+
+@pytest.mark.parametrize("body", [b'{"c":"\xa0"}', b'{"x":' + b"[" * 100_000], ids=["not UTF-8", "nested"])
+def test_an_unreadable_pop_record_is_explained(store: Path, body: bytes) -> None:
+    record = decode_record(encode_record(0, 0, 0, 0, 0, 0, bytes(8), 0, bytes(8), 0, 0, body, b"revive", b""))
+    with open_store(test_env().files, str(store)) as opened, pytest.raises(StoreDamaged, match="POP record at"):
+        PendingWork(opened, {}).see("revive", 0, record)
