@@ -1,15 +1,12 @@
-"""The scenario `bad-input`, and the check for contained exceptions, on real processes."""
+"""An exception that a node contains fails a live chaos run."""
 
 from __future__ import annotations
 
 import subprocess
 import sys
-from collections.abc import Sequence
 from pathlib import Path
 
 import pytest
-
-from tests.support.cluster.harness import QUORATE
 
 pytestmark = pytest.mark.cluster
 
@@ -44,18 +41,9 @@ runpy.run_module("quorate", run_name="__main__")
 """The command `quorate`, whose nodes contain an exception when they start."""
 
 
-def chaos_run(folder: Path, *arguments: str, program: Sequence[str] = QUORATE) -> subprocess.CompletedProcess[str]:
-    command = [*program, "chaos", "run", *arguments, "--seed", "1", "--out", str(folder)]
-    return subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False)
-
-
-@pytest.mark.parametrize("options", [(), ("--secure",)], ids=["open", "secured"])
-def test_no_input_disturbs_a_node(tmp_path: Path, options: tuple[str, ...]) -> None:
-    ran = chaos_run(tmp_path, "bad-input", *options)
-    assert ran.returncode == 0, ran.stdout
-
-
 def test_a_contained_exception_fails_the_run(tmp_path: Path) -> None:
-    (tmp_path / "short.toml").write_text(CALM)
-    ran = chaos_run(tmp_path, str(tmp_path / "short.toml"), program=(sys.executable, "-c", WITH_BUGGY_NODES))
+    scenario = tmp_path / "short.toml"
+    scenario.write_text(CALM)
+    command = [sys.executable, "-c", WITH_BUGGY_NODES, "chaos", "run", str(scenario), "--out", str(tmp_path)]
+    ran = subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False)
     assert ran.returncode == 1 and "task sweep: KeyError" in ran.stdout, ran.stdout

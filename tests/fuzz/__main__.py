@@ -8,6 +8,7 @@ import os
 import random
 import re
 import shutil
+import subprocess
 import sys
 import tempfile
 import traceback
@@ -27,6 +28,9 @@ CHANGES = ((with_odd_value, 3), (stretched, 500))
 """Further changes, with which one in so many inputs is tried again. A preloaded libFuzzer ignores custom mutators."""
 ALLOCATION_MIB_MAX = 96
 HANG_S = 300
+SUSPECT_CPU_S = 2.0
+CPU_S_MAX = 0.5
+"""The CPU time that an input may take without instrumentation. It is measured if the input takes `SUSPECT_CPU_S`."""
 
 TARGETS: dict[str, Target] = {
     name: target
@@ -44,6 +48,23 @@ def instrument(modules: set[str]) -> None:
             atheris.instrument_func(function)
 
 
+def check_with_time(name: str, data: bytes) -> None:
+    """Check an input. Time a slow one in a new process, because the sanitizer makes growing a buffer quadratic."""
+    if check(TARGETS[name], data) < SUSPECT_CPU_S:
+        return
+    plain = {key: value for key, value in os.environ.items() if key not in ("LD_PRELOAD", "PYTHONMALLOC", "PYTHONPATH")}
+    with tempfile.NamedTemporaryFile(prefix=f"{name}-", buffering=0) as file:
+        file.write(data)
+        printed = subprocess.check_output([sys.executable, "-m", __package__, "--replay", file.name], env=plain)
+    seconds = float(printed.split()[-1])
+    assert seconds < CPU_S_MAX, f"{len(data)} bytes took {seconds} s"
+
+
+async def replay(target: Target, data: bytes) -> None:
+    check(target, next(iter(target.seeds())))  # builds whatever the target keeps between inputs
+    print(f"CPU seconds: {check(target, data):.3f}")
+
+
 def fuzz(name: str, seconds: int, seed: int) -> None:
     """Fuzz one target, and exit. The search continues after an exception, and keeps one input for each cause."""
     target, corpus, found = TARGETS[name], Path(tempfile.mkdtemp()), OUTPUT / "findings" / name
@@ -53,11 +74,11 @@ def fuzz(name: str, seconds: int, seed: int) -> None:
     def run_one(data: bytes) -> None:
         checksum = zlib.crc32(data)
         try:
-            check(target, data)
+            check_with_time(name, data)
             for change, one_in in CHANGES:
                 if checksum % one_in == 1:
                     data = change(data, random.Random(checksum))
-                    check(target, data)
+                    check_with_time(name, data)
         except Exception as error:
             place = traceback.extract_tb(error.__traceback__)[-1]
             contained = re.findall(r"^contained: .*, (\w+)\.py:(\d+)$", str(error), re.DOTALL)
@@ -121,11 +142,7 @@ def main() -> int:
     parser.add_argument("--replay", type=Path, help="only check this input, whose name begins with its target")
     arguments = parser.parse_args()
     if arguments.replay:
-
-        async def replay() -> None:
-            check(TARGETS[arguments.replay.name.partition("-")[0]], arguments.replay.read_bytes())
-
-        trio.run(replay)
+        trio.run(replay, TARGETS[arguments.replay.name.partition("-")[0]], arguments.replay.read_bytes())
         return 0
     names = arguments.targets or list(TARGETS)
     if unknown := set(names) - set(TARGETS):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 import tempfile
 from collections.abc import Callable, Iterator
@@ -9,7 +10,7 @@ from contextlib import suppress
 from functools import cache
 from pathlib import Path
 from typing import Any, Generic, TypeVar
-from unittest.mock import Mock, patch
+from unittest.mock import ANY, Mock, patch
 
 from benchmarks.harness.recorded import recorded_frames
 from broker.grpc.front import Front
@@ -182,9 +183,11 @@ def _call_seeds() -> Iterator[bytes]:
 
 @cache
 def _store_files() -> list[tuple[Path, Path]]:
-    """Return (store, file) for the files of both recorded stores of Apache's broker."""
-    stores = [sample_store(kind, Path(tempfile.mkdtemp())) for kind in ("plain", "dledger")]
-    return [(store, path) for store in stores for path in sorted(store.rglob("*")) if path.is_file()]
+    """Return (store, file) for each kind of file that the importer reads from the recorded stores."""
+    plain, dledger = (sample_store(kind, Path(tempfile.mkdtemp())) for kind in ("plain", "dledger"))
+    patterns = ("commitlog/*", "config/*.json", "config/timercheck", "consumequeue/[oS]*/0/*")
+    files = [(plain, path) for pattern in patterns for path in sorted(plain.glob(pattern))]
+    return [*files, (dledger, min(dledger.glob("dledger-*/data/*")))]
 
 
 def importer(data: bytes) -> None:
@@ -196,7 +199,11 @@ def importer(data: bytes) -> None:
         folder=str(backup), cluster="c", group="g", segment_bytes=8 << 20, retention_hours=72, store_host=bytes(8)
     )
     try:
-        with suppress(ImportRefused), patch("os.fsync"), patch("os.fdatasync"):
+        with (
+            suppress(ImportRefused),
+            patch.multiple("os", fsync=os.fstat, fdatasync=os.fstat),
+            patch("broker.importing.apache_store.body_crc", lambda _body: ANY),  # lets changed bodies through
+        ):
             import_store(seeded_env(0), str(store), destination, accept_loss=len(data) % 2 == 1)
     finally:
         path.write_bytes(original)

@@ -22,9 +22,6 @@ T = TypeVar("T")
 
 INPUT_BYTES_MAX = 8_192
 STRETCHED_BYTES = 65_536
-CPU_S = 2.0
-CPU_S_PER_BYTE = 1e-4
-"""With `CPU_S`, the CPU time that an input may take. Instrumented code is about 30 times as slow as normal."""
 
 
 class Target(NamedTuple):
@@ -36,14 +33,13 @@ class Target(NamedTuple):
     """The Python modules or packages whose coverage guides the search. That of the C extension always does."""
 
 
-def check(target: Target, data: bytes) -> None:
-    """Parse `data`. Raises whatever the target raises, or AssertionError if it hides an exception or is too slow."""
+def check(target: Target, data: bytes) -> float:
+    """Parse `data`, and return the CPU seconds. Raises what the target raises, or AssertionError if it contains one."""
     started = time.process_time()
     with observe_contained() as contained:
         target.parse(data)
     assert not contained, f"contained: {contained[0]}"
-    seconds = time.process_time() - started
-    assert seconds < CPU_S + CPU_S_PER_BYTE * len(data), f"{len(data)} bytes took {seconds:.1f} s"
+    return time.process_time() - started
 
 
 def stretched(data: bytes, rng: random.Random) -> bytes:
