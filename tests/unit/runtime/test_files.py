@@ -63,6 +63,7 @@ def test_reads_stop_at_the_end_of_the_file(tmp_path: Path) -> None:
     assert file.pread_nowait(3, 50) == b""
 
 
+@mock.patch("quorate.runtime.files._RWF_NOWAIT", 8)  # some builds of Python lack the flag
 def test_pread_nowait_says_none_where_the_disk_would_be_needed(tmp_path: Path) -> None:
     file = opened(tmp_path)
     file.pwrite(b"abcdef", 0)
@@ -72,6 +73,7 @@ def test_pread_nowait_says_none_where_the_disk_would_be_needed(tmp_path: Path) -
         assert file.pread_nowait(6, 0) is None
 
 
+@mock.patch("quorate.runtime.files._RWF_NOWAIT", 8)  # some builds of Python lack the flag
 def test_pread_nowait_reads_where_the_flag_is_unknown(tmp_path: Path) -> None:
     file = opened(tmp_path)
     file.pwrite(b"abc", 0)
