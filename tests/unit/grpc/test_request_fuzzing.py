@@ -34,15 +34,16 @@ def scramble(message: Any, rng: random.Random) -> None:
     """Give one field of the message, or of a message inside it, an extreme value."""
     field = rng.choice(message.DESCRIPTOR.fields)
     value = getattr(message, field.name)
+    is_repeated = hasattr(value, "append")  # protobuf 5 has no `field.is_repeated`
     if rng.random() < 0.1:
         message.ClearField(field.name)
     elif field.message_type is not None and field.message_type.GetOptions().map_entry:
         value[rng.choice(TEXTS)] = rng.choice(TEXTS)
-    elif field.message_type is not None and field.is_repeated:
+    elif field.message_type is not None and is_repeated:
         scramble(rng.choice(value) if value and rng.random() < 0.9 else value.add(), rng)
     elif field.message_type is not None:
         scramble(value, rng)
-    elif field.type == FieldDescriptor.TYPE_STRING and not field.is_repeated:
+    elif field.type == FieldDescriptor.TYPE_STRING and not is_repeated:
         at, digits = rng.randrange(len(value) + 1), rng.choice(("0", "7", "-", " ", "9" * 12))
         setattr(message, field.name, rng.choice(TEXTS) if rng.random() < 0.5 else value[:at] + digits + value[at + 1 :])
     else:
@@ -54,7 +55,7 @@ def scramble(message: Any, rng: random.Random) -> None:
             FieldDescriptor.TYPE_INT64: LONG_NUMBERS,
         }
         chosen = rng.choice(choices.get(field.type, NUMBERS))
-        if field.is_repeated:
+        if is_repeated:
             value.append(chosen)
         else:
             setattr(message, field.name, chosen)
