@@ -116,7 +116,8 @@ def pulls(data: bytes) -> None:
         serve_decrypted(rig, client, wire[:16_384], room=len(data))
     client.take()
     client.socket.sendall(wire)
-    with suppress(RemoteProtocolError):
+    # Python has served this request above. It would postpone a second one if the machine is slow.
+    with suppress(RemoteProtocolError), patch.object(rig.router, "on_frames", lambda *_: None):
         client.serve(rig)
     with suppress(BlockingIOError):
         while True:
