@@ -88,9 +88,9 @@ class Member:
 class ConsumerGroup:
     """The members of one consumer group and the subscriptions that they share.
 
-    If members subscribe differently, the change that reaches this node last applies to the whole group. The
-    subscriptions' version numbers cannot be used to order the changes, because they are timestamps from different
-    clients' clocks.
+    The group subscribes to the topics of all its members. If their filters for one topic differ, the change that
+    reaches this node last applies to the whole group. The subscriptions' version numbers cannot be used to order the
+    changes, because they are timestamps from different clients' clocks.
     """
 
     name: str
@@ -121,6 +121,18 @@ class ConsumerGroup:
     def rebalancing_ids(self) -> list[str]:
         """Return the ids of the clients that divide the queues among themselves, which gRPC clients never do."""
         return list(dict.fromkeys(member.client_id for member in self.members.values() if not member.is_grpc))
+
+    def has_subscriber(self, *topics: str) -> bool:
+        """Return whether one connected member subscribes to all of the topics."""
+        reports = (self.reported.get(member.client_id, ()) for member in self.members.values())
+        return any(all(topic in own for topic in topics) for own in reports)
+
+    def drop_unsubscribed(self, topics: Iterable[str]) -> bool:
+        """Remove those of the topics to which no member subscribes any more. Return whether there were any."""
+        gone = [topic for topic in topics if topic in self.subscriptions and not self.has_subscriber(topic)]
+        for topic in gone:
+            del self.subscriptions[topic]
+        return bool(gone)
 
     def version_known_of(self, conn: Caller, topic: str) -> int:
         """Return the version of the subscription to `topic` that the client on `conn` last reported.
@@ -248,6 +260,8 @@ class ClientTable:
         reported = group.reported.get(client_id)
         affects_pulls = changed or settings != (group.consume_type, group.message_model, group.consume_from_where)
         group.consume_type, group.message_model, group.consume_from_where = settings
+        if subscriptions is None and changed and reported:
+            subscriptions = list(reported.values())  # its topics left the group with its last connection
         if subscriptions is not None:
             self.nbytes -= group.nbytes
             changed |= self._replace_subscriptions(group, client_id, subscriptions)
@@ -260,13 +274,9 @@ class ClientTable:
 
     @staticmethod
     def _replace_subscriptions(group: ConsumerGroup, client_id: str, subscriptions: list[Subscription]) -> bool:
-        changed = False
         table = group.subscriptions
         reported = group.record(client_id, subscriptions)
-        wanted_topics = {subscription.topic for subscription in subscriptions}
-        for topic in [topic for topic in table if topic not in wanted_topics]:
-            del table[topic]
-            changed = True
+        changed = group.drop_unsubscribed(reported.keys() - group.reported[client_id].keys())
         for subscription in subscriptions:
             topic = subscription.topic
             old, before = table.get(topic), reported.get(topic)
@@ -342,8 +352,10 @@ class ClientTable:
         del own.consumers[name]
         self.changes += 1
         group = self._consumers[name]
-        self.nbytes -= group.members.pop(conn).nbytes
+        member = group.members.pop(conn)
+        self.nbytes -= member.nbytes
         if group.members:
+            group.drop_unsubscribed(group.reported.get(member.client_id, ()))
             self._notify(group)
         else:
             self.nbytes -= self._consumers.pop(name).nbytes

@@ -98,8 +98,8 @@ class SessionTable:
         self._access = access
         self._rows: dict[str, _Row] = {}
         self._bytes = 0
-        self.on_gone: list[Callable[[str], None]] = []
-        """Callbacks that get the id of each client that has terminated or timed out. They run on every node."""
+        self.on_gone: list[Callable[[str, bool], None]] = []
+        """Called on every node with a client's id, and True if it has terminated or False if it has timed out."""
         self.push_check_back: Callable[[str, int, Record], bool] = lambda _client_id, _transaction, _half: False
         """Sends a check-back to a producer, and returns False if the producer has no Telemetry stream to this node."""
         state.peer_messages.subscribe(self._receive, CLIENT_REPORT)
@@ -139,7 +139,7 @@ class SessionTable:
         now = self._clock.monotonic()
         for client_id, row in list(self._rows.items()):
             if row.until <= now:
-                self._leave(row, Event.TERMINATED)
+                self._remove(row, is_clean=False)
             elif row.connection is not None and row.connection.is_closed:
                 self.leave(client_id, Event.DISCONNECTED)
 
@@ -173,13 +173,16 @@ class SessionTable:
     def _leave(self, row: _Row, event: Event) -> None:
         if event is Event.DISCONNECTED:
             row.until, row.connection = min(row.until, self._clock.monotonic() + RECONNECT_S), None
-            return
+        else:
+            self._remove(row, is_clean=True)
+
+    def _remove(self, row: _Row, *, is_clean: bool) -> None:
         client_id = row.report.client_id
         del self._rows[client_id]
         self._bytes -= row.nbytes
         self._groups.clients.disconnected(row.session)
         for listener in self.on_gone:
-            listener(client_id)
+            listener(client_id, is_clean)
 
     def _broadcast(self, payload: bytes) -> None:
         group = self._state.group

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 from broker.grpc.handles import Handle, handle_prefix, parse_handle
 from broker.grpc.rpc import Rpc, status_of
-from broker.pop.ack import Renewal, validate_invisible_time
-from broker.service import Done, ErrorCode, Failure
+from broker.pop.ack import Renewal, report_expired, validate_invisible_time
+from broker.service import ErrorCode, Failure
 from quorate._limits import GRPC_ACKS
 from quorate.grpc import messages as pb
 from quorate.grpc.status import OK_RESPONSE
@@ -26,10 +26,6 @@ _MALFORMED: Final = Failure(
 )
 _OTHER_BROKER: Final = Failure(
     ErrorCode.INVALID_MESSAGE, "the receipt handle is from another broker: acknowledge its message in a separate call"
-)
-_EXPIRED: Final = Failure(
-    ErrorCode.MESSAGE_NOT_FOUND,
-    "the invisible time is over, so the message may be delivered again: acknowledge sooner or choose a longer time",
 )
 _HANDLE_FAULTS: Final = (ErrorCode.INVALID_MESSAGE, ErrorCode.MESSAGE_NOT_FOUND, ErrorCode.TOPIC_NOT_FOUND)
 """These failures are reported as an invalid handle, the only error after which push consumers stop retrying."""
@@ -68,9 +64,9 @@ class AckHandlers:
             if handle is None:
                 done(_MALFORMED)
             elif handle.broker_name == self._broker_name:
-                # The time only decides what the client is told. The tables decide what the acknowledgement does.
+                # The service knows only the redeliveries of this node. After an election, the time tells.
                 is_late = handle.visible_ms < self._wall_ms() and not self._acks.is_in_flight(handle.receipt)
-                self._acks.ack(rpc, handle.receipt, partial(_report_late, done) if is_late else done)
+                self._acks.ack(rpc, handle.receipt, partial(report_expired, done) if is_late else done)
             elif number == 0 and not rpc.is_final:
                 rpc.forward_to_group(handle.broker_name)
                 return
@@ -118,10 +114,6 @@ class AckHandlers:
             rpc.forward_to_group(handle.broker_name)
             return None
         return handle
-
-
-def _report_late(done: Done, failure: Failure | None) -> None:
-    done(failure or _EXPIRED)
 
 
 def _ack_one(rpc: Rpc, entry: Any, failure: Failure | None) -> None:

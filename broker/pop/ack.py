@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from typing import Any, Final, NamedTuple
 
 from broker.pop.batcher import Closed, PopBatcher
@@ -13,6 +14,10 @@ from broker.state.machine import BrokerState
 
 INVISIBLE_MAX_MS: Final = 43_200_000
 """The longest invisible time: 12 hours."""
+EXPIRED: Final = Failure(
+    ErrorCode.MESSAGE_NOT_FOUND,
+    "the invisible time is over, so the message may be delivered again: acknowledge sooner or choose a longer time",
+)
 
 
 class Receipt(NamedTuple):
@@ -72,6 +77,10 @@ class AckService:
             failure = self._validate(caller, key, max(offsets))
         if failure is not None:
             return failure
+        if self._is_void(key, offsets, is_ordered):
+            if len(offsets) > 1:
+                return EXPIRED
+            done = partial(report_expired, done)
         if is_ordered:
             ops = [("pop_ordered_ack", *key[:3], key.pop_ms, offset) for offset in dict.fromkeys(offsets)]
             self._log((), ops, [key[:3]], done)
@@ -80,26 +89,42 @@ class AckService:
         return None
 
     def ack_batches(self, caller: Caller, receipts: Sequence[BatchReceipt], done: Done) -> None:
-        """Acknowledge many messages, skipping invalid receipts. Fails only if every receipt is invalid."""
+        """Acknowledge many messages, skipping invalid receipts. Fails if all are invalid, or if any is too late."""
         closed: list[Closed] = []
         ordered: list[tuple[Any, ...]] = []
         queues: dict[QueueKey, None] = {}
         first_failure: Failure | None = None
+        is_void = False
         for key, bits, is_ordered in receipts:
             offsets = offsets_of(key.start, bits)
             # Retention may have deleted the first messages of the batch, but not the others.
             failure = self._validate(caller, key, offsets[-1] if offsets else key.start)
             if failure is not None:
                 first_failure = first_failure or failure
-            elif is_ordered:
+                continue
+            is_void = is_void or self._is_void(key, offsets, is_ordered)
+            if is_ordered:
                 ordered += [("pop_ordered_ack", *key[:3], key.pop_ms, offset) for offset in offsets]
                 queues[key[:3]] = None
             else:
                 closed.append((key, bits))
         if closed or ordered:
-            self._log(closed, ordered, list(queues), done)
+            self._log(closed, ordered, list(queues), partial(report_expired, done) if is_void else done)
         else:
             done(first_failure or Failure(ErrorCode.MESSAGE_NOT_FOUND, "the request acknowledges nothing"))
+
+    def _is_void(self, key: BatchKey, offsets: Sequence[int], is_ordered: bool) -> bool:
+        """Return whether an acknowledgement comes too late for any of the messages. A repeated one does not."""
+        if not is_ordered:
+            superseded = self._batcher.superseded(key)
+            return bool(superseded and superseded & bits_of(key.start, offsets))
+        window, finished_to = self._state.tables.pop_order.get(key[:3]), self._state.offsets.query(*key[:3]) or 0
+        deliveries = {} if window is None else {message.offset: message for message in window.messages}
+        is_current = window is not None and window.pop_ms == key.pop_ms and key[:3] not in self._batcher.held
+        return not all(
+            offset < finished_to or (offset in deliveries and (is_current or deliveries[offset].is_acknowledged))
+            for offset in offsets
+        )
 
     def _log(
         self, closed: Sequence[Closed], ordered: list[tuple[Any, ...]], queues: list[QueueKey], done: Done
@@ -148,6 +173,18 @@ class AckService:
                 [(key, bit)],
                 lambda failed: done(failed or Renewal(Receipt(own, offset), invisible_ms)),
             )
+
+    def release(self, key: BatchKey, bits: int, done: Done, *, is_ordered: bool) -> None:
+        """Make those messages of a batch visible that are still in flight, without counting an attempt."""
+        offsets = [at for at in offsets_of(key.start, bits) if self.is_in_flight(Receipt(key, at, is_ordered))]
+        if is_ordered:
+            for offset in offsets:
+                self._renew_ordered(
+                    Receipt(key, offset, True), RELEASED_MS, lambda got: done(got if isinstance(got, Failure) else None)
+                )
+        elif offsets:
+            bits, own = bits_of(key.start, offsets), key._replace(pop_ms=self._batcher.pop_ms([(key[:3], key.start)]))
+            self._batcher.log([(own, Batch(RELEASED_MS, bits), NO_OFFSET)], [(key, bits)], done)
 
     def _renew_ordered(self, receipt: Receipt, invisible_ms: int, done: Callback[Renewal]) -> None:
         """Change the invisible time of a message from an ordered pop.
@@ -200,6 +237,11 @@ class AckService:
             message = f"offset is illegal, key:{key.topic}@{key.queue_id}, commit:{offset}, store:{low}~{high}"
             return Failure(ErrorCode.MESSAGE_NOT_FOUND, message)
         return None
+
+
+def report_expired(done: Done, failure: Failure | None) -> None:
+    """Complete an acknowledgement that was logged, but came too late to finish its message."""
+    done(failure or EXPIRED)
 
 
 def validate_invisible_time(invisible_ms: int) -> Failure | None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Sequence
+from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from broker.pop.table import NO_OFFSET, Batch, BatchKey, QueueKey
@@ -21,6 +22,8 @@ ROWS_PER_ENTRY: Final = 2_048
 """Maximum number of pops and acknowledgements per log entry, which keeps the entry below 2 MB."""
 REPEATED_MS: Final = 5_000
 """How long a client may keep retrying a request, and so how long the broker must recognize a retry."""
+SUPERSEDED_MAX: Final = 50_000
+"""How many batches with void receipts the leader remembers."""
 POPS_SINCE: Final = 3
 """The first peer protocol version whose nodes can apply POP operations."""
 
@@ -54,6 +57,8 @@ class PopBatcher:
         self._next: dict[QueueKey, int] = {}
         self._opening: dict[BatchKey, int] = {}
         self._closing: dict[BatchKey, int] = {}
+        self._superseded: dict[BatchKey, int] = {}
+        """Bitmaps of the messages that got another receipt or a retry from this node, by batch, oldest first."""
         self.held: set[QueueKey] = set()
         """Queues that pops must skip for now, because an earlier pop is still using them.
 
@@ -96,6 +101,16 @@ class PopBatcher:
         A message counts as acknowledged even before its acknowledgement is committed.
         """
         return self._table.in_flight_bits(key) & ~self._closing.get(key, 0)
+
+    def superseded(self, key: BatchKey) -> int:
+        """Return a bitmap of the messages in the batch `key` that its receipts can no longer acknowledge."""
+        return self._superseded.get(key, 0) & ~self.in_flight(key)
+
+    def supersede(self, key: BatchKey, bits: int) -> None:
+        """Note that messages leave the batch `key` without being finished."""
+        self._superseded[key] = self._superseded.get(key, 0) | bits
+        if len(self._superseded) > SUPERSEDED_MAX:
+            self._superseded = dict(islice(self._superseded.items(), SUPERSEDED_MAX // 4, None))
 
     def renewed_pop_ms(self, key: BatchKey, offset: int) -> int | None:
         """Return the pop time that a message got when its invisible time was changed in the last few seconds, or None.
@@ -154,6 +169,10 @@ class PopBatcher:
             if next_offset != NO_OFFSET:
                 self._next[key[:3]] = next_offset
         for key, bits in closed:
+            if opened:
+                self.supersede(key, bits)
+            elif self._superseded and key in self._superseded:
+                self._superseded[key] &= ~(bits & self.in_flight(key))  # an earlier change of these has failed
             self._closing[key] = self._closing.get(key, 0) | bits
         if not self._requests:
             self._state.defer(self._flush)

@@ -3,13 +3,15 @@
 Auto-renewal needs no periodic log entries. The pop is logged with a long invisible time and a lease that names the
 client. Whichever node leads ends that time early once the client has gone. The receipts therefore never change.
 
-A lost response would hide its messages for that long time, and block an ordered queue. Not all clients repeat the
-attempt id of a failed request, so the service also infers the loss. A client's next request confirms the previous
-response only if the request arrives over the same connections, at the same leader, and not at the moment of a timeout.
+A lost response would hide its messages for that long time, and block an ordered queue. A lease therefore needs
+evidence that its response has arrived: an acknowledgement of one of its messages, or the client's next request, if that
+arrives over the same connections, at the same leader, and before the previous request would have timed out. Without
+evidence, the next request gets the same messages again. If none comes, the lease ends and costs no attempt.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from functools import partial
 from typing import Final
@@ -30,8 +32,14 @@ from quorate.runtime.clock import next_tick
 RELEASE_INTERVAL_S: Final = 0.5
 FIRST_SIGN_WAIT_S: Final = 45.0
 """How long a leader waits for a sign of life of a consumer that it does not know. Heartbeats can be 30 s apart."""
+EVIDENCE_WAIT_S: Final = 40.0
+"""How long an auto-renewed lease lasts without evidence that its response has arrived."""
 TIMED_OUT_S: Final = (-0.25, 2.0)
-"""A request that arrives within this interval around the previous request's deadline suggests that one timed out."""
+"""The interval around a request's deadline in which a client that has timed out sends its next request.
+
+A frozen node delays that request for any time, so for a push consumer the interval has no end. Other consumers ask
+again when they like, and their messages become visible at a time that they chose.
+"""
 RESENDS_MAX: Final = 3
 """A client that cannot decode a response repeats its attempt id forever. Its messages are then redelivered instead."""
 ACK_WAIT_S: Final = 0.3
@@ -63,8 +71,8 @@ class LeaseService:
         self._access = access
         self._leases = state.tables.pop_leases
         self._clock = state.env.clock
-        self._gone: set[str] = set()
-        """The clients that were reported as gone since the last scan of the leases."""
+        self._gone: dict[str, bool] = {}
+        """The clients that have gone since the last scan of the leases, and whether each has shut down cleanly."""
 
     # ----------------------------------------------------------------------------------------------- lost responses
 
@@ -88,18 +96,20 @@ class LeaseService:
     def _responded(
         self, receiver: Receiver, deadline: float | None, done: Callback[Popped], result: Popped | Failure
     ) -> None:
-        for lease in self._leases.unconfirmed(receiver):
-            lease.deadline = deadline
+        if isinstance(result, Failure):
             # A pop can fail after it was logged, for example if its messages cannot be read now.
-            lease.is_undelivered |= isinstance(result, Failure)
+            for lease in self._leases.unconfirmed(receiver):
+                lease.is_undelivered = True
+        elif result.batches and (sent := self._leases.of_batch(result.batches[0].key)) is not None:
+            sent.deadline, sent.confirm_by = math.inf if deadline is None else deadline, None
         done(result)
 
     def _has_arrived(self, request: PopRequest, lease: Lease) -> bool:
         """Return whether the request shows that the client has received the response with the lease's messages."""
-        if lease.term != self._state.term or lease.path != request.path:
+        if lease.deadline is None or lease.term != self._state.term or lease.path != request.path:
             return False
-        now = self._clock.monotonic()
-        has_timed_out = lease.deadline is not None and TIMED_OUT_S[0] < now - lease.deadline < TIMED_OUT_S[1]
+        late_s = self._clock.monotonic() - lease.deadline
+        has_timed_out = late_s > TIMED_OUT_S[0] and (lease.auto_renew or late_s < TIMED_OUT_S[1])
         return not (has_timed_out or lease.is_undelivered or _is_retry(request, lease))
 
     def _is_untouched(self, lease: Lease) -> bool:
@@ -140,13 +150,13 @@ class LeaseService:
 
     # ------------------------------------------------------------------------------------------------- auto-renewal
 
-    def client_gone(self, client_id: str) -> None:
+    def client_gone(self, client_id: str, is_clean: bool) -> None:
         """Release the client's auto-renewed messages at the next scan, even if this node has just become leader."""
-        self._gone.add(client_id)
+        self._gone[client_id] = is_clean
         self._state.changes.announce()
 
     async def run(self) -> None:
-        """Make the auto-renewed messages of clients that have gone visible. Runs until cancelled."""
+        """End the auto-renewed leases whose client has gone or never got the response. Runs until cancelled."""
         state = self._state
         term = -1
         idle = IdleWait(state.changes, self._clock)
@@ -154,22 +164,43 @@ class LeaseService:
             if not self._gone and not (state.ready and any(self._leases)):
                 await idle.until_change()
             await self._clock.sleep_until(next_tick(self._clock, RELEASE_INTERVAL_S))
-            gone, self._gone = self._gone, set()
+            gone, self._gone = self._gone, {}
+            for lease in self._leases if gone else ():
+                lease.is_returned |= lease.auto_renew and gone.get(lease.receiver.client_id, False)
             if not state.is_ready_leader:
                 continue
             now = self._clock.monotonic()
             is_new_leader, term = state.term != term, state.term
             for lease in self._leases:
-                if not lease.auto_renew or lease.is_released:
-                    continue
-                if self._is_alive(lease.receiver.client_id):
-                    lease.awaited_until = now
-                elif lease.receiver.client_id in gone:
-                    self._release(lease, now)
-                elif is_new_leader or lease.awaited_until is None:
-                    lease.awaited_until = now + FIRST_SIGN_WAIT_S
-                elif now >= lease.awaited_until:
-                    self._release(lease, now)
+                if is_new_leader:
+                    lease.awaited_until = lease.confirm_by = None
+                    lease.is_released = False
+                if lease.auto_renew and not lease.is_released:
+                    self._check(lease, now, has_gone=lease.receiver.client_id in gone)
+
+    def _check(self, lease: Lease, now: float, *, has_gone: bool) -> None:
+        """End the lease if it is due. A client that has crashed or fallen silent costs its messages an attempt."""
+        if lease.confirm_by is None:
+            lease.confirm_by = now + EVIDENCE_WAIT_S
+        is_lost = now >= lease.confirm_by and not self._leases.is_confirmed(lease) and self._is_untouched(lease)
+        if lease.is_returned or is_lost:
+            self._give_back(lease)
+        elif self._is_alive(lease.receiver.client_id):
+            lease.awaited_until = now
+        elif has_gone or now >= (math.inf if lease.awaited_until is None else lease.awaited_until):
+            self._release(lease, now)
+        elif lease.awaited_until is None:
+            lease.awaited_until = now + FIRST_SIGN_WAIT_S
+
+    def _give_back(self, lease: Lease) -> None:
+        """Make the lease's messages visible without counting an attempt. If that fails, the next scan tries again."""
+
+        def logged(failure: Failure | None) -> None:
+            lease.is_released &= failure is None
+
+        lease.is_released = True
+        for key, bits in lease.batches.items():
+            self._acks.release(key, bits, logged, is_ordered=lease.is_ordered)
 
     def _release(self, lease: Lease, now: float) -> None:
         lease.is_released = True

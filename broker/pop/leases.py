@@ -56,7 +56,11 @@ class Lease:
     resends: int = 0
     """How often this node has sent the messages again. This is not replicated."""
     is_released: bool = False
-    """Whether this node has ended the invisible time because the client has gone. This is not replicated."""
+    """Whether this node has ended the invisible time. This is not replicated."""
+    is_returned: bool = False
+    """Whether the client has shut down cleanly, so that its messages lose no attempt. This is not replicated."""
+    confirm_by: float | None = None
+    """The monotonic time until which this leader waits for evidence that the response has arrived. Not replicated."""
 
 
 class PopLeases:
@@ -73,6 +77,12 @@ class PopLeases:
     def unconfirmed(self, receiver: Receiver) -> list[Lease]:
         """Return the leases whose messages may not have reached `receiver`, oldest first."""
         return list(self._unconfirmed.get(receiver, ()))
+
+    def is_confirmed(self, lease: Lease) -> bool:
+        return lease not in self._unconfirmed.get(lease.receiver, ())
+
+    def of_batch(self, key: BatchKey) -> Lease | None:
+        return self._by_batch.get(key)
 
     def finish(self, key: BatchKey) -> None:
         """Note that a batch has no more messages in flight. The POP tables call this while they apply an entry."""
@@ -137,7 +147,7 @@ class PopLeases:
                 [lease.is_ordered, lease.auto_renew, lease.count],
                 [[*key, bits] for key, bits in lease.batches.items()],
                 [lease.term, lease.path, lease.attempt_id],
-                lease not in self._unconfirmed.get(lease.receiver, ()),
+                self.is_confirmed(lease),
             ]
             for lease in self._all
         ]

@@ -17,6 +17,7 @@ from quorate._limits import WAITING_POLLS
 
 if TYPE_CHECKING:
     from broker.state.machine import BrokerState
+from quorate.remoting.codes import RETRY_TOPIC_PREFIX
 
 WAITING_PER_QUEUE: Final = 1_024
 """Maximum waiting requests per (group, topic, queue), as in RocketMQ."""
@@ -98,6 +99,9 @@ class PopWaits:
         """
         for key in ((group, topic, queue_id), (group, topic, ANY_QUEUE)):
             if key in self._by_key:
+                self._schedule(key)
+        for key in self._by_topic.get(topic, ()) if topic.startswith(RETRY_TOPIC_PREFIX) else ():
+            if key[0] == group:  # these wait for the original topic
                 self._schedule(key)
 
     def wake_at(self, opens_at: float, group: str, topic: str, queue_id: int) -> None:

@@ -114,30 +114,31 @@ class Selector:
         self._resets = resets
         self._rng = state.env.rng("broker.pop_priority")
 
-    def priority_order(self, group: str, config: TopicConfig, *, from_end: bool) -> range | None:
-        """Return the topic's queue ids from the highest priority to the lowest, or None if this pop ignores priorities.
+    def begin(self, group: str, config: TopicConfig, *, from_end: bool) -> None:
+        """Fix where a group that is new to a topic starts, in all queues at once. The caller must log the offsets.
 
-        If the consumer group is new to the topic, this also stores the group's initial offset in every queue.
+        With `from_end` it starts at each queue's last message, except in a retry topic or a new queue (`is_new_queue`).
         """
+        topic = config.topic_name
+        for queue_id in range(max(config.read_queue_nums, config.write_queue_nums)):
+            if self._batcher.next_offset(group, topic, queue_id) is None:
+                low, high = self._queues.offsets_of(topic, queue_id)
+                is_late = from_end and not topic.startswith(RETRY_TOPIC_PREFIX) and high > low
+                offset = high - 1 if is_late and not is_new_queue(self._state, topic, queue_id) else low
+                self._state.offsets.update(group, topic, queue_id, offset)
+
+    def follows_priorities(self, group: str, config: TopicConfig) -> bool:
+        """Return whether this pop reads the topic's queues from the highest priority to the lowest."""
         if not has_priorities(config):
-            return None
-        queue_ids = range(config.read_queue_nums - 1, -1, -1)
-        if from_end and not self._state.topics.is_being_deleted(config.topic_name):
-            # Pops may not reach a low priority for a long time, and must not skip what arrives there meanwhile.
-            for queue_id in queue_ids:
-                if self._batcher.next_offset(group, config.topic_name, queue_id) is None:
-                    self._start_offset(group, config.topic_name, queue_id, from_end=True)
+            return False
         settings = self._state.groups.find(group)
         factor = settings.attributes.get(PRIORITY_FACTOR, "") if settings is not None else ""
-        if factor.isdecimal() and self._rng.randrange(100) >= int_or_zero(factor.encode()):
-            return None
-        return queue_ids
+        return not factor.isdecimal() or self._rng.randrange(100) < int_or_zero(factor.encode())
 
-    def _start_offset(self, group: str, topic: str, queue_id: int, *, from_end: bool) -> int:
-        """Return the offset at which the group's next pop starts in this queue.
+    def _start_offset(self, group: str, topic: str, queue_id: int) -> int:
+        """Return the offset at which the group's next pop starts in this queue. A pending reset takes effect here.
 
-        A pending offset reset takes effect here. If the group has no offset yet, an initial offset is chosen and
-        stored.
+        A queue without an offset was added after the group began, or holds its retries, so it is read from the start.
         """
         low, high = self._queues.min_offset(topic, queue_id), self._queues.max_offset(topic, queue_id)
         resets = self._resets
@@ -147,9 +148,7 @@ class Selector:
         else:
             offset = self._batcher.next_offset(group, topic, queue_id)
         if offset is None:
-            is_late = from_end and not topic.startswith(RETRY_TOPIC_PREFIX) and high > low
-            offset = high - 1 if is_late and not is_new_queue(self._state, topic, queue_id) else low
-            # Store the offset, so that the group also gets the messages that arrive before its next pop.
+            offset = low
             self._state.offsets.update(group, topic, queue_id, offset)
         if offset > high:
             # The end of the log was lost, or the topic was created again.
@@ -164,19 +163,15 @@ class Selector:
         wanted: MessageFilter,
         messages_max: int,
         bytes_max: int,
-        *,
-        from_end: bool,
     ) -> Selection | None:
         """Select messages that match the filter `wanted` from one queue. Return None if the queue has none now.
 
-        A group without an offset starts at the first message. With `from_end` it starts at the last message instead,
-        except in a retry topic or in a new queue (see `is_new_queue`). Raises DiskNeeded if an SQL92 filter must read
-        from disk.
+        Raises DiskNeeded if an SQL92 filter must read from disk.
         """
         batcher, key = self._batcher, (group, topic, queue_id)
         if key in batcher.held or batcher.renewing[key] or self._state.topics.is_being_deleted(topic):
             return None
-        offset = self._start_offset(group, topic, queue_id, from_end=from_end)
+        offset = self._start_offset(group, topic, queue_id)
         high = self._queues.max_offset(topic, queue_id)
         if offset >= high:
             return None
@@ -302,7 +297,6 @@ class OrderedSelector:
         messages_max: int,
         bytes_max: int,
         *,
-        from_end: bool,
         attempt_id: str,
     ) -> Selection | None:
         """Select messages for an ordered pop. Return None while unacknowledged messages block the queue.
@@ -311,7 +305,7 @@ class OrderedSelector:
         """
         if not self.is_open((group, topic, queue_id), attempt_id):
             return None
-        selection = self._selector.select(group, topic, queue_id, wanted, messages_max, bytes_max, from_end=from_end)
+        selection = self._selector.select(group, topic, queue_id, wanted, messages_max, bytes_max)
         return selection if selection is None else self.reconcile(selection, attempt_id)
 
     def reconcile(self, selection: Selection, attempt_id: str) -> Selection | None:

@@ -28,7 +28,7 @@ from broker.pop.retry_limits import RETRY_LIMITS_SINCE
 from broker.pop.retry_topics import holds_pull_retries, retry_topics_of
 from broker.pop.select import DiskNeeded, MessageFilter, OrderedSelector, Selection, Selector
 from broker.pop.table import BatchKey
-from broker.service import Callback, Caller, Done, ErrorCode, Failure, ignore_result
+from broker.service import GROUP_DELETED, TOPIC_DELETED, Callback, Caller, Done, ErrorCode, Failure, ignore_result
 from broker.settings import BrokerSettings
 from broker.sql92.filters import filter_of
 from broker.state.groups import STORED_TOPIC_LIMIT
@@ -157,16 +157,53 @@ class PopService:
         self._ordered = OrderedSelector(state, waits, self._selector)
         self._clock = state.env.clock
         self._rng = state.env.rng("broker.pop")
+        self._popped_at: dict[str, float] = {}
+        """The monotonic time of each group's last pop."""
+
+    def groups_since(self, moment: float) -> list[str]:
+        """Return the groups that have popped since the monotonic time `moment`, and forget the others."""
+        self._popped_at = {group: at for group, at in self._popped_at.items() if at >= moment}
+        return list(self._popped_at)
 
     def receive(self, caller: Caller, request: PopRequest, done: Callback[Popped]) -> None:
         """Pop messages, waiting up to `request.wait_ms`. A waiting pop is dropped if its caller disconnects."""
         pop = self._validate(caller, request, done)
         if isinstance(pop, Failure):
             done(pop)
-        elif request.messages_max <= 0:
+            return
+        if not request.topic.startswith(RETRY_TOPIC_PREFIX):
+            self._popped_at[request.group] = self._clock.monotonic()
+        if request.messages_max <= 0:
             done(Popped(self._clock.wall_ms(), self._remaining(request)))
+        elif not self._state.offsets.has_offsets(request.group, request.topic):
+            self._begin(pop)
         elif not self._attempt(pop):
             self._wait(pop)
+
+    def _begin(self, pop: _Pop) -> None:
+        """Serve a group's first pop from a topic, once its start is committed, so that no leader chooses another."""
+        state, request = self._state, pop.request
+        config = state.topics.get_pending(request.topic)
+        assert config is not None
+        had_group = state.groups.get_pending(request.group) is not None
+        if not state.topics.is_being_deleted(request.topic):
+            self._selector.begin(request.group, config, from_end=request.from_end)
+
+        def resume(failure: Failure | None) -> None:
+            if state.topics.get_pending(request.topic) is None:
+                failure = failure or TOPIC_DELETED
+            elif had_group and state.groups.get_pending(request.group) is None:
+                failure = failure or GROUP_DELETED
+            if (failure := failure or self._withdrawn(pop)) is not None:
+                pop.done(failure)
+            elif not pop.caller.is_closed and not (state.is_ready_leader and self._attempt(pop)):
+                self._wait(pop)
+
+        def logged(failure: Failure | None) -> None:
+            state.defer(partial(resume, failure))  # messages are readable only at the end of the driver iteration
+            state.group.schedule_iteration()
+
+        state.proposer.log_offsets(logged)
 
     def _validate(self, caller: Caller, request: PopRequest, done: Callback[Popped]) -> _Pop | Failure:
         """Validate the request, with the same order of checks as RocketMQ."""
@@ -239,24 +276,9 @@ class PopService:
 
         Raises DiskNeeded if an SQL92 filter must read from disk.
         """
-        request, topics = pop.request, self._state.topics
-        new = [(request.topic, request.queue_id)]
-        by_priority = None
-        if request.queue_id == ANY_QUEUE:
-            config = topics.get_pending(request.topic)
-            if config is not None and not request.is_ordered:
-                by_priority = self._selector.priority_order(request.group, config, from_end=request.from_end)
-            count = config.read_queue_nums if config is not None else 0
-            first = self._rng.randrange(count) if count else 0
-            new = [(request.topic, number % count) for number in by_priority or range(first, first + count)]
-        retries: list[tuple[str, int]] = []
-        if not request.is_ordered:
-            for name in retry_topics_of(self._state, request.group, request.topic):
-                retries += [(name, queue_id) for queue_id in range(topics.committed[name].read_queue_nums)]
-        order = retries + new if retries and not by_priority and self._rng.random() < RETRY_FIRST else new + retries
         selections: list[Selection] = []
         bytes_left = self._settings.pull_max_bytes
-        for topic, queue_id in order:
+        for topic, queue_id in self._queues_in_order(pop.request):
             try:
                 selection = self._select_from(pop, topic, queue_id, messages_max, bytes_left)
             except DiskNeeded:
@@ -271,14 +293,36 @@ class PopService:
                     break
         return selections
 
+    def _queues_in_order(self, request: PopRequest) -> list[tuple[str, int]]:
+        """Return the queues that a pop reads, in the order in which it reads them."""
+        new = self._queues_of(request.topic, request.queue_id)
+        retries = self._retry_queues(request.group, request.topic)
+        config = self._state.topics.get_pending(request.topic)
+        if request.queue_id == ANY_QUEUE and config is not None and new:
+            if not request.is_ordered and self._selector.follows_priorities(request.group, config):
+                return sorted(retries + new, key=lambda queue: -queue[1])
+            first = self._rng.randrange(len(new))
+            new = new[first:] + new[:first]
+        # An ordered group has retries only from before it was ordered, or from a resend. They are the older messages.
+        return retries + new if retries and (request.is_ordered or self._rng.random() < RETRY_FIRST) else new + retries
+
+    def _queues_of(self, topic: str, queue_id: int = ANY_QUEUE) -> list[tuple[str, int]]:
+        if queue_id != ANY_QUEUE:
+            return [(topic, queue_id)]
+        config = self._state.topics.get_pending(topic)
+        return [(topic, number) for number in range(config.read_queue_nums if config is not None else 0)]
+
+    def _retry_queues(self, group: str, topic: str) -> list[tuple[str, int]]:
+        return [queue for name in retry_topics_of(self._state, group, topic) for queue in self._queues_of(name)]
+
     def _select_from(self, pop: _Pop, topic: str, queue_id: int, messages_max: int, bytes_max: int) -> Selection | None:
         request = pop.request
         where = request.group, topic, queue_id
         is_shared = topic != request.topic and holds_pull_retries(self._state, topic)
         limits = _POP_RETRIES if is_shared else pop.wanted, messages_max, bytes_max
         if request.is_ordered:
-            return self._ordered.select(*where, *limits, from_end=request.from_end, attempt_id=request.attempt_id)
-        return self._selector.select(*where, *limits, from_end=request.from_end)
+            return self._ordered.select(*where, *limits, attempt_id=request.attempt_id)
+        return self._selector.select(*where, *limits)
 
     async def _search_cold(self, pop: _Pop, needed: DiskNeeded) -> None:
         selection = await self._selector.search_cold(needed)
@@ -388,14 +432,8 @@ class PopService:
         pop.done(Popped(pop_ms, self._remaining(request) - (count if request.is_ordered else 0), batches))
 
     def _remaining(self, request: PopRequest) -> int:
-        remaining = partial(self._batcher.remaining, request.group, request.topic)
-        return sum(map(remaining, self._queue_ids(request.topic, request.queue_id)))
-
-    def _queue_ids(self, topic: str, queue_id: int) -> range | tuple[int]:
-        if queue_id != ANY_QUEUE:
-            return (queue_id,)
-        config = self._state.topics.get(topic)
-        return range(config.read_queue_nums if config is not None else 0)
+        queues = self._queues_of(request.topic, request.queue_id)
+        return sum([self._batcher.remaining(request.group, *queue) for queue in queues])
 
     # ------------------------------------------------------------------------------------------------- long polling
 
@@ -458,7 +496,7 @@ class PopService:
             return
 
         def poll() -> bool:
-            found = self._has_message(*key) if attempt_id is None else self._has_open_queue(*key, attempt_id)
+            found = self._has_message(*key, attempt_id)
             if found:
                 done(True)
             return found
@@ -467,16 +505,11 @@ class PopService:
         if not poll() and not self._park(caller, key, wait_ms, poll, lambda: done(False)):
             done(TOO_MANY_POLLS)
 
-    def _has_message(self, group: str, topic: str, queue_id: int) -> bool:
-        retries = retry_topics_of(self._state, group, topic)
-        queues = [(topic, number) for number in self._queue_ids(topic, queue_id)]
-        queues += [(name, number) for name in retries for number in self._queue_ids(name, ANY_QUEUE)]
-        return any(self._batcher.remaining(group, *queue) for queue in queues)
-
-    def _has_open_queue(self, group: str, topic: str, queue_id: int, attempt_id: str) -> bool:
+    def _has_message(self, group: str, topic: str, queue_id: int, attempt_id: str | None) -> bool:
         return any(
-            self._ordered.is_open((group, topic, number), attempt_id) and self._batcher.remaining(group, topic, number)
-            for number in self._queue_ids(topic, queue_id)
+            (attempt_id is None or self._ordered.is_open((group, *queue), attempt_id))
+            and self._batcher.remaining(group, *queue)
+            for queue in self._queues_of(topic, queue_id) + self._retry_queues(group, topic)
         )
 
     def count_waiting(self, caller: Caller, key: WaitKey) -> int | Failure:

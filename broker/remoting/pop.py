@@ -148,8 +148,9 @@ def _order_count_info(batches: list[PoppedBatch]) -> str:
     """
     parts: list[str] = []
     for key, messages, redeliveries in batches:
-        parts += [f"0 qo{key.queue_id}%{offset} {redeliveries[offset]}" for offset in messages if redeliveries[offset]]
-        parts.append(f"0 {key.queue_id} {min(redeliveries[offset] for offset in messages)}")
+        kind = kind_of(key.topic)
+        parts += [f"{kind} qo{key.queue_id}%{at} {redeliveries[at]}" for at in messages if redeliveries[at]]
+        parts.append(f"{kind} {key.queue_id} {min(redeliveries[offset] for offset in messages)}")
     return ";".join(parts)
 
 

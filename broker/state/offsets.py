@@ -166,6 +166,10 @@ class OffsetTable:
         offset = self._delta.get((group, topic, queue_id), BEGUN)
         return offset if offset >= 0 else None
 
+    def has_offsets(self, group: str, topic: str) -> bool:
+        """Return whether the group has a committed offset in any queue of the topic."""
+        return _has_any(self._committed.get(group, _NO_TOPICS).get(topic, {}))
+
     def topics_of(self, group: str) -> list[str]:
         """Return the topics in which a consumer group has offsets, sorted."""
         return sorted(topic for topic, queues in self._committed.get(group, _NO_TOPICS).items() if _has_any(queues))

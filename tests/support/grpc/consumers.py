@@ -6,7 +6,19 @@ from typing import Any
 
 from quorate.grpc import messages as pb
 from tests.support.broker.secured import G
-from tests.support.grpc.rig import GrpcRig, send_request
+from tests.support.grpc.client import GrpcClient
+from tests.support.grpc.rig import GrpcRig, messages_in, receive_request, send_request
+
+HEARTBEAT = pb.HeartbeatRequest(group=pb.Resource(name=G), client_type=pb.ClientType.PUSH_CONSUMER)
+
+
+async def consumer(rig: GrpcRig, name: str, at: str = "") -> GrpcClient:
+    return await rig.connect(at, {"x-mq-client-id": name})
+
+
+async def push_receive(client: GrpcClient, wait_s: int = 0, **fields: Any) -> list[Any]:
+    request = receive_request(wait_s=wait_s, auto_renew=True, invisible_duration=None, **fields)
+    return messages_in(await client.call("ReceiveMessage", request, timeout=wait_s + 3))
 
 
 async def send_bodies(rig: GrpcRig, *texts: bytes) -> None:

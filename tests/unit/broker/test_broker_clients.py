@@ -67,13 +67,13 @@ def test_two_connections_of_one_client_are_one_member() -> None:
     assert group.find("c9") is None
 
 
-def test_the_last_heartbeat_writes_the_subscriptions() -> None:
+def test_a_group_has_the_topics_of_all_members_and_the_last_changed_filter() -> None:
     table = Table()
     first, second = RigConnection(), RigConnection()
     table.beat(first, "c1", "A", "B")
     assert table.beat(second, "c2", "B", "C") is True
     group = table.clients.consumer_group("G")
-    assert group is not None and sorted(group.subscriptions) == ["B", "C"]
+    assert group is not None and sorted(group.subscriptions) == ["A", "B", "C"]
     table.beat(first, "c1", "B", "C", version=5, expression="x")
     table.beat(second, "c2", "B", "C", version=4, expression="y")
     assert group.subscriptions["B"].expression == "y", "versions are times of different clocks"

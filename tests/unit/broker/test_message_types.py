@@ -95,7 +95,7 @@ async def test_a_batch_is_stored_with_its_highest_priority(tmp_path: Path) -> No
         assert response.ext["queueId"] == "2"
 
 
-async def test_pops_take_the_highest_priority_first_and_retries_last(tmp_path: Path) -> None:
+async def test_pops_take_the_highest_priority_first_and_retries_with_their_priority(tmp_path: Path) -> None:
     client = priority_client(tmp_path)
     send(client.rig, 3, "expired")
     assert client.bodies() == ["expired"]
@@ -103,7 +103,7 @@ async def test_pops_take_the_highest_priority_first_and_retries_last(tmp_path: P
     for number in range(20):
         send(client.rig, number % 4, f"{number % 4}-{number // 4}")
     found = [body for _ in range(7) for body in client.bodies(maxMsgNums=3)]
-    assert found == [*(f"{priority}-{number}" for priority in (3, 2, 1, 0) for number in range(5)), "expired"]
+    assert found == ["expired", *(f"{priority}-{number}" for priority in (3, 2, 1, 0) for number in range(5))]
 
 
 async def test_a_new_group_skips_no_low_priority_message_that_follows_its_first_pop(tmp_path: Path) -> None:

@@ -408,6 +408,8 @@ async def test_a_refused_pop_leaves_its_messages_to_others(tmp_path: Path, needs
     """Also if another one has looked behind them, in the same read."""
     client = PopClient(tmp_path)
     rig = client.rig
+    rig.send("T", b"start")
+    assert client.bodies() == ["start"]
     for number in range(4):
         rig.send("T", b"%d" % number, tag="ab"[number // 2])
     second = {"expType": "SQL92", "exp": "TAGS = 'a'"} if needs_disk else {"exp": "a"}

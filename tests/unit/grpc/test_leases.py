@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Any
 
 import cbor2
 import pytest
@@ -14,21 +13,10 @@ from broker.pop.leases import PopLeases
 from broker.pop.service import UNLEASED_MS
 from quorate.grpc import messages as pb
 from tests.support.broker.secured import G, T
-from tests.support.grpc.client import GrpcClient
-from tests.support.grpc.consumers import bodies, send_bodies
-from tests.support.grpc.rig import GrpcRig, ack_request, grpc_rig, messages_in, receive_request
+from tests.support.grpc.consumers import HEARTBEAT, bodies, consumer, push_receive, send_bodies
+from tests.support.grpc.rig import GrpcRig, ack_request, grpc_rig
 
 both_orders = pytest.mark.parametrize("is_ordered", [False, True], ids=["unordered", "ordered"])
-HEARTBEAT = pb.HeartbeatRequest(group=pb.Resource(name=G), client_type=pb.ClientType.PUSH_CONSUMER)
-
-
-async def consumer(rig: GrpcRig, name: str, at: str = "") -> GrpcClient:
-    return await rig.connect(at, {"x-mq-client-id": name})
-
-
-async def push_receive(client: GrpcClient, wait_s: int = 0, **fields: Any) -> list[Any]:
-    request = receive_request(wait_s=wait_s, auto_renew=True, invisible_duration=None, **fields)
-    return messages_in(await client.call("ReceiveMessage", request, timeout=wait_s + 3))
 
 
 def leases_of(rig: GrpcRig) -> PopLeases:
@@ -42,13 +30,14 @@ async def test_a_message_stays_with_a_live_consumer_until_it_terminates(tmp_path
         await send_bodies(rig, b"slow", b"left")
         busy, other = await consumer(rig, "busy"), await consumer(rig, "other")
         slow, _left = await push_receive(busy)
+        assert await push_receive(busy) == []
         for _ in range(5):
             await busy.call("Heartbeat", HEARTBEAT)
             assert await push_receive(other, 20) == []
         assert (await busy.call("AckMessage", ack_request(slow)))[0].status.code == pb.Code.OK
         await busy.call("NotifyClientTermination", pb.NotifyClientTerminationRequest(group=pb.Resource(name=G)))
         (left,) = await push_receive(other, 1)
-        assert (left.body, left.system_properties.delivery_attempt) == (b"left", 2)
+        assert (left.body, left.system_properties.delivery_attempt) == (b"left", 1)
         await rig.ok("AckMessage", ack_request(left))
         assert not list(leases_of(rig))
 

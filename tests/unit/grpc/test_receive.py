@@ -175,7 +175,7 @@ async def test_a_message_is_retried_and_then_becomes_a_dead_letter(tmp_path: Pat
             await rig.ok("ChangeInvisibleDuration", change_request(got, 1))
         assert await rig.receive(wait_s=2) == []
         late = await rig.call("AckMessage", ack_request(got))
-        assert status_in(late).code == pb.Code.OK, "its first invisible time is not over"
+        assert status_in(late).code == pb.Code.INVALID_RECEIPT_HANDLE, "it is a dead letter now"
         await rig.settle()
         (dead,) = await rig.receive(topic=f"%DLQ%{G}", group="Reader")
         assert (dead.body, dead.system_properties.dead_letter_queue.topic) == (b"poison", T)

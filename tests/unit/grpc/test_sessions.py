@@ -62,7 +62,7 @@ def test_go_receives_ordered_messages_one_at_a_time(language: str, is_ordered: b
 async def test_every_member_lists_a_client_until_it_terminates(tmp_path: Path) -> None:
     async with grpc_rig(tmp_path, 3) as rig:
         gone: list[str] = []
-        rig.broker().sessions.on_gone.append(gone.append)
+        rig.broker().sessions.on_gone.append(lambda client_id, _is_clean: gone.append(client_id))
         client = await rig.connect(rig.follower, APP)
         settings = (await open_telemetry(client, T, H).receive()).settings
         assert (settings.subscription.group.name, settings.subscription.long_polling_timeout.seconds) == (H, 20)

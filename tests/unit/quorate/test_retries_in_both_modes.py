@@ -149,7 +149,7 @@ async def test_expired_pops_arrive_once_after_a_change_of_mode(tmp_path: Path, o
 async def test_a_group_in_pop_mode_has_longer_to_pop_its_retries(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("broker.pop.revive.STALLED_IN_POP_MODE_S", 7.0)
+    monkeypatch.setattr("broker.pop.migration.STALLED_IN_POP_MODE_S", 7.0)
     async with whole_cluster(tmp_path) as (mq, _, cluster):
         await fill(mq, 1)
         await expire(mq, cluster, "g", 1)

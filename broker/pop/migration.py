@@ -1,0 +1,185 @@
+"""Moves a group's waiting retries to where its current consumers read them.
+
+Pull consumers read `%RETRY%<group>`, and pops read `%RETRY%<group>+<topic>`. A group may change between the two at any
+time, and `quorate dlq resend` always writes to the first. Without this task, those messages would wait for ever.
+
+This runs on the leader. One log entry stores the copies and advances the group's offset past the originals, so a crash
+neither loses nor duplicates a message.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
+
+import trio
+
+from broker.pop.retry_topics import holds_pull_retries, pop_readers_of, pop_retry_queue, retry_topics_of
+from broker.pop.table import QueueKey
+from broker.produce.destinations import one_queue_topic
+from broker.produce.reappend import Reappend, as_sent, propose_reappends
+from broker.service import ignore_result
+from broker.state.topics import dlq_topic, retry_topic
+from broker.storage.records import decode_record, join_properties, properties_dict
+from dledger.errors import NotLeader, Overloaded, TooLarge
+from quorate.remoting.bodies import TopicConfig
+from quorate.remoting.pop_info import PROPERTIES_MAX, normal_topic
+from quorate.runtime.clock import next_tick
+
+if TYPE_CHECKING:
+    from broker.context import BrokerContext
+
+SCAN_INTERVAL_S: Final = 2.0
+STALLED_S: Final = 2.0
+"""If nobody pops a group's waiting retries for this long, they are moved to the retry topic for pull consumers."""
+STALLED_IN_POP_MODE_S: Final = 60.0
+"""How long a group in POP mode may leave its retries unread before they are moved to its pull retry topic.
+
+This is longer than STALLED_S because RocketMQ clients may need 30 s to find a new leader.
+"""
+POPPING_S: Final = 60.0
+"""How long after its last pop a group counts as one that pops. No long poll lasts longer."""
+MESSAGES_PER_ENTRY: Final = 256
+BYTES_PER_ENTRY: Final = 256 * 1024
+ENTRIES_PER_SCAN: Final = 16
+"""Maximum number of log entries that one scan of `RetryMigration` writes to move the retries of one queue."""
+
+
+class RetryMigration:
+    """Moves unread retries between a group's pull retry topic and its POP retry topics.
+
+    The directions exclude each other: retries move to `%RETRY%<group>` only while a member subscribes to that topic,
+    and out of it only while none does.
+    """
+
+    def __init__(self, broker: BrokerContext) -> None:
+        self._broker = broker
+        self._state = broker.state
+        self._batcher = broker.pop_batcher
+        self._stalled: dict[QueueKey, tuple[int, float]] = {}
+        """For each retry queue with unread messages: (the group's offset, the time since which it has not moved)."""
+
+    async def run(self) -> None:
+        """Periodically move the retries that no consumer reads where they are. Runs until cancelled."""
+        clock = self._broker.env.clock
+        while True:
+            await clock.sleep_until(next_tick(clock, SCAN_INTERVAL_S))
+            before, self._stalled = self._stalled, {}
+            now = clock.monotonic()
+            popping = self._broker.pops.groups_since(now - POPPING_S)
+            if not self._state.is_ready_leader:
+                continue
+            for queue, stalled_s in [*self._unread_by_pull_consumers(), *self._unread_by_pops(popping)]:
+                offset, since = before.get(queue, (None, now))
+                if offset != self._next_offset(queue):
+                    since = now
+                if now >= since + stalled_s:
+                    for _ in range(ENTRIES_PER_SCAN):
+                        if not await self._move(queue):
+                            break
+                self._stalled[queue] = self._next_offset(queue), since
+
+    def _unread_by_pull_consumers(self) -> Iterator[tuple[QueueKey, float]]:
+        """Yield each POP retry queue whose messages a pull consumer could take, and how long to wait for a pop."""
+        state = self._state
+        for group in self._broker.clients.consumer_groups():
+            if retry_topic(group.name) not in group.subscriptions:
+                continue
+            for topic in group.subscriptions:
+                # Java consumers subscribe to the V1 topic themselves when the broker assigns them pull queues.
+                names = [name for name in retry_topics_of(state, group.name, topic) if name not in group.subscriptions]
+                queues = [queue for name in names for queue in self._backlogs(group.name, name)]
+                if queues and group.has_subscriber(topic, retry_topic(group.name)):
+                    is_pop_mode = state.tables.request_modes.get(topic, group.name) is not None
+                    yield from ((queue, STALLED_IN_POP_MODE_S if is_pop_mode else STALLED_S) for queue in queues)
+
+    def _unread_by_pops(self, popping: list[str]) -> Iterator[tuple[QueueKey, float]]:
+        """Yield each pull retry queue with messages whose group only pops."""
+        for name in popping:
+            group = self._broker.clients.consumer_group(name)
+            # A remoting consumer that does not subscribe to its retry topic has chosen to get no retries.
+            has_grpc = group is None or any(member.is_grpc for member in group.members.values())
+            if has_grpc and (group is None or retry_topic(name) not in group.subscriptions):
+                yield from ((queue, 0.0) for queue in self._backlogs(name, retry_topic(name)))
+
+    def _backlogs(self, group: str, topic: str) -> list[QueueKey]:
+        queues = self._state.queues
+        keys = [(group, topic, queue_id) for queue_id in queues.queues_of(topic)]
+        return [key for key in keys if self._next_offset(key) < queues.max_offset(topic, key[2])]
+
+    def _next_offset(self, queue: QueueKey) -> int:
+        return max(self._batcher.next_offset(*queue) or 0, self._state.queues.min_offset(*queue[1:]))
+
+    async def _move(self, queue: QueueKey) -> bool:
+        """Move some messages out of a retry queue. Return False if no message can be moved now."""
+        await trio.lowlevel.checkpoint()
+        state = self._state
+        group, topic, queue_id = queue
+        config = state.topics.get(topic)
+        start = offset = self._next_offset(queue)
+        end = min(state.queues.max_offset(topic, queue_id), start + MESSAGES_PER_ENTRY)
+        records: list[bytes] = []
+        nbytes = 0
+        while offset < end:
+            data = await state.reader.read_queued(state.queues, topic, queue_id, offset)
+            if data is None or (records and nbytes + len(data) > BYTES_PER_ENTRY):
+                break
+            records += [data] if data else []
+            nbytes += len(data)
+            offset += 1
+        # A pop, a reset or a deletion may have run while messages were read from the disk.
+        if (
+            offset == start
+            or not state.is_ready_leader
+            or self._next_offset(queue) != start
+            or state.topics.get_pending(topic) is not config
+            or state.topics.get_pending(retry_topic(group)) is None
+            or state.groups.is_being_deleted(group)
+        ):
+            return False
+        needed: dict[str, TopicConfig] = {}
+        copy_of = self._for_pops if topic == retry_topic(group) else self._for_pull_consumers
+        messages = [message for data in records if (message := copy_of(group, topic, data, needed)) is not None]
+        # A pop without messages only advances the offset, and later pops see it before it is committed.
+        advance = ("pop", [[*queue, offset, start, 0, 0, 0]])
+        with suppress(NotLeader, Overloaded, TooLarge):  # the next scan tries again
+            ops = [*(("topic_put", each) for each in needed.values()), advance]
+            propose_reappends(state, messages, ops, ignore_result)
+        if self._next_offset(queue) == start:
+            return False
+        state.offsets.drop_unlogged(*queue)
+        return True
+
+    def _for_pull_consumers(
+        self, group: str, topic: str, data: bytes, _needed: dict[str, TopicConfig]
+    ) -> Reappend | None:
+        """Return a copy of a message of the POP retry topic `topic`, addressed to `%RETRY%<group>`.
+
+        Returns None if the message belongs to another group, which is possible because retry topic names can collide.
+        """
+        record = decode_record(data)
+        pairs = properties_dict(record.properties)
+        if b"RETRY_TOPIC" in pairs and holds_pull_retries(self._state, topic):
+            return None
+        pairs[b"RETRY_TOPIC"] = normal_topic(group, topic).encode()
+        properties = join_properties(pairs)
+        message = as_sent(record, retry_topic(group).encode(), 0)
+        return message._replace(properties=properties) if len(properties) <= PROPERTIES_MAX else message
+
+    def _for_pops(self, group: str, topic: str, data: bytes, needed: dict[str, TopicConfig]) -> Reappend | None:
+        """Return a copy of a message of `%RETRY%<group>`, addressed to the POP retry topic of its original topic.
+
+        If no pop could read it there, it becomes a dead letter. Topics that must be created are added to `needed`.
+        Returns None for the POP retry of another group, whose V1 retry topic has the same name.
+        """
+        state, record = self._state, decode_record(data)
+        origin = properties_dict(record.properties).get(b"RETRY_TOPIC")
+        if origin is None and pop_readers_of(state, topic):
+            return None
+        target = pop_retry_queue(state, group, (origin or b"").decode(errors="replace"), record.properties, needed)
+        if target is None:
+            target = dlq_topic(group), 0
+            if state.topics.get_pending(target[0]) is None:
+                needed[target[0]] = one_queue_topic(target[0])
+        return as_sent(record, target[0].encode(), target[1])
