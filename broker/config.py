@@ -48,6 +48,8 @@ class BrokerConfig:
 
     grpc: bool = True
     """Whether the client port also serves the gRPC protocol."""
+    grpc_namespaces: bool = True
+    """Whether a gRPC client's namespace is part of the names of its topics and groups."""
     auto_create_topic: bool = True
     auto_create_group: bool = True
     trace_topic: bool = True

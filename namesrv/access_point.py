@@ -20,6 +20,7 @@ from quorate.access.control import Principal
 from quorate.access.model import Action, Kind
 from quorate.grpc import messages as pb
 from quorate.grpc.http2 import GrpcCode
+from quorate.grpc.namespaces import naming
 from quorate.grpc.relay import RelayedCall, Sender, decode_responses, relay_request
 from quorate.grpc.server import Call, GrpcConnection
 from quorate.grpc.signature import Signature, identify
@@ -70,6 +71,7 @@ class AccessPoint:
         self._clock = env.clock
         self._failures = failures
         self._routes = routes
+        self._name_of = naming(config.grpc_namespaces)
         self._access = access
         self._is_enforcing = config.access.mode is AccessMode.ENFORCE
         self._client = Client(env, log=log, on_connect=self._prove if config.secrets.accepted else None)
@@ -120,9 +122,9 @@ class AccessPoint:
         if call not in self._streams:
             return
         principal, subscription = self._streams[call][0], settings.subscription
-        rights = [(Action.SUB, Kind.GROUP, subscription.group.name)]
-        rights += [(Action.SUB, Kind.TOPIC, entry.topic.name) for entry in subscription.subscriptions]
-        rights += [(Action.PUB, Kind.TOPIC, topic.name) for topic in settings.publishing.topics]
+        rights = [(Action.SUB, Kind.GROUP, self._name_of(subscription.group))]
+        rights += [(Action.SUB, Kind.TOPIC, self._name_of(entry.topic)) for entry in subscription.subscriptions]
+        rights += [(Action.PUB, Kind.TOPIC, self._name_of(topic)) for topic in settings.publishing.topics]
         denial = self._access.control.denial
         self._streams[call] = principal, [right for right in dict.fromkeys(rights) if not denial(principal, *right)]
 
@@ -167,7 +169,7 @@ class AccessPoint:
         now = self._clock.monotonic()
         deadline = now + TIMEOUT_S if call.deadline is None else min(call.deadline, now + TIMEOUT_S)
         sender = Sender.of(call.connection.peer, call.headers)
-        topic = _parse(_WITH_TOPIC[call.method], body).topic.name if call.method in _WITH_TOPIC else ""
+        topic = self._name_of(_parse(_WITH_TOPIC[call.method], body).topic) if call.method in _WITH_TOPIC else ""
         addresses = self._brokers_for(topic)[:ATTEMPTS]
         problem = "no broker has registered with this name server"
         for address in addresses:

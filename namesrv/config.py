@@ -41,6 +41,8 @@ class NamesrvConfig:
     """Address of the HTTP port for metrics and health checks, or None to disable it."""
     may_have_lost_data: bool = False
     """Whether an empty data directory may be the replacement of a lost one (see `empty_start`)."""
+    grpc_namespaces: bool = True
+    """Whether a gRPC client's namespace is part of the names of its topics and groups."""
 
 
 def _boolean(text: str) -> bool:

@@ -22,6 +22,7 @@ from quorate._limits import (
     GRPC_USER_PROPERTIES,
 )
 from quorate.grpc import messages as pb
+from quorate.grpc.namespaces import NameOf, qualified_name
 from quorate.remoting.message import PROPERTY_PRIORITY, PROPERTY_SHARDING_KEY
 from quorate.remoting.message_codec import encode_batch_item
 from quorate.remoting.message_types import DELAY, FIFO, LITE, NORMAL, PRIORITY, TRANSACTION
@@ -29,7 +30,7 @@ from quorate.remoting.message_types import DELAY, FIFO, LITE, NORMAL, PRIORITY, 
 RECOVERY_S_MAX: Final = 3_600
 """The longest time for which a producer can postpone the first check-back of a transaction."""
 
-_RESERVED_NAMES: Final = SYSTEM_PROPERTIES | {"__transactionId__"}
+_TRANSACTION_ID: Final = "__transactionId__"
 _GZIP_OR_ZLIB: Final = zlib.MAX_WBITS | 32
 _GZIP: Final = pb.Encoding.GZIP.value
 _TRANSACTIONAL: Final = pb.MessageType.TRANSACTION.value
@@ -44,29 +45,31 @@ class InvalidMessage(Exception):
         self.code = code
 
 
-def read_send(messages: Sequence[Any], body_bytes_max: int) -> tuple[SendRequest, list[str], str]:
+def read_send(
+    messages: Sequence[Any], body_bytes_max: int, name_of: NameOf = qualified_name
+) -> tuple[SendRequest, list[str], str]:
     """Convert the messages of one call. Raises InvalidMessage.
 
     Returns (the request without a queue id, the message ids, the FIFO message group or "").
     """
     if len(messages) != 1:
-        return _read_batch(messages, body_bytes_max)
-    request, message_id, group = _read_message(messages[0], body_bytes_max)
+        return _read_batch(messages, body_bytes_max, name_of)
+    request, message_id, group = _read_message(messages[0], body_bytes_max, name_of)
     return request, [message_id], group
 
 
-def _read_batch(messages: Sequence[Any], body_bytes_max: int) -> tuple[SendRequest, list[str], str]:
+def _read_batch(messages: Sequence[Any], body_bytes_max: int, name_of: NameOf) -> tuple[SendRequest, list[str], str]:
     """Convert several messages into one batch, which is stored atomically in one queue. See `read_send`."""
     if not 0 < len(messages) <= GRPC_SEND_MESSAGES:
         text = f"a call must have 1 to {GRPC_SEND_MESSAGES} messages, not {len(messages)}"
         raise InvalidMessage(pb.Code.MESSAGE_CORRUPTED, text)
-    batch, first_id, batch_group = _read_message(messages[0], body_bytes_max)
+    batch, first_id, batch_group = _read_message(messages[0], body_bytes_max, name_of)
     if batch.message_type in (DELAY, TRANSACTION):
         text = f"a batch for topic {batch.topic:.127} has delayed or transactional messages: send them one at a time"
         raise InvalidMessage(pb.Code.MESSAGE_CORRUPTED, text)
     ids, body = [first_id], bytearray(encode_batch_item(0, batch.body, batch.properties))
     for message in messages[1:]:
-        request, message_id, group = _read_message(message, body_bytes_max)
+        request, message_id, group = _read_message(message, body_bytes_max, name_of)
         if (request.topic, request.message_type, group) != (batch.topic, batch.message_type, batch_group):
             text = "the messages of a batch must have the same topic, type and message group: send them separately"
             raise InvalidMessage(pb.Code.MESSAGE_CORRUPTED, text)
@@ -79,7 +82,7 @@ def _read_batch(messages: Sequence[Any], body_bytes_max: int) -> tuple[SendReque
     return batch, ids, batch_group
 
 
-def _read_message(message: Any, body_bytes_max: int) -> tuple[SendRequest, str, str]:
+def _read_message(message: Any, body_bytes_max: int, name_of: NameOf) -> tuple[SendRequest, str, str]:
     """Convert one message. Returns (the request, the message id, the FIFO message group or "")."""
     system = message.system_properties
     message_id = system.message_id
@@ -100,7 +103,7 @@ def _read_message(message: Any, body_bytes_max: int) -> tuple[SendRequest, str, 
     if len(properties) > GRPC_PROPERTIES_BYTES:
         text = f"the properties of message {message_id} exceed {GRPC_PROPERTIES_BYTES} bytes: move data into the body"
         raise InvalidMessage(pb.Code.MESSAGE_PROPERTIES_TOO_LARGE, text)
-    request = SendRequest(message.topic.name, body, properties)
+    request = SendRequest(name_of(message.topic), body, properties)
     request.born_timestamp = _milliseconds(system.born_timestamp)
     request.message_type = message_type
     request.never_reuses_ids = True
@@ -158,7 +161,9 @@ def _user_properties(properties: Any) -> str:
     parts = []
     for name in properties:
         value = properties[name]
-        if name in _RESERVED_NAMES or name.startswith("TIMER_DEL"):
+        if name == _TRANSACTION_ID:
+            continue  # consumers see it, and an application that passes a message on sends it back
+        if name in SYSTEM_PROPERTIES or name.startswith("TIMER_DEL"):
             text = f"the property name {name[:64]!r} is reserved for the broker: use another name"
             raise InvalidMessage(pb.Code.ILLEGAL_MESSAGE_PROPERTY_KEY, text)
         if _find_control(name + value):

@@ -85,7 +85,7 @@ class Handlers:
             "EndTransaction": Method(pb.EndTransactionRequest, ends.end, LEADER, Retry.IDEMPOTENT, needs.publish),
             "RecallMessage": Method(pb.RecallMessageRequest, ends.recall, LEADER, Retry.IDEMPOTENT, needs.publish),
         }
-        receives, acks = ReceiveHandler(broker), AckHandlers(broker)
+        receives, acks = ReceiveHandler(broker, self.routes), AckHandlers(broker)
         self.methods |= {
             "ReceiveMessage": Method(
                 pb.ReceiveMessageRequest, receives.receive, LEADER, Retry.IDEMPOTENT, needs.receive

@@ -7,6 +7,7 @@ from typing import Any, Final
 
 from broker.storage.records import Record, time_of
 from quorate.grpc import messages as pb
+from quorate.grpc.namespaces import local_name
 from quorate.remoting.errors import BodyError
 from quorate.remoting.inflate import inflate_body
 from quorate.remoting.message import (
@@ -45,22 +46,34 @@ _MD5: Final = pb.DigestType.MD5.value
 _INT32_MAX: Final = 2**31 - 1
 
 
-def message_of(record: Record, topic: str) -> Any:
+def message_of(record: Record, topic: str, namespace: str = "") -> Any:
     """Return a stored message as a `pb.Message` of `topic`, without a receipt handle."""
-    return pb.ReceiveMessageResponse.FromString(MessageEncoder(topic).encode(record)).message
+    return pb.ReceiveMessageResponse.FromString(MessageEncoder(topic, namespace).encode(record)).message
 
 
 class MessageEncoder:
-    """Encodes the stored messages of one response. `topic` is the topic that the client sees.
+    """Encodes the stored messages of one response. The client knows their topic as `topic` in `namespace`.
 
     Consecutive messages usually share most fields, so the encoder changes the previous message instead of building
     another. Protobuf frees replaced values only with the whole message, so an encoder must not be kept for long.
     """
 
-    __slots__ = ("_born_ms", "_digest", "_message", "_response", "_shared", "_store_ms", "_system", "_topic", "tag")
+    __slots__ = (
+        "_born_ms",
+        "_digest",
+        "_message",
+        "_namespace",
+        "_response",
+        "_shared",
+        "_store_ms",
+        "_system",
+        "_topic",
+        "tag",
+    )
 
-    def __init__(self, topic: str) -> None:
+    def __init__(self, topic: str, namespace: str = "") -> None:
         self._topic = topic
+        self._namespace = namespace
         self._shared: tuple[Any, ...] = ()
         self._born_ms: int | None = None
         self._store_ms: int | None = None
@@ -107,6 +120,7 @@ class MessageEncoder:
         self._digest = system.body_digest
         self._born_ms = self._store_ms = None
         message.topic.name = self._topic
+        message.topic.resource_namespace = self._namespace
         self._digest.type = _MD5
         system.body_encoding = encoding
         system.born_host = properties.get("__BORNHOST") or bytes_to_host(record.born_host)
@@ -120,7 +134,7 @@ class MessageEncoder:
             system.trace_context = properties["TRACE_CONTEXT"]
         system.message_type = _fill_type(system, properties)
         if record.topic.startswith(_DEAD_LETTERS) and PROPERTY_RETRY_TOPIC in properties:
-            system.dead_letter_queue.topic = properties[PROPERTY_RETRY_TOPIC]
+            system.dead_letter_queue.topic = local_name(properties[PROPERTY_RETRY_TOPIC], self._namespace)
             system.dead_letter_queue.message_id = message_id
         for name in properties.keys() - SYSTEM_PROPERTIES:
             message.user_properties[name] = properties[name]

@@ -10,7 +10,7 @@ from broker.consume.subscriptions import SQL92, TAG, split_tags, tag_hashes
 from broker.grpc.ack import duration_ms
 from broker.grpc.handles import handle_prefix
 from broker.grpc.outgoing import MessageEncoder
-from broker.grpc.routes import topic_not_found
+from broker.grpc.routes import Route, RouteCache, topic_not_found
 from broker.grpc.rpc import Rpc
 from broker.pop.ack import INVISIBLE_MAX_MS, Receipt
 from broker.pop.leases import Receiver
@@ -21,6 +21,7 @@ from broker.state.topics import is_forbidden_to_send
 from broker.storage.records import decode_record
 from quorate._limits import WAITING_FILTER_CHARS
 from quorate.grpc import messages as pb
+from quorate.grpc.namespaces import naming
 from quorate.grpc.status import OK_RESPONSE, status_response
 from quorate.remoting.codes import DLQ_TOPIC_PREFIX, SYSTEM_TOPIC_TEMPLATE
 from quorate.remoting.names import validate_group, validate_subscription
@@ -32,6 +33,8 @@ INVISIBLE_MIN_MS: Final = 10_000
 RENEWED_MAX_MS: Final = 3 * 3_600_000
 """The longest time for which a push consumer keeps a message to itself, as in RocketMQ."""
 WAIT_MAX_MS: Final = 20_000
+SHARED_WAIT_MS: Final = 500
+"""The longest wait of a simple consumer on a topic in several Raft groups, which it polls one at a time."""
 DEADLINE_MARGIN_MS: Final = 1_500
 """A wait ends this long before the call's deadline, because waiting pops are checked for expiry once a second."""
 RESPONSE_BYTES: Final = 4 * 1024 * 1024
@@ -42,7 +45,9 @@ NO_MESSAGE: Final = status_response(pb.Code.MESSAGE_NOT_FOUND, "no new message")
 class ReceiveHandler:
     """Serves ReceiveMessage for simple and push consumers, on the leader."""
 
-    def __init__(self, broker: BrokerContext) -> None:
+    def __init__(self, broker: BrokerContext, routes: RouteCache | None = None) -> None:
+        self._routes = routes or RouteCache(broker)
+        self._name_of = naming(broker.config.grpc_namespaces)
         self._state = broker.state
         self._leases = broker.leases
         self._acks = broker.acks
@@ -51,10 +56,10 @@ class ReceiveHandler:
         self._broker_name = broker.config.broker_name
         self._clock = broker.env.clock
 
-    def receive(self, rpc: Rpc, request: Any) -> None:
-        """Pop from all queues of the topic, waiting for messages if there are none."""
+    def receive(self, rpc: Rpc, request: Any, route: Route | Failure | None = None) -> None:
+        """Pop from all queues of the topic, waiting for messages if there are none. `route` is a lookup's result."""
         queue = request.message_queue
-        group, topic, broker_name = request.group.name, queue.topic.name, queue.broker.name
+        group, topic, broker_name = self._name_of(request.group), self._name_of(queue.topic), queue.broker.name
         invisible_ms = RENEWED_MAX_MS if request.auto_renew else duration_ms(request.invisible_duration)
         wait_ms = duration_ms(request.long_polling_timeout) if request.HasField("long_polling_timeout") else WAIT_MAX_MS
         rejection = _validate(request, group, topic, invisible_ms, wait_ms)
@@ -64,6 +69,12 @@ class ReceiveHandler:
         if broker_name and broker_name != self._broker_name:
             rpc.forward_to_group(broker_name)
             return
+        if not request.auto_renew and wait_ms > SHARED_WAIT_MS:
+            if (route := route or self._routes.get(topic)) is None:
+                self._routes.fetch(topic, partial(rpc.resume, self.receive, rpc, request))
+                return
+            if isinstance(route, Route) and sum(each.readable > 0 for each in route.groups) > 1:
+                wait_ms = SHARED_WAIT_MS
         config = self._state.groups.get(group)
         is_ordered = config is not None and config.consume_message_orderly
         # A push consumer runs one loop per assigned queue. A simple consumer names another queue in each request.
@@ -92,11 +103,12 @@ class ReceiveHandler:
             path=rpc.path,
             deadline=rpc.deadline,
         )
-        self._leases.receive(rpc, pop, partial(self._respond, rpc, pop))
+        encoder = MessageEncoder(queue.topic.name, queue.topic.resource_namespace)
+        self._leases.receive(rpc, pop, partial(self._respond, rpc, pop, encoder))
 
     def _wait_for_topic(self, rpc: Rpc, request: Any, wait_ms: int) -> None:
         """Treat a topic that its first send will create as empty, so that consumers may start before producers."""
-        topic = request.message_queue.topic.name
+        group, topic = self._name_of(request.group), self._name_of(request.message_queue.topic)
         if self._state.topics.get(SYSTEM_TOPIC_TEMPLATE) is None or topic.startswith(DLQ_TOPIC_PREFIX):
             rpc.fail(topic_not_found(topic))
             return
@@ -109,26 +121,25 @@ class ReceiveHandler:
         waiting.slots += request.ByteSize() // WAITING_FILTER_CHARS  # the whole request is kept
         if wait_ms <= 0:
             rpc.reply(NO_MESSAGE)
-        elif not self._waits.park((request.group.name, topic, ANY_QUEUE), (topic,), waiting):
+        elif not self._waits.park((group, topic, ANY_QUEUE), (topic,), waiting):
             rpc.reject(pb.Code.TOO_MANY_REQUESTS, f"too many consumers wait for topic {topic}: try again later")
 
-    def _respond(self, rpc: Rpc, pop: PopRequest, result: Popped | Failure) -> None:
+    def _respond(self, rpc: Rpc, pop: PopRequest, encoder: MessageEncoder, result: Popped | Failure) -> None:
         if isinstance(result, Failure):
             rpc.fail(result)
-        elif messages := self._encode(rpc, pop, result):
+        elif messages := self._encode(rpc, pop, encoder, result):
             sent = pb.ReceiveMessageResponse()
             sent.delivery_timestamp.FromMilliseconds(self._clock.wall_ms())
             rpc.reply(OK_RESPONSE, *messages, sent)
         else:
             rpc.reply(NO_MESSAGE)
 
-    def _encode(self, rpc: Rpc, pop: PopRequest, popped: Popped) -> list[bytes]:
+    def _encode(self, rpc: Rpc, pop: PopRequest, encoder: MessageEncoder, popped: Popped) -> list[bytes]:
         """Encode one response for each popped message that the client gets, and dispose of the other messages."""
         responses: list[bytes] = []
         is_filtered = pop.expression_type == TAG and tag_hashes(pop.expression) is not None
         tags = frozenset(split_tags(pop.expression)) if is_filtered else None
         group = self._state.groups.find(pop.group) if pop.is_ordered else None
-        encoder = MessageEncoder(pop.topic)
         bytes_left = 0 if rpc.is_closed else RESPONSE_BYTES
         for key, records, redeliveries in popped.batches:
             prefix = handle_prefix(key, pop.topic, pop.invisible_ms, self._broker_name, is_ordered=pop.is_ordered)

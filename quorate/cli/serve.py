@@ -448,6 +448,7 @@ def namesrv_config(assignment: Assignment) -> NamesrvConfig:
         secrets=secrets,
         may_have_lost_data=assignment.is_automatic,
         grpc=config.cluster.grpc,
+        grpc_namespaces=config.cluster.grpc_namespaces,
         metrics=None if node.metrics is None else node.metrics.pair,
     )
 
@@ -515,6 +516,7 @@ def broker_config(assignment: Assignment) -> BrokerConfig:
             metrics=member.metrics.pair if member.metrics is not None else None,
             group_address=None if group.address is None else address_text(group.address.pair),
             grpc=config.cluster.grpc,
+            grpc_namespaces=config.cluster.grpc_namespaces,
             auto_create_topic=group.auto_create_topic,
             auto_create_group=group.auto_create_group,
             trace_topic=group.trace_topic,

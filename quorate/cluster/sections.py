@@ -92,6 +92,9 @@ class ClusterSection:
     alternate_secret_env: str | None = _setting(None, "environment variable that contains the alternate secret")
     insecure: bool = _setting(False, "silence the warning about a cluster without access control off loopback")
     grpc: bool = _setting(True, "serve RocketMQ 5's gRPC clients on the ports of brokers and name servers")
+    grpc_namespaces: bool = _setting(
+        True, "keep the topics and groups of gRPC clients in different namespaces apart; false ignores namespaces"
+    )
 
     @property
     def has_secret(self) -> bool:

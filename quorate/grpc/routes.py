@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from ipaddress import ip_address
+from operator import itemgetter
 from typing import Any, Final, NamedTuple
 
 from quorate.grpc import messages as pb
@@ -74,7 +75,10 @@ def ip_version(host: str) -> int | None:
 
 
 def route_queues(topic: Any, groups: Sequence[GroupRoute], types: Sequence[str], viewer: Viewer) -> list[Any]:
-    """Return one `pb.MessageQueue` for each queue of `topic`, a `pb.Resource` that accepts the message `types`."""
+    """Return one `pb.MessageQueue` for each queue of `topic`, a `pb.Resource` that accepts the message `types`.
+
+    The Raft groups alternate, because a simple consumer polls the queues in this order.
+    """
     queues = []
     for group in groups:
         count = max(group.read_queues, group.write_queues, 1)
@@ -88,8 +92,8 @@ def route_queues(topic: Any, groups: Sequence[GroupRoute], types: Sequence[str],
         for queue_id in range(count):
             broker = brokers[queue_id % len(brokers)]
             permission = _PERMISSIONS[queue_id < group.readable, queue_id < group.writable]
-            queues.append(_queue(topic, queue_id, permission, broker, types))
-    return queues
+            queues.append(((queue_id + 0.5) / count, _queue(topic, queue_id, permission, broker, types)))
+    return [queue for _position, queue in sorted(queues, key=itemgetter(0))]
 
 
 def assigned_queues(

@@ -203,3 +203,32 @@ async def test_a_retry_keeps_its_priority(tmp_path):
         await rig.ok("SendMessage", send_request(priority=2, message_type=pb.MessageType.PRIORITY))
         await trio.sleep(6)
         assert [message.system_properties.priority for message in await drain(rig, batch_size=2)] == [3, 2] + [0] * 30
+
+
+async def test_a_committed_message_can_be_sent_on_with_the_properties_that_it_has(tmp_path):
+    async with grpc_rig(tmp_path) as rig:
+        request = send_request(message_type=pb.MessageType.TRANSACTION)
+        request.messages[0].user_properties["order"] = "7"
+        [entry] = (await rig.ok("SendMessage", request)).entries
+        commit = pb.EndTransactionRequest(
+            topic=pb.Resource(name=T), transaction_id=entry.transaction_id, resolution=pb.TransactionResolution.COMMIT
+        )
+        await rig.ok("EndTransaction", commit)
+        [committed] = await rig.receive()
+        request = send_request(U)
+        request.messages[0].user_properties.update(committed.user_properties)
+        await rig.ok("SendMessage", request)
+        [plain] = await rig.receive(topic=U)
+        assert plain.user_properties == {"order": "7"}
+        assert plain.system_properties.message_type == pb.MessageType.NORMAL
+
+
+async def test_a_simple_consumer_does_not_wait_in_one_raft_group_while_another_has_messages(tmp_path):
+    async with grpc_rig(tmp_path, groups=2) as rig:
+        route = await rig.ok("QueryRoute", pb.QueryRouteRequest(topic=pb.Resource(name=T)))
+        assert [queue.broker.name for queue in route.message_queues] == ["broker-a", "broker-b"] * 4
+        await send_to(rig, 0)
+        started = trio.current_time()
+        assert await rig.receive(broker="broker-b", wait_s=8) == []
+        assert len(await rig.receive(broker="broker-a", wait_s=8)) == 1
+        assert trio.current_time() - started < 2

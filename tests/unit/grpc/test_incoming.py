@@ -62,7 +62,7 @@ def test_an_invalid_message_gets_its_status_code(case: str) -> None:
 
 def test_a_user_property_cannot_have_a_system_name() -> None:
     names = "DELAY TRAN_MSG PGROUP REAL_TOPIC RETRY_TOPIC UNIQ_KEY __SHARDINGKEY TIMER_DELIVER_MS TIMER_DEL_UNIQKEY"
-    for name in [*names.split(), "TIMER_OUT_MS", "REPLY_TO_CLIENT", "_SYS_MSG_PRIORITY_", "__transactionId__"]:
+    for name in [*names.split(), "TIMER_OUT_MS", "REPLY_TO_CLIENT", "_SYS_MSG_PRIORITY_"]:
         with pytest.raises(InvalidMessage, match=name):
             read_send([message("A", user={name: "1"})], LIMIT)
 

@@ -149,7 +149,7 @@ async def test_host_names_are_resolved_for_a_group_with_several_members(tmp_path
 
 async def test_a_broker_describes_a_topic_of_another_raft_group(tmp_path: Path) -> None:
     async with grpc_rig(tmp_path, groups=2) as rig:
-        assert [queue.broker.name for queue in (await route(rig)).message_queues] == ["broker-a"] * 4 + ["broker-b"] * 4
+        assert [queue.broker.name for queue in (await route(rig)).message_queues] == ["broker-a", "broker-b"] * 4
         await rig.create_group(H, consumeMessageOrderly=True)
         ext = {"topic": "fifo", "readQueueNums": 2, "writeQueueNums": 2, "perm": 6, "attributes": "+message.type=FIFO"}
         request = rig.remoting.request(RequestCode.UPDATE_AND_CREATE_TOPIC, ext)

@@ -1,0 +1,47 @@
+"""Maps the topics and consumer groups of gRPC clients that set a namespace to the names that the cluster stores.
+
+The stored names are those that remoting clients use for the same namespace: `NAMESPACE%name`, and
+`%DLQ%NAMESPACE%group` for a group's dead letters.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from quorate.remoting.codes import DLQ_TOPIC_PREFIX, RETRY_TOPIC_PREFIX
+
+NameOf = Callable[[Any], str]
+"""Returns the stored name of a `pb.Resource`."""
+
+
+def qualified_name(resource: Any) -> str:
+    """Return the stored name of a `pb.Resource`. A name that already begins with its namespace is not changed."""
+    name: str = resource.name
+    namespace = resource.resource_namespace
+    if not (namespace and name):
+        return name
+    prefix, rest = _split(name)
+    return f"{prefix}{namespace}%{rest.removeprefix(f'{namespace}%')}"
+
+
+def plain_name(resource: Any) -> str:
+    """Return the name of a `pb.Resource` without regard to its namespace."""
+    name: str = resource.name
+    return name
+
+
+def naming(has_namespaces: bool) -> NameOf:
+    """Return the function that applies under the setting `grpc_namespaces`."""
+    return qualified_name if has_namespaces else plain_name
+
+
+def local_name(name: str, namespace: str) -> str:
+    """Return the name by which a client in `namespace` knows the stored topic or group `name`."""
+    prefix, rest = _split(name)
+    return prefix + rest.removeprefix(f"{namespace}%") if namespace else name
+
+
+def _split(name: str) -> tuple[str, str]:
+    prefix = next((each for each in (DLQ_TOPIC_PREFIX, RETRY_TOPIC_PREFIX) if name.startswith(each)), "")
+    return prefix, name[len(prefix) :]
