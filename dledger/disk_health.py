@@ -94,7 +94,7 @@ class DiskMonitor:
         """Whether a write or the creation of the next segment failed for lack of space."""
         self.usage = Usage()
         self.is_refusing = False
-        """Whether disk usage is so high (above the last of `disk_watermarks`) that client proposals are rejected."""
+        """Whether disk usage is so high (above the last of `disk_watermarks`) that new client messages are rejected."""
         self._hysteresis = Hysteresis(STABLE_SECONDS)
         _, forced, refuse = config.disk_watermarks
         self._calm_share = (forced + refuse) / 2

@@ -81,11 +81,12 @@ class RaftGroup:
         self._env = env
         self._hot_bytes = max(HOT_BYTES_MIN, env.ids.memory_bytes // HOT_MEMORY_SHARE)
         self._batch = OpenBatch()
-        self.reserve: Callable[[int], int] = self._batch.reserve
+        self.reserve = self._batch.reserve
         """Reserve space in the next log entry for a record of the given size, and return the record's physical offset.
         Then call `add_record`, with no await in between.
 
-        Works only on the leader. Raises NotLeader, Overloaded (nothing was logged) or TooLarge.
+        Works only on the leader. Raises NotLeader, Overloaded (nothing was logged) or TooLarge. A nearly full disk
+        accepts the record only with `is_copy`.
         """
         self.add_record: Callable[[bytes], None] = self._batch.add_record
         self.add_records: Callable[[Sequence[bytes]], None] = self._batch.add_records

@@ -315,6 +315,7 @@ class SendBackService:
                 record.reconsume_times + 1,
                 record.body,
                 target.properties,
+                is_copy=True,
             )
         except (NotLeader, Overloaded, TooLarge) as error:
             done(failure_of(error))

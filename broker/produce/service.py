@@ -43,6 +43,8 @@ if TYPE_CHECKING:
 
 KEY_RESERVE_BYTES: Final = 64
 """Property bytes that are reserved for a UNIQ_KEY that the broker generates."""
+_COPY_PREFIXES: Final = (RETRY_TOPIC_PREFIX, DLQ_TOPIC_PREFIX)
+"""The topics to which consumers and tools send copies of stored messages."""
 
 
 class SendCounters:
@@ -123,7 +125,7 @@ class SendService:
         """Add the topic to `plain_topics` if ordinary sends to it need no decision of this service."""
         topics = self._state.topics
         # Sends to these topics depend on the consumer group and its redelivery limit.
-        if name.startswith((RETRY_TOPIC_PREFIX, DLQ_TOPIC_PREFIX)) or name in self._parked or topics.is_pending(name):
+        if name.startswith(_COPY_PREFIXES) or name in self._parked or topics.is_pending(name):
             return
         config = topics.get(name)
         # The fast path writes only V1 records, and stores a message in the queue that its producer chose.
@@ -215,6 +217,7 @@ class SendService:
                 request.reconsume_times,
                 request.body,
                 properties,
+                is_copy=request.topic.startswith(_COPY_PREFIXES),
             )
         except (NotLeader, Overloaded, TooLarge) as error:
             send.done(failure_of(error))

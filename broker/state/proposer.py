@@ -83,11 +83,14 @@ class Proposer:
         reconsume_times: int,
         body: bytes,
         properties: bytes,
+        *,
+        is_copy: bool = False,
     ) -> tuple[Staged, int, int]:
         """Append one message to the log entry that the leader is filling.
 
         Returns (staged, log position, queue offset). `staged` holds the changes to apply when the entry commits. Raises
-        NotLeader, Overloaded or TooLarge without appending.
+        NotLeader, Overloaded or TooLarge without appending. A nearly full disk accepts the message only if it `is_copy`
+        of a stored one, such as a retry.
 
         For speed, `broker.produce.plain` and the C extension have their own versions, which must stay consistent.
         """
@@ -98,7 +101,7 @@ class Proposer:
             born_v6=len(born_host) != 8,
             store_v6=len(self._staging.store_host) != 8,
         )
-        physical = self._group.reserve(size)
+        physical = self._group.reserve(size, is_copy)
         staged = self.open_staged(physical)
         record, queue_offset = self._staging.make_record(
             staged,

@@ -34,6 +34,7 @@ class OpenBatch:
 
     __slots__ = (
         "_check_capacity",
+        "_check_disk_usage",
         "_count",
         "_end",
         "_entry_bytes_max",
@@ -59,6 +60,7 @@ class OpenBatch:
         self._segment_bytes = 0
         self._entry_bytes_max = 0
         self._check_capacity: Callable[[], Overloaded | None] = _no_reason
+        self._check_disk_usage: Callable[[], Overloaded | None] = _no_reason
         self._schedule_iteration: Callable[[], object] = _no_reason
         self.leading = False
         self.leader_id: str | None = None
@@ -85,15 +87,17 @@ class OpenBatch:
         entry_bytes_max: int,
         check_capacity: Callable[[], Overloaded | None],
         schedule_iteration: Callable[[], object],
+        check_disk_usage: Callable[[], Overloaded | None] | None = None,
     ) -> None:
         """Set the size limits and the callbacks into the Raft driver.
 
         `check_capacity` is called before a new log entry is started. It returns an error to raise as backpressure, or
-        None.
+        None. `check_disk_usage` does the same for new records only (see `reserve`).
         """
         self._segment_bytes = segment_bytes
         self._entry_bytes_max = entry_bytes_max
         self._check_capacity = check_capacity
+        self._check_disk_usage = check_disk_usage or _no_reason
         self._schedule_iteration = schedule_iteration
 
     def lead(self, term: int, next_index: int, log_end: int, prev_crc: int) -> None:
@@ -124,11 +128,12 @@ class OpenBatch:
         self._clear()
         return undo
 
-    def reserve(self, record_bytes: int) -> int:
+    def reserve(self, record_bytes: int, is_copy: bool = False) -> int:
         """Reserve space for a record, and return the byte offset that the record will have in the log. Call
         `add_record` before any await.
 
-        Raises NotLeader, Overloaded or TooLarge, in which case the record is not stored.
+        Raises NotLeader, Overloaded or TooLarge, in which case the record is not stored. A nearly full disk rejects
+        only new records: it accepts one that `is_copy` of a stored record, and everything that `propose` appends.
         """
         if self._parts:
             end = self._end
@@ -136,18 +141,23 @@ class OpenBatch:
                 self._reserved = record_bytes
                 return end
             self.seal()
-        self._begin(record_bytes)
+        self._begin(record_bytes, is_copy)
         self._reserved = record_bytes
         self._schedule_iteration()
         return self._end
 
-    def _begin(self, record_bytes: int) -> None:
+    def _begin(self, record_bytes: int, is_copy: bool = False) -> None:
         """Choose the log position of a new batch, so that a first record of `record_bytes` fits."""
         position = self._next_position(record_bytes)
+        nearly_full = self._check_disk_usage()
+        if nearly_full is not None and not is_copy:
+            raise nearly_full
         self._position = position
         self._end = position + HEADER_BYTES
         segment_end = position - position % self._segment_bytes + self._segment_bytes
-        self._limit = min(self._end + max(BATCH_BYTES_MAX, record_bytes), segment_end)
+        # The disk is checked once per batch, so a copy on a nearly full disk must leave no space for new records.
+        batch_bytes = max(BATCH_BYTES_MAX, record_bytes) if nearly_full is None else record_bytes
+        self._limit = min(self._end + batch_bytes, segment_end)
         self.staged = None
 
     def _next_position(self, body_bytes: int) -> int:

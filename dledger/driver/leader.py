@@ -122,6 +122,7 @@ class Leadership:
             min(config.entry_bytes_max, segment_bytes - HEADER_BYTES),
             self.check_capacity,
             schedule_iteration,
+            self.check_disk_usage,
         )
         batch.commit_index = applier.commit_index
 
@@ -302,7 +303,7 @@ class Leadership:
     def check_capacity(self) -> Overloaded | None:
         """Return an error if the leader must reject new proposals (backpressure), or else None.
 
-        Proposals are rejected if the disk is too full, or if too many bytes or client messages are uncommitted. The
+        Proposals are rejected if the disk is full, or if too many bytes or client messages are uncommitted. The
         limits on uncommitted data are lower while commits are slow.
         """
         applier, config = self._applier, self._config
@@ -317,9 +318,11 @@ class Leadership:
             return Overloaded("messages have waited for their quorum for too long")
         if self._disk.is_full:
             return DiskFull("the disk is full")
-        if self._disk.is_refusing:
-            return DiskFull(self._disk.rejection)
         return None
+
+    def check_disk_usage(self) -> DiskFull | None:
+        """Return an error if the disk is too full for new client messages. Consumers can still drain it."""
+        return DiskFull(self._disk.rejection) if self._disk.is_refusing else None
 
     def _open_batch(self) -> None:
         """Start accepting client proposals, if all of these conditions hold:

@@ -114,7 +114,7 @@ class MemoryGroup:
     def end_position(self) -> int:
         return len(self._log)
 
-    def reserve(self, record_bytes: int) -> int:
+    def reserve(self, record_bytes: int, is_copy: bool = False) -> int:
         if self._parts:
             used = self._batch_end - self._batch_position
             if used + record_bytes <= BATCH_BYTES and self._count < self.batch_records:
