@@ -33,6 +33,7 @@ class Sending(Event, tag="sending", frozen=True):
     """The delay in seconds, during which the message must not be delivered."""
     is_half: bool = False
     """Whether this is a transactional (half) message, which must not be delivered until it is committed."""
+    tag: str = ""
 
 
 class Sent(Event, tag="sent", frozen=True):
@@ -78,6 +79,7 @@ class Received(Event, tag="received", frozen=True):
     topic: str
     queue: int
     offset: int
+    """The queue offset, or -1 if the consumer cannot tell where this copy of the message is stored."""
     times: int = 0
     """The redelivery count."""
     invisible_for: float = 0.0
@@ -114,6 +116,65 @@ class Acknowledged(Event, tag="acknowledged", frozen=True):
     message: int
     group: str
     outcome: Outcome
+
+
+class Subscribed(Event, tag="subscribed", frozen=True):
+    """Event: a broker has served a group's first request, so every later message is due to the group."""
+
+    group: str
+
+
+class Limited(Event, tag="limited", frozen=True):
+    """Event: an operator asks to set the number of redeliveries after which a group's messages are dead letters."""
+
+    group: str
+    retries: int
+
+
+class Failed(Event, tag="failed", frozen=True):
+    """Event: a consumer's listener fails to process a message, which costs the message an attempt."""
+
+    message: int
+    group: str
+
+
+class Interrupted(Event, tag="interrupted", frozen=True):
+    """Event: any message of a group may lose one attempt, because a consumer crashes or an invisible time runs out."""
+
+    group: str
+
+
+class DeadLettered(Event, tag="dead letter", frozen=True):
+    """Event: an operator finds a new dead letter."""
+
+    message: int
+    group: str
+
+
+class Resent(Event, tag="resent", frozen=True):
+    """Event: an operator's request to resend a dead letter, which began at the time `since`, has succeeded."""
+
+    message: int
+    group: str
+    since: float
+
+
+class Rewound(Event, tag="rewound", frozen=True):
+    """Event: an operator's request to move a group's offset back, which began at the time `since`, has succeeded."""
+
+    group: str
+    queue: int
+    offset: int
+    since: float
+
+
+class LagSeen(Event, tag="lag", frozen=True):
+    """Event: an operator reads a group's lag, after the producers have stopped."""
+
+    group: str
+    lag: int
+    is_idle: bool = False
+    """Whether the group has no consumer at this moment, and no retry is delayed."""
 
 
 class Removed(Event, tag="removed", frozen=True):

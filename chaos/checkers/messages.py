@@ -18,7 +18,7 @@ from quorate.remoting.codes import RETRY_TOPIC_PREFIX
 
 
 class PlainMessageChecker(Checker):
-    """Base class for checkers of ordinary messages. Ignores sends of half messages and delayed messages."""
+    """Base class for checkers of ordinary messages. Ignores sends of half, delayed and tagged messages."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -28,12 +28,12 @@ class PlainMessageChecker(Checker):
 
     def feed(self, event: Event) -> None:
         match event:
-            case Sending() if not event.is_half and not event.due_in:
+            case Sending() if not event.is_half and not event.due_in and not event.tag:
                 self._topic_of[event.message] = event.topic
                 self.begins(event)
             case Sent() if event.message in self._topic_of:
                 self.ends(event, self._topic_of.pop(event.message))
-            case Received() | Stored():
+            case Received() | Stored() if event.offset >= 0:
                 self.appears(event)
             case _:
                 pass

@@ -142,6 +142,7 @@ class Run:
                 bytes_max=wanted.body_bytes,
                 are_wall_clocks_right=not any(step.do in WALL_CLOCK_FAULTS for step in steps),
                 access_point=self._cluster.access_point(),
+                connect_admin=self._cluster.connect,
             )
             workload = self._make_workload(name, context)
             workload.is_busy = True

@@ -8,7 +8,7 @@ from typing import Final
 
 from attrs import frozen
 
-from chaos.selftest import brokers, cores, ledger, pops, transactions
+from chaos.selftest import brokers, cores, deliveries, ledger, pops, transactions
 from chaos.selftest.injection import InjectedBug, violation
 from dledger.core.raft import Raft
 from quorate.runtime.clock import Stopwatch
@@ -95,7 +95,7 @@ BUGS: Final = {
         *(_of_core(core, first) for core, first in cores.INJECTED.items()),
         *map(
             _of_programs,
-            (*ledger.INJECTED, *brokers.INJECTED, *transactions.INJECTED, *pops.INJECTED),
+            (*ledger.INJECTED, *brokers.INJECTED, *transactions.INJECTED, *pops.INJECTED, *deliveries.INJECTED),
         ),
     )
 }

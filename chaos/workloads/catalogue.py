@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Final
 
+from chaos.checkers.delivery import Delivery
 from chaos.checkers.due_times import DueTimesKept
 from chaos.checkers.hand_overs import OneWorkerPerQueue
 from chaos.checkers.messages import PLAIN
@@ -15,7 +16,7 @@ from chaos.checkers.pop_order import PopOrder
 from chaos.checkers.pop_visibility import PopVisibility
 from chaos.checkers.transactions import TransactionsSettled
 from chaos.checkers.verdict import Checker
-from chaos.workloads import offsets, ordered
+from chaos.workloads import mixed, mixed_members, offsets, ordered
 from chaos.workloads.due_times import DueTimes
 from chaos.workloads.orders import Orders
 from chaos.workloads.pop import GROUP, ORDERED_GROUP, TOPIC, Pop
@@ -38,4 +39,11 @@ WORKLOADS: Final[Mapping[str, tuple[type[Workload], tuple[Callable[[], Checker],
     ),
     "ordered": (ordered.Ordered, (*PLAIN, partial(OneWorkerPerQueue, ordered.GROUP))),
     "offsets": (offsets.Offsets, (*PLAIN, partial(OffsetsKept, offsets.GROUP))),
+    mixed.Mixed.kind: (
+        mixed.Mixed,
+        tuple(
+            partial(Delivery, group, mixed_members.TOPIC, tag=tag, is_ordered=True, is_operated=True)
+            for group, tag in mixed.GROUPS.items()
+        ),
+    ),
 }

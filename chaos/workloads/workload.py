@@ -50,7 +50,9 @@ class WorkloadContext:
     are_wall_clocks_right: bool = True
     """Whether all wall clocks agree throughout the run, so that messages can be scheduled by timestamp."""
     access_point: AccessPoint | None = None
-    """How to reach the cluster without `connect`. None in the simulator."""
+    """How to reach the cluster without `connect`."""
+    connect_admin: Callable[[], AbstractAsyncContextManager[Client]] | None = None
+    """Opens a client with an administrator's rights. None if those of `connect` have them."""
 
 
 class Workload(ABC):

@@ -7,7 +7,7 @@ from random import Random
 
 import trio
 
-from chaos.sim.full.plan import FAR_BEHIND, ISOLATE, MISTAKES, TOPIC_FAULTS
+from chaos.sim.full.plan import FAR_BEHIND, FREEZE, ISOLATE, MISTAKES, TOPIC_FAULTS
 from chaos.sim.full.world import SystemUnderTest, World
 from chaos.sim.machines.disk import Disk
 from chaos.sim.machines.machine import Machine
@@ -33,6 +33,7 @@ class Nemesis:
             "kill": self._kill,
             "power": self._power,
             "pause": self._pause,
+            FREEZE: self._freeze,
             "partition": self._partition,
             ISOLATE: self._isolate,
             "one-way": self._one_way,
@@ -133,6 +134,13 @@ class Nemesis:
         self._world.counts["pauses"] += 1
         number = machine.pause(stops=stops)
         self._later(fault.seconds, lambda: machine.resume(number))
+
+    def _freeze(self, fault: Fault, name: str, rng: Random) -> None:
+        """Pause a follower, unless a node is paused already. The group thus keeps working without it."""
+        members, leader = self._world.plan.members, self._system.leader()
+        followers = [each for each in members if each != leader and self._system.is_usable(each)]
+        if followers and not any(self._machine(each).is_paused for each in members):
+            self._pause(fault, rng.choice(followers), rng)
 
     def _restart(self, fault: Fault, name: str, rng: Random) -> None:
         process = self._machine(name).process

@@ -10,7 +10,6 @@ from collections.abc import Sequence
 import trio
 
 from chaos.sim.full.nemesis import Nemesis
-from chaos.sim.full.plan import SECONDS_TO_SETTLE
 from chaos.sim.full.world import Broken, SystemUnderTest, World
 from chaos.sim.scenario import Fault
 
@@ -51,8 +50,9 @@ async def _play_to_the_end(world: World, system: SystemUnderTest, faults: Sequen
 
 async def _check_final_state(world: World, system: SystemUnderTest) -> None:
     """Let the clients finish, wait until all members have the same committed log, and run the final checks."""
+    seconds = world.plan.seconds_to_settle
     try:
-        with trio.fail_after(SECONDS_TO_SETTLE):
+        with trio.fail_after(seconds):
             await system.finish_workload()
             await world.settle(system)
         await system.check()
@@ -62,4 +62,4 @@ async def _check_final_state(world: World, system: SystemUnderTest) -> None:
     except Broken as error:
         world.fail(str(error))
     except trio.TooSlowError:
-        world.fail(f"not converged {SECONDS_TO_SETTLE:.0f} s after the last fault: {system.unsettled()}")
+        world.fail(f"not converged {seconds:.0f} s after the last fault: {system.unsettled()}")

@@ -10,6 +10,7 @@ from attrs import evolve, frozen
 from chaos.sim.randomness import stream
 from chaos.sim.scenario import RunPlan
 from chaos.workloads.catalogue import WORKLOADS
+from chaos.workloads.mixed import Mixed
 from dledger.core.config import RaftConfig
 
 SECONDS_OF_FAULTS: Final = {"groups": 15.0, "cluster": 12.0}
@@ -22,7 +23,13 @@ NAME_LENGTH_MIN: Final = 7
 TOPIC_LENGTH_MAX: Final = 127
 GROUP_LENGTH_MAX: Final = 255
 
-DRAWN: Final = tuple(name for name in WORKLOADS if name != "orders")
+MIXED: Final = Mixed.kind
+MIXED_EVERY: Final = 5
+"""One seed in this many runs the "mixed" workload, which needs a longer run than the others."""
+MIXED_SECONDS_OF_FAULTS: Final = 25.0
+MIXED_SECONDS_TO_SETTLE: Final = 180.0
+"""Replaces SECONDS_TO_SETTLE, because brokers need up to two minutes to give up on a gRPC client that has crashed."""
+DRAWN: Final = tuple(name for name in WORKLOADS if name not in ("orders", MIXED))
 """The names of the optional workloads that a cluster simulation picks from at random.
 
 The "orders" workload is left out, because the producers that run in every cluster simulation already test the same.
@@ -66,6 +73,8 @@ A run enables each of these faults with probability MISTAKE_SHARE.
 MISTAKE_SHARE: Final = 0.3
 ISOLATE: Final = "isolate"
 """The fault that partitions a node from its peers but not from clients. It is never chosen at random."""
+FREEZE: Final = "freeze"
+"""The fault that pauses a follower for longer than a client waits for a call. Only the "mixed" workload gets it."""
 FAR_BEHIND: Final = "far behind"
 """The fault that keeps a follower down for a long time. One seed in `CATCH_UP_EVERY` runs only this fault."""
 CATCH_UP_EVERY: Final = 25
@@ -99,6 +108,7 @@ LENGTHS: Final[Mapping[str, tuple[float, ...]]] = {
     "bit flip": DOWN_LENGTH,
     **dict.fromkeys(MISTAKES, (0.5, 3.0)),
     "pause": (0.2, 1.5, 4.0),
+    FREEZE: (5.0, 9.0),
     "stall": (0.3, 3.0, 12.0),
     "slow disk": (0.5, 4.0),
     "full disk": (0.5, 3.0, 6.0),
@@ -137,6 +147,8 @@ class FullPlan(RunPlan):
     """The length of the consumer group's name."""
     workloads: tuple[str, ...] = ()
     """Additional workloads, by their names in `chaos/workloads/catalogue.py`."""
+    hot_bytes: int = 0
+    """How much of the end of its log a broker assumes to be in the page cache, or 0 for the real figure."""
     fetch_bytes_per_second: int = 50_000_000
     segments_behind_bytes: int = RaftConfig().segments_behind_bytes
 
@@ -151,8 +163,12 @@ class FullPlan(RunPlan):
 
     @property
     def weights(self) -> Mapping[str, int]:
-        known = {**KINDS, **MISTAKES, FAR_BEHIND: 1, ISOLATE: 1}
+        known = {**KINDS, **MISTAKES, FAR_BEHIND: 1, ISOLATE: 1, FREEZE: 2}
         return {kind: weight for kind, weight in known.items() if self.kind == "cluster" or kind not in TOPIC_FAULTS}
+
+    @property
+    def seconds_to_settle(self) -> float:
+        return MIXED_SECONDS_TO_SETTLE if MIXED in self.workloads else SECONDS_TO_SETTLE
 
     def lengths(self, kind: str) -> tuple[float, ...]:
         return LENGTHS.get(kind, ANY_LENGTH)
@@ -193,9 +209,30 @@ def draw_plan(seed: int) -> FullPlan:
     if seed % CATCH_UP_EVERY == CATCH_UP_EVERY - 1:
         limit = stream(seed, "catch-up plan").choice((0, 4 * CATCH_UP["segment_bytes"]))
         return evolve(draw_wide(seed), retention_bytes=limit, **CATCH_UP)
+    if seed % MIXED_EVERY == 2:
+        return draw_mixed(seed)
     plan = draw_wide(seed) if seed % 4 == 0 else _narrowed(draw_wide(seed))
     rng = stream(seed, "mistakes")
     return evolve(plan, kinds=(*plan.kinds, *(kind for kind in MISTAKES if rng.random() < MISTAKE_SHARE)))
+
+
+def draw_mixed(seed: int) -> FullPlan:
+    """Derive the settings for the "mixed" workload: a longer run with a light load, and a few kinds of fault."""
+    rng, plan = stream(seed, "mixed plan"), draw_wide(seed)
+    likely = [kind for kind in (FREEZE, "kill", "full disk") if rng.random() < 0.4]
+    others = rng.sample([kind for kind in KINDS if kind not in TOPIC_FAULTS], rng.choice((1, 2, 4)))
+    return evolve(
+        plan,
+        kind="cluster",
+        rate=rng.choice((4.0, 8.0)),
+        # A log that is to be trimmed must first become long enough.
+        record_bytes_max=10_000 if plan.retention_seconds < 60 else 64,
+        fault_interval=rng.choice((1.5, 4.0)),
+        fault_seconds=MIXED_SECONDS_OF_FAULTS,
+        kinds=tuple(dict.fromkeys((*likely, *others))),
+        workloads=(MIXED,),
+        hot_bytes=rng.choice((0, 1024)),
+    )
 
 
 def _narrowed(plan: FullPlan) -> FullPlan:

@@ -57,6 +57,8 @@ class ServerSystem(RaftSystem):
             await self._run_namesrv(process)
         elif name in self._plan.members:
             node = BrokerNode(process.env, self.broker_config(name), log=self._world.logger(name))
+            if self._plan.hot_bytes:
+                node.group._hot_bytes = self._plan.hot_bytes  # the real minimum exceeds every simulated log
             self.built(process, node)
             self.nodes[name] = node
             await self.run_group(node.run, name)

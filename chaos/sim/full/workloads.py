@@ -16,11 +16,13 @@ import trio
 from chaos.checkers.verdict import Checker
 from chaos.history import Event, History, Misdated, Overfull, Received, Removed, Sending
 from chaos.sim.full.oracle import DRIFT_SHARE, EARLY_SECONDS_MAX
+from chaos.sim.full.plan import MIXED
 from chaos.sim.full.programs import PROGRAMS, connect
 from chaos.sim.full.world import Broken, World
 from chaos.sim.machines.process import Process
 from chaos.workloads.catalogue import WORKLOADS
-from chaos.workloads.workload import Workload, WorkloadContext, number_in
+from chaos.workloads.workload import AccessPoint, Workload, WorkloadContext, number_in
+from quorate import Credentials
 from quorate.client import Client
 from quorate.runtime.delay_levels import parse_levels
 
@@ -84,10 +86,11 @@ class Workloads:
                     clock=process.env.clock,
                     rng=process.env.rng,
                     history=self._history,
-                    rate=plan.rate / 10,
+                    rate=plan.rate if name == MIXED else plan.rate / 10,
                     bytes_max=plan.record_bytes_max,
                     delay_levels=parse_levels(DELAY_LEVELS),
                     are_wall_clocks_right=not plan.drift and not {"wall clock", "all clocks"} & {*plan.kinds},
+                    access_point=AccessPoint(process.env, [self._namesrv], Credentials()),
                 )
                 workload = WORKLOADS[name][0](context)
                 workload.is_busy = self._is_busy

@@ -58,7 +58,7 @@ def test_expectations(expect: Expect, outcome: str, says: str) -> None:
 async def test_a_stock_client_may_need_one_route_poll_longer(is_java: bool, outage_s: float, outcome: str) -> None:
     env = make_env()
     cluster: Any = SimpleNamespace(
-        env=env, brokers=lambda: ["n0", "n1", "n2"], leader=lambda: "n0", access_point=lambda: None
+        env=env, brokers=lambda: ["n0", "n1", "n2"], leader=lambda: "n0", connect=None, access_point=lambda: None
     )
     scenario = replace(scenarios.load("leader-kill"), expect=Expect(min_acknowledged=2, outage_max=Span(6)))
     run = Run(cluster, scenario, 1, History(env.clock.monotonic), nullcontext if is_java else None)

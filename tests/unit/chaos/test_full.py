@@ -17,7 +17,7 @@ from broker.state.machine import BrokerState
 from broker.state.offsets import FormerOffsets
 from chaos import commands
 from chaos.commands import chaos_group
-from chaos.selftest import brokers, ledger, pops, transactions
+from chaos.selftest import brokers, deliveries, ledger, pops, transactions
 from chaos.selftest.catalogue import look_for
 from chaos.selftest.cores import MessagesNotHeld
 from chaos.selftest.injection import InjectedBug, small
@@ -261,6 +261,7 @@ def test_a_leader_that_only_clients_reach_is_replaced_and_violates_nothing() -> 
             *ledger.INJECTED,
             *transactions.INJECTED,
             *pops.INJECTED,
+            *deliveries.INJECTED,
         )
     ],
 )

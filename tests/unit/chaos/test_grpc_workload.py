@@ -17,7 +17,8 @@ from broker.pop.service import PopService
 from chaos.history import History
 from chaos.live.workloads import WORKLOADS
 from chaos.sim.randomness import stream
-from chaos.workloads.grpc_orders import INVISIBLE_S, GrpcOrders
+from chaos.workloads.grpc_consumer import INVISIBLE_S
+from chaos.workloads.grpc_orders import GrpcOrders
 from chaos.workloads.workload import AccessPoint, WorkloadContext, number_in
 from quorate.grpc import messages as pb
 from tests.support.client.whole_cluster import whole_cluster

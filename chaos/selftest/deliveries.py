@@ -1,0 +1,70 @@
+"""Injected bugs that strand messages only in a combination of features. The `mixed` workload exposes them."""
+
+from __future__ import annotations
+
+import math
+from typing import Any
+
+from broker.consume.offsets import is_new_queue
+from broker.pop import lease_service
+from broker.pop.lease_service import LeaseService
+from broker.pop.migration import RetryMigration
+from broker.pop.select import Selector
+from chaos.selftest.injection import InjectedBug, Patch, reword
+from chaos.sim.full.plan import FREEZE, MIXED, MIXED_SECONDS_OF_FAULTS
+from quorate.remoting.codes import RETRY_TOPIC_PREFIX
+
+
+def start_chosen_per_queue(patch: Any) -> None:
+    """Injected bug: A new group starts at the end of each queue when a pop first reaches that queue."""
+    start_offset = Selector._start_offset
+
+    def at_the_end(self: Selector, group: str, topic: str, queue_id: int) -> int:
+        low, high = self._queues.offsets_of(topic, queue_id)
+        is_old = (
+            high > low and not topic.startswith(RETRY_TOPIC_PREFIX) and not is_new_queue(self._state, topic, queue_id)
+        )
+        if is_old and self._batcher.next_offset(group, topic, queue_id) is None:
+            self._state.offsets.update(group, topic, queue_id, high - 1)
+        return start_offset(self, group, topic, queue_id)
+
+    patch.setattr(Selector, "begin", lambda *_, **__: None)
+    patch.setattr(Selector, "_start_offset", at_the_end)
+
+
+def late_receive_confirms(patch: Any) -> None:
+    """Injected bug: A receive that a frozen node has delayed counts as evidence that the previous response arrived."""
+    reword(patch, LeaseService, "_has_arrived", ("lease.auto_renew or ", ""))
+    patch.setattr(lease_service, "EVIDENCE_WAIT_S", math.inf)
+
+
+def resends_not_popped(patch: Any) -> None:
+    """Injected bug: Resent dead letters stay in the group's pull retry topic, which pops do not read."""
+    patch.setattr(RetryMigration, "_unread_by_pops", lambda *_: ())
+
+
+def pull_retries_not_popped(patch: Any) -> None:
+    """Injected bug: The retries of a pull consumer do not reach the gRPC consumer that takes over from it."""
+    resends_not_popped(patch)
+
+
+def shutdown_costs_an_attempt(patch: Any) -> None:
+    """Injected bug: The messages that a push consumer holds at a clean shutdown lose an attempt, as after a crash."""
+    client_gone = LeaseService.client_gone
+    patch.setattr(LeaseService, "client_gone", lambda self, client_id, _is_clean: client_gone(self, client_id, False))
+
+
+def _bug(inject: Patch, first: int, expected: str, kind: str, **changes: Any) -> InjectedBug:
+    """Define an injected bug that the seed `first` exposes under faults of `kind`, with a violation like `expected`."""
+    settings = {"workloads": (MIXED,), "fault_seconds": MIXED_SECONDS_OF_FAULTS, "fault_interval": 3.0, "rate": 8.0}
+    return InjectedBug(inject, first, expected, {**settings, "kinds": (kind,), **changes})
+
+
+INJECTED = (
+    # A group starts at the end of a queue only if the queue's first message has expired or left the page cache.
+    _bug(start_chosen_per_queue, 3, "has never reached the group", "transfer", fault_seconds=8.0, hot_bytes=1024),
+    _bug(late_receive_confirms, 32, "has never reached the group", FREEZE, fault_interval=1.0),
+    _bug(resends_not_popped, 105, "was resent but has not arrived", "transfer"),
+    _bug(pull_retries_not_popped, 13, "was neither acknowledged nor redelivered", "transfer"),
+    _bug(shutdown_costs_an_attempt, 20, "is a dead letter after at most", "transfer"),
+)

@@ -1,0 +1,152 @@
+"""A gRPC consumer that behaves like the stock simple and push consumers.
+
+It does not refresh a route after an error, repeats a failed receive, and repeats a failed acknowledgement every second.
+It opens no Telemetry stream, which is the state of the Go and Python clients after a failover.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager, suppress
+from typing import Any, Final
+
+import trio
+
+from chaos.history import Acknowledged, Acknowledging, Interrupted, Outcome, Received
+from chaos.workloads.grpc_client import TIMEOUT_S, CallFailed, GrpcClient, addresses_of
+from chaos.workloads.workload import WorkloadContext, number_in
+from quorate.grpc import messages as pb
+from quorate.remoting.codes import RETRY_TOPIC_PREFIX
+from quorate.remoting.pool import parse_address
+
+BATCH_SIZE: Final = 32
+POLL_S: Final = 5
+INVISIBLE_S: Final = 10
+"""The invisible time of simple consumers, which is the shortest allowed. Push consumers get at least as much."""
+RETRY_S: Final = 1.0
+HEARTBEAT_S: Final = 10.0
+
+
+@asynccontextmanager
+async def connect(context: WorkloadContext, name: str, topic: str) -> AsyncIterator[tuple[GrpcClient, Sequence[Any]]]:
+    """Start a client, and yield it with the topic's queues, which it gets once from the name servers."""
+    assert context.access_point is not None, "gRPC clients need the cluster's addresses"
+    env, namesrv, credentials = context.access_point
+    async with trio.open_nursery() as nursery:
+        client = GrpcClient(env, credentials, name, nursery)
+        endpoints = [parse_address(address) for address in namesrv]
+        request = pb.QueryRouteRequest(topic=pb.Resource(name=topic))
+        while True:
+            with suppress(CallFailed):
+                route, *_ = await client.call(endpoints, "QueryRoute", request)
+                if route.status.code == pb.Code.OK:
+                    break
+            await env.clock.sleep(RETRY_S)
+        yield client, route.message_queues
+        nursery.cancel_scope.cancel()
+
+
+class GrpcConsumer:
+    """One member of a consumer group. It acknowledges every message, unless a subclass overrides `handle`."""
+
+    poll_s = POLL_S
+    tag = "*"
+    repeats_attempt_id = True
+    """Whether a failed receive is repeated with the same attempt id. Java does that, and Go does not."""
+
+    def __init__(self, context: WorkloadContext, client: GrpcClient, group: str, name: str, *, is_push: bool) -> None:
+        self._clock = context.clock
+        self._history = context.history
+        self._client = client
+        self._group = group
+        self._name = name
+        self._is_push = is_push
+
+    def addresses(self, queue: Any) -> list[tuple[str, int]]:
+        """Return the addresses of the `pb.MessageQueue`, in the order in which the client tries them."""
+        return addresses_of(queue)
+
+    async def send_heartbeats(self, queue: Any) -> None:
+        """Send heartbeats to the brokers of the `pb.MessageQueue` until cancelled."""
+        kind = pb.ClientType.PUSH_CONSUMER if self._is_push else pb.ClientType.SIMPLE_CONSUMER
+        request = pb.HeartbeatRequest(group=pb.Resource(name=self._group), client_type=kind)
+        while True:
+            with suppress(CallFailed):
+                await self._client.call(self.addresses(queue), "Heartbeat", request)
+            await self._clock.sleep(HEARTBEAT_S)
+
+    async def receive_forever(self, queue: Any) -> None:
+        """Receive from the `pb.MessageQueue` and handle each message, until cancelled."""
+        while True:
+            messages = await self.receive(queue, BATCH_SIZE)
+            if self._is_push:
+                for message in messages:
+                    await self.handle(queue, message)
+            else:
+                async with trio.open_nursery() as nursery:
+                    for message in messages:
+                        nursery.start_soon(self.handle, queue, message)
+
+    async def receive(self, queue: Any, count: int) -> list[Any]:
+        """Repeat one receive until a broker serves it. Record its messages in the history, and return them."""
+        history = self._history
+        asked_at = history.now()
+        request = pb.ReceiveMessageRequest(
+            group=pb.Resource(name=self._group),
+            message_queue=queue,
+            filter_expression=pb.FilterExpression(type=pb.FilterType.TAG, expression=self.tag),
+            batch_size=count,
+            long_polling_timeout=pb.Duration(seconds=self.poll_s),
+            auto_renew=self._is_push,
+            invisible_duration=None if self._is_push else pb.Duration(seconds=INVISIBLE_S),
+        )
+        while True:
+            if self._is_push:
+                request.attempt_id = f"{self._name}/{queue.id}/{asked_at if self.repeats_attempt_id else history.now()}"
+            with suppress(CallFailed):
+                timeout = self.poll_s + TIMEOUT_S
+                responses = await self._client.call(self.addresses(queue), "ReceiveMessage", request, timeout)
+                if any(each.status.code in (pb.Code.OK, pb.Code.MESSAGE_NOT_FOUND) for each in responses):
+                    break
+            if not self._is_push:  # the response may have been lost, and then its messages expire
+                self.interrupted()
+            await self._clock.sleep(RETRY_S)
+        messages = [each.message for each in responses if each.HasField("message")]
+        now = history.now()
+        for message in messages:
+            history.add(self.delivery_of(message, now, max(0.0, INVISIBLE_S - (now - asked_at))))
+        return messages
+
+    def delivery_of(self, message: Any, at: float, hidden_s: float) -> Received:
+        """Return the event for a received message, which is certain to stay invisible for `hidden_s` more seconds."""
+        system = message.system_properties
+        times = system.delivery_attempt - 1
+        # An unordered redelivery has the queue and offset of its copy in the retry topic.
+        topic = RETRY_TOPIC_PREFIX + self._group if times and not self._is_push else message.topic.name
+        place = topic, system.queue_id, system.queue_offset
+        return Received(at, self._name, number_in(message.body), self._group, *place, times, hidden_s)
+
+    def interrupted(self) -> None:
+        self._history.add(Interrupted(self._history.now(), self._name, self._group))
+
+    async def handle(self, queue: Any, message: Any) -> None:
+        history, number, system = self._history, number_in(message.body), message.system_properties
+        entry = pb.AckMessageEntry(message_id=system.message_id, receipt_handle=system.receipt_handle)
+        request = pb.AckMessageRequest(group=pb.Resource(name=self._group), topic=message.topic, entries=[entry])
+        history.add(Acknowledging(history.now(), self._name, number, self._group))
+        outcome = await self.settle(queue, "AckMessage", request)
+        history.add(Acknowledged(history.now(), self._name, number, self._group, outcome))
+
+    async def settle(self, queue: Any, method: str, request: Any) -> Outcome:
+        """Repeat a call with a receipt handle until it succeeds or the handle has expired."""
+        if_expired: Outcome = "refused"
+        while True:
+            with suppress(CallFailed):
+                response, *_ = await self._client.call(self.addresses(queue), method, request)
+                if response.status.code == pb.Code.OK:
+                    return "done"
+                if response.status.code == pb.Code.INVALID_RECEIPT_HANDLE:
+                    self.interrupted()
+                    return if_expired
+            if_expired = "unknown"  # the failed attempt may have taken effect
+            await self._clock.sleep(RETRY_S)

@@ -1,0 +1,97 @@
+"""The delivery checker on hand-written histories of a group that an operator observes."""
+
+from __future__ import annotations
+
+from chaos.checkers.delivery import Delivery
+from chaos.history import (
+    Acknowledged,
+    Acknowledging,
+    DeadLettered,
+    Event,
+    Failed,
+    Interrupted,
+    LagSeen,
+    Limited,
+    Received,
+    Removed,
+    Resent,
+    Rewound,
+    Sending,
+    Sent,
+    Subscribed,
+)
+
+BEGIN = Limited(0, "operator", "G", 1), Subscribed(0, "c", "G")
+END = LagSeen(99, "operator", "G", 0)
+FAILED, DEAD = Failed(1, "c", 1, "G"), DeadLettered(2, "operator", 1, "G")
+
+
+def send(message: int = 1, tag: str = "red") -> tuple[Event, ...]:
+    return Sending(0, "p", message, "T", tag=tag), Sent(0, "p", message, "done", 0, message)
+
+
+def consume(at: float, message: int = 1, group: str = "G") -> tuple[Event, ...]:
+    return (
+        Received(at, "c", message, group, "T", -1, -1),
+        Acknowledging(at, "c", message, group),
+        Acknowledged(at, "c", message, group, "done"),
+    )
+
+
+def violations(*events: Event, tag: str = "") -> list[str]:
+    checker = Delivery("G", "T", tag=tag, is_ordered=True, is_operated=True)
+    for event in events:
+        checker.feed(event)
+    return [violation.sentence.removesuffix(" (G)") for violation in checker.finish().violations]
+
+
+def test_matching_messages_are_due_from_the_first_request_on() -> None:
+    assert violations(*send(), *BEGIN, END) == []
+    assert violations(*BEGIN, *send(tag="blue"), END, tag="red") == []
+    assert violations(*BEGIN, *send(), *consume(1, group="other"), END) == ["message 1 has never reached the group"]
+    assert violations(*BEGIN, *send(), FAILED, END) == ["message 1 was neither acknowledged nor redelivered"]
+
+
+def test_one_of_two_acknowledgements_finishes_a_message() -> None:
+    both = [Acknowledging(1, name, 1, "G") for name in "ab"]
+    outcomes = Acknowledged(2, "a", 1, "G", "refused"), Acknowledged(2, "b", 1, "G", "done")
+    assert violations(*BEGIN, *send(), *both, *outcomes, END) == []
+
+
+def test_a_dead_letter_needs_enough_real_failures() -> None:
+    crash = Interrupted(1, "c", "G")
+    too_soon = ["message 1 is a dead letter after at most 1 failures, with 1 retries"]
+    assert violations(*BEGIN, *send(), FAILED, FAILED, DEAD, END) == []
+    assert violations(*BEGIN, *send(), FAILED, crash, DEAD, END) == []
+    assert violations(*BEGIN, *send(), FAILED, DEAD, END) == too_soon
+    assert violations(*BEGIN, crash, *send(), FAILED, DEAD, END) == too_soon, "the crash was before the send"
+
+
+def test_a_resent_message_is_due_again() -> None:
+    dead, resent = (*BEGIN, *send(), FAILED, FAILED, DEAD), Resent(5, "operator", 1, "G", since=3)
+    assert violations(*dead, resent, END) == ["message 1 was resent but has not arrived"]
+    assert violations(*dead, resent, *consume(6), END) == violations(*dead, *consume(4), resent, END) == []
+
+
+def test_a_reset_makes_the_retained_messages_from_its_offset_due_again() -> None:
+    consumed = *BEGIN, *send(1), *send(2), *consume(1, 1), *consume(1, 2)
+    reset = Rewound(5, "operator", "G", queue=0, offset=2, since=3)
+    assert violations(*consumed, reset, END) == ["message 2 has not arrived after a reset"]
+    assert violations(*consumed, reset, *consume(6, 2), END) == []
+    assert violations(*consumed, Removed(2, "all", 2), reset, END) == []
+
+
+def test_the_lag_of_an_idle_group_equals_what_then_arrives() -> None:
+    def after(lag: int, tag: str = "") -> list[str]:
+        idle = LagSeen(1, "operator", "G", lag, is_idle=True)
+        return violations(*BEGIN, *send(1), *send(2), idle, *consume(2, 1), *consume(2, 2), END, tag=tag)
+
+    assert after(2) == []
+    assert after(1) == ["the lag was 1, and then 2 unfinished messages arrived"]
+    assert after(3) == ["the lag was 3, and then only 2 messages arrived"]
+    assert after(3, tag="red") == [], "the lag includes the messages that do not match"
+
+
+def test_the_lag_must_end_at_zero() -> None:
+    assert violations(*BEGIN, LagSeen(1, "operator", "G", 4)) == ["the lag stays at 4"]
+    assert violations(*BEGIN) == ["no lag was reported"]
