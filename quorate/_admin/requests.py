@@ -108,24 +108,25 @@ class AdminRequests:
         `code` is the request code, and `ext` holds the header fields. The first error is raised only after all requests
         have finished, so that a leaderless group does not block the others.
         """
-        for error in (await self._try_each_group(await self._leaders(cluster), code, ext, body)).values():
+        names = await self._leaders(cluster)
+        for error in (await self._try_each_group(names, lambda name: self._call_group(name, code, ext, body))).values():
             raise error
 
     async def _try_each_group(
-        self, names: Iterable[str], code: int, ext: Mapping[str, object] | None, body: bytes = b""
+        self, names: Iterable[str], change: Callable[[str], Awaitable[object]]
     ) -> dict[str, QuorateError]:
-        """Send a request to the named Raft groups concurrently. Return the errors by name, the earliest first."""
+        """Call `change` for the named Raft groups concurrently. Return the errors by name, the earliest first."""
         errors: dict[str, QuorateError] = {}
 
-        async def change(name: str) -> None:
+        async def attempt(name: str) -> None:
             try:
-                await self._call_group(name, code, ext, body)
+                await change(name)
             except QuorateError as error:
                 errors[name] = error
 
         async with trio.open_nursery() as nursery:
             for name in names:
-                nursery.start_soon(change, name)
+                nursery.start_soon(attempt, name)
         return errors
 
     async def _ask_each_group(

@@ -4,21 +4,34 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 
+from msgspec.structs import replace
+
 from quorate._admin.requests import AdminRequests
+from quorate._session.routes import TopicRoute
 from quorate.errors import InvalidArgument, NoRoute, RequestRefused
 from quorate.remoting.bodies import (
     ClusterInfo,
+    QueueData,
     TopicConfig,
     TopicList,
     TopicStatsTable,
     decode_body,
     decode_topic_stats,
 )
-from quorate.remoting.codes import DRAINING_REMARK, PERM_READ, PERM_READ_WRITE, SYSTEM_TOPIC_TEMPLATE, RequestCode
+from quorate.remoting.codes import (
+    DRAINING_REMARK,
+    PERM_READ,
+    PERM_READ_WRITE,
+    PERM_WRITE,
+    SYSTEM_TOPIC_TEMPLATE,
+    RequestCode,
+    ResponseCode,
+)
 from quorate.remoting.command import Command
 from quorate.remoting.message_types import LITE, LITE_UNSUPPORTED, TOPIC_TYPES, TYPE_ATTRIBUTE
 from quorate.remoting.paging import AFTER, NEXT
 
+QUEUES = 4
 REGISTERED_WITHIN_S = 3.0
 
 
@@ -44,9 +57,9 @@ class TopicAdmin(AdminRequests):
         self,
         topic: str,
         *,
-        queues: int = 4,
-        perm: int = PERM_READ_WRITE,
-        order: bool = False,
+        queues: int | None = QUEUES,
+        perm: int | None = PERM_READ_WRITE,
+        order: bool | None = False,
         message_type: str | None = None,
         cluster: str | None = None,
         raft_groups: Sequence[str] | None = None,
@@ -60,23 +73,31 @@ class TopicAdmin(AdminRequests):
         gRPC producers may send only messages of that type. In a "priority" topic, each queue is one priority level. An
         existing topic keeps its type if `message_type` is omitted.
 
+        Pass None for `queues`, `perm` or `order` to keep an existing topic's value. If the topic loses queues, those
+        that still hold messages stay readable. A later call removes them once retention has deleted their messages.
+
         Brokers register the route asynchronously, so this waits up to 3 s for it to reach a name server.
         """
-        fields = {
-            "topic": topic,
-            "defaultTopic": SYSTEM_TOPIC_TEMPLATE,
-            "readQueueNums": queues,
-            "writeQueueNums": queues,
-            "perm": perm,
-            "topicFilterType": "SINGLE_TAG",
-            "topicSysFlag": 0,
-            "order": order,
-        }
-        if message_type is not None:
-            fields["attributes"] = f"+{TYPE_ATTRIBUTE}={_type_of(message_type)}"
+        given = {"read_queue_nums": queues, "write_queue_nums": queues, "perm": perm, "order": order}
+        changes = {name: value for name, value in given.items() if value is not None}
+        attributes = None if message_type is None else f"+{TYPE_ATTRIBUTE}={_type_of(message_type)}"
         registered = await self._leaders(cluster)
         names = list(registered) if raft_groups is None else _chosen(raft_groups, registered)
-        errors = await self._try_each_group(names, RequestCode.UPDATE_AND_CREATE_TOPIC, fields)
+        before = await self._routed_queues(topic)
+        wanted: dict[str, TopicConfig] = {}
+
+        async def change(name: str) -> None:
+            # Reading the settings needs another right than creating the topic, so do it only if they matter.
+            needs_old = name in before and (changes != given or before[name].read_queue_nums > (queues or 0))
+            old = await self._config_in(name, topic) if needs_old else None
+            default = TopicConfig(topic_name=topic, read_queue_nums=QUEUES, write_queue_nums=QUEUES)
+            new = wanted[name] = replace(old or default, **changes)
+            if old is not None and new.read_queue_nums < old.read_queue_nums:
+                await self._shrink(name, new, old.read_queue_nums, attributes)
+            else:
+                await self._put_topic(name, new, attributes)
+
+        errors = await self._try_each_group(names, change)
         names = [name for name in names if name not in errors]
         for error in errors.values():
             is_draining = isinstance(error, RequestRefused) and error.remark.startswith(DRAINING_REMARK)
@@ -87,12 +108,55 @@ class TopicAdmin(AdminRequests):
         while clock.monotonic() < deadline:
             try:
                 route = await self.route(topic)
-                known = route.readable if perm & PERM_READ else route.writable
-                if all(sum(queue.broker_name == name for queue in known) == queues for name in names):
+                if all(_is_routed(wanted[name], name, route) for name in names):
                     return
             except NoRoute as error:
                 self._client.log.debug("not registered yet", topic=topic, reason=str(error))
             await clock.sleep(self._client.retry_pause())
+
+    async def _routed_queues(self, topic: str) -> dict[str, QueueData]:
+        """Return the topic's numbers of queues by Raft group, whatever its permission. Empty if it does not exist."""
+        data = await self._client.routes.ask_name_server(topic)
+        return {} if data is None else {each.broker_name: each for each in data.queue_datas}
+
+    async def _config_in(self, name: str, topic: str) -> TopicConfig | None:
+        """Return a topic's settings in the Raft group `name`, or None if it has just been deleted there."""
+        accept = (ResponseCode.SUCCESS, ResponseCode.TOPIC_NOT_EXIST)
+        response = await self._call_group(
+            name, RequestCode.GET_TOPIC_CONFIG, {"topic": topic, "lo": False}, accept=accept
+        )
+        return decode_body(response.body, TopicConfig) if response.code == ResponseCode.SUCCESS else None
+
+    async def _put_topic(self, name: str, config: TopicConfig, attributes: str | None) -> None:
+        """Replace a topic's settings in the Raft group `name`. Its attributes change only as `attributes` says."""
+        fields = {
+            "topic": config.topic_name,
+            "defaultTopic": SYSTEM_TOPIC_TEMPLATE,
+            "readQueueNums": config.read_queue_nums,
+            "writeQueueNums": config.write_queue_nums,
+            "perm": config.perm,
+            "topicFilterType": config.topic_filter_type,
+            "topicSysFlag": config.topic_sys_flag,
+            "order": config.order,
+            "attributes": attributes,
+        }
+        await self._call_group(name, RequestCode.UPDATE_AND_CREATE_TOPIC, fields)
+
+    async def _shrink(self, name: str, config: TopicConfig, readable: int, attributes: str | None) -> None:
+        """Store `config`, after raising its read queues to cover those of the `readable` ones that hold messages."""
+        topic = config.topic_name
+        response = await self._call_group(name, RequestCode.GET_TOPIC_STATS_INFO, {"topic": topic})
+        spans = {queue.queue_id: span for queue, span in decode_topic_stats(response.body).offset_table.items()}
+        filled = [number + 1 for number, span in spans.items() if span.min_offset < span.max_offset]
+        config.read_queue_nums = min(readable, max([config.read_queue_nums, *filled]))
+        await self._put_topic(name, config, attributes)
+        # A message may have reached an empty queue before the change. None can arrive after it.
+        for number in reversed(range(config.read_queue_nums, readable)):
+            response = await self._call_group(name, RequestCode.GET_MAX_OFFSET, {"topic": topic, "queueId": number})
+            if number not in spans or int(response.ext["offset"]) > spans[number].max_offset:
+                config.read_queue_nums = readable
+                await self._put_topic(name, config, attributes)
+                return
 
     async def delete_topic(self, topic: str) -> None:
         """Delete a topic and its messages from all brokers, then remove it from all name servers."""
@@ -122,6 +186,15 @@ class TopicAdmin(AdminRequests):
         for response in (await self._ask_each_group(ask, unavailable, route.members)).values():
             merged.offset_table |= decode_topic_stats(response.body).offset_table
         return merged
+
+
+def _is_routed(config: TopicConfig, name: str, route: TopicRoute) -> bool:
+    """Return whether `route` has the queues of `config` in the Raft group `name`."""
+    readable, writable = (sum(q.broker_name == name for q in queues) for queues in (route.readable, route.writable))
+    if not config.perm & PERM_READ:
+        return writable == (config.write_queue_nums if config.perm & PERM_WRITE else 0)
+    # A draining Raft group has no writable queues.
+    return readable == config.read_queue_nums and writable in (0, config.write_queue_nums)
 
 
 def cluster_topics(info: ClusterInfo) -> set[str]:

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Collection, Mapping
-from typing import TYPE_CHECKING, Any
+from functools import partial
+from typing import Any
 
 import click
 
@@ -19,9 +18,6 @@ from quorate.cluster.hints import command
 from quorate.remoting.message_types import MIXED, topic_type
 from quorate.remoting.names import SYSTEM_NAMES as SYSTEM_NAMES  # a released name
 from quorate.remoting.names import is_system
-
-if TYPE_CHECKING:
-    import quorate
 
 QUEUES = 4
 
@@ -110,6 +106,8 @@ def create(
 
     gRPC producers may send only messages of the topic's type; a mixed topic accepts every type except priority. In a
     priority topic, each queue is one priority level.
+
+    Settings that you do not name are kept. Removed queues stay readable while they hold messages.
     """
     run(_create, name, queues, message_type, sorted(set(groups)), (namesrv, data_path, config_path), as_json)
 
@@ -120,19 +118,37 @@ async def _create(
     from quorate._admin.drain import takes_sends
 
     async with connected(target) as mq:
-        known = await _queues_of(mq, name)
+        known = {group: each.write_queue_nums for group, each in (await mq.admin._routed_queues(name)).items()}
         wanted = groups or (await mq.admin.cluster()).broker_addr_table
         lacking = sorted(set(wanted) - set(known)) if known else []
+        lacking = [group for group in lacking if groups or await takes_sends(mq.admin, group)]
         is_untouched = bool(known) and queues is None and message_type is None and not (groups and lacking)
         count = queues or max([known[group] for group in groups if group in known] or known.values(), default=QUEUES)
-        if is_untouched:
-            lacking = [group for group in lacking if await takes_sends(mq.admin, group)]
-        else:
-            settings = await _settings(mq, name, queues, message_type, groups, known, lacking)
-            await mq.admin.create_topic(name, queues=count, **settings)
+        if not known:
+            await mq.admin.create_topic(name, queues=count, message_type=message_type, raft_groups=groups or None)
+        elif not is_untouched:
+            old = await mq.admin.topic_config(name)
+            kind = topic_type(old.attributes)
+            if groups and message_type is not None and message_type.upper() != kind and set(known) - set(groups):
+                others_text = ", ".join(sorted(set(known) - set(groups)))
+                text = f"topic {name} has the type {kind.lower()} in {others_text}; change its type without --group"
+                raise Failure(text, USAGE)
+            change = partial(
+                mq.admin.create_topic, name, message_type=message_type or (None if kind == MIXED else kind)
+            )
+            if lacking and (groups or queues):
+                await change(queues=count, perm=old.perm, order=old.order, raft_groups=lacking)
+            if (present := sorted(set(wanted) & set(known))) and (queues or message_type):
+                await change(queues=queues, perm=None, order=None, raft_groups=present)
+        after = await mq.admin._routed_queues(name) if known else {}
+    # Removed queues that still hold messages.
+    kept = {
+        group: each.read_queue_nums for group, each in after.items() if each.read_queue_nums > each.write_queue_nums
+    }
     typed = {} if message_type is None else {"type": message_type.lower()}
     if as_json:
-        print_json({"topic": name, "queues": count, **typed, **({"groups": groups} if groups else {})})
+        further = {key: value for key, value in (("groups", groups), ("read_queues", kept)) if value}
+        print_json({"topic": name, "queues": count, **typed, **further})
     else:
         details = f"{count} queues per Raft group" + (f", type {typed['type']}" if typed else "")
         details += f", in {', '.join(groups)}" if groups else ""
@@ -142,55 +158,12 @@ async def _create(
         if lacking and is_untouched:
             again = command("topic", "create", name, "--queues", str(count))
             click.echo(f"not in {', '.join(lacking)} yet; `{again}` creates it there too")
-
-
-async def _settings(
-    mq: quorate.Client,
-    name: str,
-    queues: int | None,
-    message_type: str | None,
-    groups: list[str],
-    known: Collection[str],
-    lacking: list[str],
-) -> dict[str, Any]:
-    """Return the arguments of `Admin.create_topic` that keep whatever the user did not ask to change.
-
-    `groups` are the Raft groups that the user chose, `known` those that have the topic, and `lacking` those that would
-    be new to it. Raises Failure if the topic's type would differ between Raft groups.
-    """
-    settings: dict[str, Any] = {} if message_type is None else {"message_type": message_type}
-    settings |= {"raft_groups": groups} if groups else {}
-    if not known or not (groups or lacking or queues is None):
-        return settings
-    old = await mq.admin.topic_config(name)
-    kind = topic_type(old.attributes)
-    others = sorted(set(known) - set(groups)) if groups else []
-    if others and message_type is not None and message_type.upper() != kind:
-        raise Failure(
-            f"topic {name} has the type {kind.lower()} in {', '.join(others)}; change its type without --group", USAGE
-        )
-    if message_type is None and kind != MIXED:
-        settings["message_type"] = kind
-    if groups or queues is None:
-        settings |= {"perm": old.perm, "order": old.order}
-    if queues is None:
-        settings["raft_groups"] = lacking if message_type is None else groups or sorted(known)
-    return settings
-
-
-async def _queues_of(mq: quorate.Client, name: str) -> Mapping[str, int]:
-    """Return the topic's queue count in each Raft group, or an empty mapping if the topic does not exist."""
-    import quorate
-
-    try:
-        found = await mq.admin.route(name)
-    except quorate.NoTopic:
-        return {}
-    if found.provisional:
-        return {}
-    # A draining Raft group has no writable queues.
-    readable, writable = (Counter(queue.broker_name for queue in each) for each in (found.readable, found.writable))
-    return {**readable, **writable}
+        for group, readable in sorted(kept.items()):
+            again = command("topic", "create", name, "--queues", str(after[group].write_queue_nums), "--group", group)
+            click.echo(
+                f"{group} keeps {readable} queues readable, so that consumers get the messages in the removed ones; "
+                f"once retention has deleted these, `{again}` removes the queues"
+            )
 
 
 @topic.command()

@@ -220,10 +220,9 @@ async def change(visit: Visit) -> Done:
     if effects := _effects(state, queues, kind, perm):
         visit.confirm(f"Change topic {name}?", " ".join(effects), button="Change topic")
     for group, report in state.reports.items():
-        old = report.config
-        new_perm = old.perm & ~PERM_READ_WRITE | perm
+        new_perm = report.config.perm & ~PERM_READ_WRITE | perm
         await visit.admin.create_topic(
-            name, queues=queues, perm=new_perm, order=old.order, message_type=kind, raft_groups=[group]
+            name, queues=queues, perm=new_perm, order=None, message_type=kind, raft_groups=[group]
         )
     return Done(f"Topic {name} was changed. Clients follow within 30 s, when they refresh its route.")
 
@@ -239,12 +238,12 @@ async def _complete_state(name: str, visit: Visit) -> TopicState:
 def _effects(state: TopicState, queues: int, kind: str, perm: int) -> list[str]:
     """Return a sentence for each way in which new settings can disrupt the topic's producers or consumers."""
     reports = state.reports.values()
-    stranded = sum(queue.messages for report in reports for queue in report.queues if queue.queue_id >= queues)
+    held = sum(queue.messages for report in reports for queue in report.queues[queues : report.config.read_queue_nums])
     effects = []
-    if any(report.queue_count > queues for report in reports):
+    if held:
         effects.append(
-            f"The removed queues hold {plural(stranded, 'message')}. Consumers cannot read a removed queue until you "
-            "raise the number of queues again."
+            f"The removed queues hold {plural(held, 'message')}, so they stay readable. Save these settings again "
+            "once retention has deleted the messages, to remove the queues for consumers too."
         )
     if any(report.config.write_queue_nums != queues for report in reports):
         effects.append("Order keys will map to other queues, so their messages can be consumed out of order once.")

@@ -1,57 +1,90 @@
-"""`quorate topic create` for a topic that is there already."""
+"""`quorate topic create` for a topic that exists."""
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
-from types import SimpleNamespace
+import json
+from pathlib import Path
 from typing import Any
 
 import pytest
-from click.testing import CliRunner
 
 import quorate
-from quorate.cli.main import cli
+from quorate.cli import topic
+from quorate.remoting.codes import PERM_READ, PERM_WRITE
+from tests.support.broker.node_rig import cluster_of
+from tests.support.client.jobs import fill, receive
+from tests.support.client.whole_cluster import whole_cluster
+from tests.support.env import wait_until
 
 
-class Admin:
-    """Knows one topic with eight queues in each of two groups."""
-
-    def __init__(self) -> None:
-        self.created: dict[str, int] = {}
-        self.groups = ["a", "b"]
-
-    async def cluster(self) -> Any:
-        return SimpleNamespace(broker_addr_table=dict.fromkeys(self.groups))
-
-    async def route(self, name: str) -> Any:
-        if name not in ("orders", *self.groups):
-            raise quorate.NoTopic(name)
-        queues = [quorate.MessageQueue(name, broker, number) for broker in ("a", "b") for number in range(8)]
-        return SimpleNamespace(writable=queues, readable=queues, provisional=False)
-
-    async def create_topic(self, name: str, *, queues: int) -> None:
-        self.created[name] = queues
+async def create(
+    namesrv: str, capsys: pytest.CaptureFixture[str], queues: int | None = None, *, as_json: bool = False
+) -> str:
+    capsys.readouterr()
+    await topic._create("jobs", queues, None, [], (namesrv, None, None), as_json)
+    return capsys.readouterr().out
 
 
-def test_its_queues_change_only_on_demand(monkeypatch: pytest.MonkeyPatch) -> None:
-    admin = Admin()
+async def queues_of(mq: quorate.Client) -> tuple[int, int]:
+    route = await mq.admin.route("jobs")
+    return len(route.readable), len(route.writable)
 
-    @asynccontextmanager
-    async def connect(namesrv: str, **options: Any) -> AsyncIterator[Any]:
-        yield SimpleNamespace(admin=admin)
 
-    monkeypatch.setattr(quorate, "connect", connect)
+async def test_its_queues_change_only_on_demand(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    async with whole_cluster(tmp_path) as (mq, namesrv, _):
+        assert await create(namesrv, capsys) == "topic jobs, 4 queues per Raft group\n"
+        await create(namesrv, capsys, 8)
+        assert await create(namesrv, capsys) == "topic jobs already exists, 8 queues per Raft group\n"
+        async with cluster_of(1, tmp_path / "b", (namesrv,), broker_name="broker-b") as (other, _):
+            registered = []
+            other.nodes[await other.leader()].broker.when_registered(lambda: registered.append(True))
+            await wait_until(lambda: bool(registered))
+            assert "not in broker-b yet; `quorate topic create jobs --queues 8" in await create(namesrv, capsys)
+            assert await queues_of(mq) == (8, 8)
 
-    def create(*arguments: str) -> str:
-        result = CliRunner().invoke(cli, ["topic", "create", *arguments, "-n", "127.0.0.1:1"])
-        assert result.exit_code == 0, result.output
-        return result.output
 
-    assert create("orders") == "topic orders already exists, 8 queues per Raft group\n"
-    assert admin.created == {}
-    assert create("audit") == "topic audit, 4 queues per Raft group\n"
-    create("orders", "--queues", "9")
-    assert admin.created == {"audit": 4, "orders": 9}
-    admin.groups.append("c")
-    assert "not in c yet; `quorate topic create orders --queues 8 --namesrv 127.0.0.1:1` creates" in create("orders")
+@pytest.mark.parametrize("pop", [False, True])
+async def test_a_new_group_reads_the_removed_queues(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], pop: bool
+) -> None:
+    async with whole_cluster(tmp_path) as (mq, namesrv, cluster):
+        await fill(mq, 8, queues=4)
+        assert "broker-a keeps 4 queues readable" in await create(namesrv, capsys, 2)
+        assert await queues_of(mq) == (4, 2)
+        async with mq.subscribe("jobs", group="new", start="first", pop=pop) as inbox:
+            assert {int((await receive(inbox)).body) for _ in range(8)} == set(range(8))
+        assert json.loads(await create(namesrv, capsys, 2, as_json=True))["read_queues"] == {"broker-a": 4}
+
+        state = cluster.nodes["n0"].state
+        state.trim(state.committed_position)
+        assert await create(namesrv, capsys, 2) == "topic jobs, 2 queues per Raft group\n"
+        assert await queues_of(mq) == (2, 2)
+
+
+async def test_a_message_that_arrives_during_the_change_stays_readable(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with whole_cluster(tmp_path) as (mq, _, _):
+        await mq.admin.create_topic("jobs", queues=4)
+        put = type(mq.admin)._put_topic
+
+        async def send_and_put(*arguments: Any) -> None:
+            monkeypatch.setattr(type(mq.admin), "_put_topic", put)
+            await mq.send("jobs", "late", queue=quorate.MessageQueue("jobs", "broker-a", 3))
+            await put(*arguments)
+
+        monkeypatch.setattr(type(mq.admin), "_put_topic", send_and_put)
+        await mq.admin.create_topic("jobs", queues=2)
+        assert await queues_of(mq) == (4, 2)
+
+
+@pytest.mark.parametrize("perm", [PERM_READ, PERM_WRITE, 0])
+async def test_settings_that_are_not_named_are_kept(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], perm: int
+) -> None:
+    async with whole_cluster(tmp_path) as (mq, namesrv, _):
+        await mq.admin.create_topic("jobs", perm=perm, order=True, message_type="fifo")
+        await create(namesrv, capsys, 2)
+        config = await mq.admin.topic_config("jobs")
+        assert (config.read_queue_nums, config.write_queue_nums) == (2, 2)
+        assert (config.perm, config.order, config.attributes) == (perm, True, {"message.type": "FIFO"})

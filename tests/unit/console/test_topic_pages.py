@@ -52,12 +52,12 @@ async def test_a_topic_is_created_changed_and_deleted(tmp_path: Path) -> None:
         await mq.send("jobs", "x", queue=quorate.MessageQueue("jobs", "broker-a", 1))
         settings = f"{PAGE}&tab=settings"
         question = await web.post("/topic/change", {**NEW, "queues": 1, "permission": PERM_READ}, page=settings)
-        assert "The removed queues hold 1 message." in question.text and "no longer be able to send" in question.text
+        assert "The removed queues hold 1 message, so" in question.text and "no longer be able to send" in question.text
         assert (await mq.admin.topic_config("jobs")).read_queue_nums == 2
         assert "was changed" in (await web.confirm(question)).text
         config = await mq.admin.topic_config("jobs")
-        assert (config.read_queue_nums, config.perm, config.attributes) == (1, PERM_READ, {"message.type": "FIFO"})
-        assert "removed" in (await web.get(PAGE)).text
+        assert (config.read_queue_nums, config.write_queue_nums) == (2, 1)
+        assert (config.perm, config.attributes) == (PERM_READ, {"message.type": "FIFO"})
 
         question = await web.post("/topic/delete", {"name": "jobs"}, page=settings)
         assert "This deletes 1 message." in question.text
