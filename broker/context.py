@@ -11,6 +11,7 @@ from broker.access.service import AccessService
 from broker.cluster.forwarding import Forwarder
 from broker.cluster.group_drain import GroupDrain
 from broker.cluster.topics import ClusterTopics
+from broker.consume.expired import ExpiredMessages
 from broker.consume.groups import GroupService
 from broker.consume.long_poll import LongPollTable
 from broker.consume.lost_pulls import LostPulls
@@ -82,6 +83,7 @@ class BrokerContext:
         self.settings = BrokerSettings(config, self._saved_overrides())
         self.stats = BrokerStats(config.cluster, env.clock.wall_ms())
         self.offset_history = OffsetHistory(env.clock.monotonic)
+        self.expired = ExpiredMessages(state)
         self.earliest_ms = -1
         """Cached store time of the oldest message, or -1 if unknown."""
         self.failures = state.failures

@@ -281,6 +281,7 @@ class BrokerNode:
             TimerService(self.state),
             CheckBackScheduler(broker, self.check_backs),
             PopReviver(broker),
+            broker.expired,
         )
         yield from (_stopping_on_disk_errors(service.run) for service in readers)
         yield from (self.check_backs.run, broker.leases.run)

@@ -186,6 +186,12 @@ class RaftGroup:
         return self._driver.store.first_position if self._driver is not None else 0
 
     @property
+    def agreed_trim_position(self) -> int:
+        """The position up to which the applied TRIM entries have trimmed. This node's own log may begin later."""
+        driver = self._driver
+        return driver.trimmed_at(driver.store.last_index) if driver is not None else 0
+
+    @property
     def committed_position(self) -> int:
         """The log position where the applied entries end. Reads cannot go beyond it."""
         return self._driver.applier.committed_position if self._driver is not None else 0

@@ -14,6 +14,7 @@ from broker.consume.lag import QUEUES_PER_STEP, QueueLag, consumed_topics, queue
 from broker.consume.subscriptions import ALL, TAG, Subscription, split_tags
 from broker.monitoring.ages import MessageAges
 from broker.monitoring.stats import TOPIC_PUT_NUMS
+from dledger.retention import retention_used
 from quorate.remoting.codes import DLQ_TOPIC_PREFIX, PERM_READ, RETRY_TOPIC_PREFIX
 from quorate.remoting.group_reports import GroupReport, LagQuery, MemberReport, QueueReport, TopicReport
 
@@ -94,6 +95,9 @@ class GroupReporter:
         """Fill in the ages, and return the reports."""
         for report, position in self._oldest:
             report.age_ms = self.ages.age_ms(position)
+            if isinstance(report, TopicReport) and position is not None:
+                written = self._broker.group.end_position - position
+                report.retention_used = retention_used(self._broker.config.group, report.age_ms or 0, written)
         return self._reports
 
     def _group_report(self, group: str) -> GroupReport:
@@ -104,6 +108,7 @@ class GroupReporter:
             group=group,
             is_enabled=config is None or config.consume_enable,
             dead_letters=sum(high - low for low, high in spans),
+            expired_since_ms=self._broker.expired.since_ms,
         )
         if connected is not None:
             client_ids = connected.client_ids()
@@ -146,6 +151,7 @@ class GroupReporter:
                 lag=None if report.is_broadcast else 0,
                 produced_rate=stats.minute_rate(TOPIC_PUT_NUMS, topic) if has_rates else None,
                 consumed_rate=None if window_s is None else advanced / window_s,
+                expired=None if report.is_broadcast else self._broker.expired.of(report.group, topic),
             )
             report.topics.append(part)
             yield part

@@ -78,6 +78,7 @@ class MessageMetrics:
         self._other_backlog: _Backlog | None = None
         self._producers: Counter[tuple[str, ...]] = Counter()
         self._consumers: Counter[tuple[str, ...]] = Counter()
+        self._expired: Counter[tuple[str, ...]] = Counter()
         self._oldest_message: int | None = None
         self._oldest_half: int | None = None
         self._ages = MessageAges(broker)
@@ -90,6 +91,7 @@ class MessageMetrics:
         It is safe to change groups, topics and the node's role while this generator is suspended.
         """
         yield from self._count_clients()
+        yield from self._count_expired()
         yield from self._find_oldest_message()
         yield from self._measure_backlogs()
         for backlog in self._backlogs:
@@ -110,6 +112,12 @@ class MessageMetrics:
             clients = {member.client_id: member for member in group.members.values()}
             self._consumers.update((*common, *_client_labels(member)) for member in clients.values())
             yield len(group.members)
+
+    def _count_expired(self) -> Iterator[int]:
+        for topic, counts in list(self._broker.expired.counts.items()):
+            for group in list(counts):
+                self._expired[_consumer_labels(topic, group)] = counts[group]
+                yield 1
 
     def _find_oldest_message(self) -> Iterator[int]:
         """Find the oldest retained message in a sample of the topics, because each queue may have to open a file."""
@@ -192,6 +200,9 @@ class MessageMetrics:
         """Yield the metric families, with `labels` on each series."""
         yield from self._traffic_families(labels)
         yield from self._client_families(labels)
+        text = "Messages that retention deleted before the consumer group had finished them, since startup."
+        rows = _bounded(self._expired, _OVERFLOW_CONSUMER)
+        yield gauges("quorate_consumer_expired_messages", text, labels, _CONSUMER, rows)
         text = "Age of the oldest retained message, in milliseconds."
         for name in _with_and_without_unit("rocketmq_storage_message_reserve_time"):
             yield gauge(name, text, labels, self._ages.age_ms(self._oldest_message))

@@ -124,6 +124,10 @@ class BrokerState:
         self.changes = Changes()
         self.on_dispatch: list[DispatchListener] = []
         self.on_role: list[RoleListener] = []
+        self.on_trim: list[Callable[[], None]] = []
+        """Called when retention has made more messages unreadable."""
+        self.on_reset: list[Callable[[], None]] = []
+        """Called when the tables have been emptied, before they are loaded again."""
         self.peer_messages = PeerMessages()
         self.on_topics_changed = self.topics.on_changed
         self.on_groups_changed = self.groups.on_changed
@@ -369,6 +373,7 @@ class BrokerState:
         self.staging.last_store_ms = 0
         self.indexes.forget()
         self.tables.clear()
+        self._notify(self.on_reset)
         self.changes.announce()
 
     def stopped(self) -> None:
@@ -379,7 +384,10 @@ class BrokerState:
 
     def trim(self, first_position: int) -> None:
         """Make the messages before log position `first_position` unreadable, because retention is deleting them."""
+        is_further = first_position > self.queues.trimmed_to
         self.indexes.trim(first_position)
+        if is_further:
+            self._notify(self.on_trim)
 
     def trim_floor(self) -> int:
         """Return the log position of the oldest message that retention must keep."""

@@ -99,6 +99,7 @@ class OffsetTable:
         "groups",
         "on_buffered",
         "on_moved",
+        "on_moving",
     )
 
     def __init__(self) -> None:
@@ -116,6 +117,8 @@ class OffsetTable:
         """Number of uncommitted entries that change each (group, topic, queue id)."""
         self.on_buffered: Callable[[], None] = lambda: None
         """Called when an update has been buffered, which must be written to the log soon."""
+        self.on_moving: Callable[[str, str, int], None] = lambda *_queue: None
+        """Called as (group, topic, queue id) just before a committed offset changes."""
         self.on_moved: Callable[[str, str, int, int, bool], None] = lambda *_change: None
         """Called as (group, topic, queue id, distance, whether by POP) when a committed offset changes.
 
@@ -268,6 +271,7 @@ class OffsetTable:
             self._untrack((group, topic, queue_id))
             queues = self._writable.get(group, _NO_TOPICS).get(topic) or self._writable_row(group, topic)
             if offset >= 0 and offset != (before := queues.get(queue_id, BEGUN)):
+                self.on_moving(group, topic, queue_id)
                 self.on_moved(group, topic, queue_id, offset - before if before >= 0 else 0, False)
             if offset >= 0 or queue_id not in queues:
                 queues[queue_id] = offset
@@ -300,6 +304,7 @@ class OffsetTable:
         """Set a consumer offset directly in the committed state. Call this only while applying a log entry."""
         queues = self._writable.get(group, _NO_TOPICS).get(topic) or self._writable_row(group, topic)
         if offset != (before := queues.get(queue_id, BEGUN)):
+            self.on_moving(group, topic, queue_id)
             self.on_moved(group, topic, queue_id, offset - before if before >= 0 else 0, True)
         queues[queue_id] = offset
         if self.former.queues:

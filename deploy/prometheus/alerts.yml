@@ -96,6 +96,21 @@ groups:
             Inspect them with `quorate dlq list {{ $labels.consumer_group }}`. Fix the consumer, and run
             `quorate dlq resend` before retention deletes them.
 
+      # Every member reports the count, so neither an election nor a restart raises its maximum.
+      - alert: QuorateMessagesExpired
+        expr: >-
+          max by (cluster, group, consumer_group, topic) (quorate_consumer_expired_messages) > 0
+          unless max by (cluster, group, consumer_group, topic) (quorate_consumer_expired_messages)
+            <= max by (cluster, group, consumer_group, topic) (
+              last_over_time(quorate_consumer_expired_messages[1h] offset 15m)
+            )
+        labels: {severity: critical}
+        annotations:
+          summary: "Retention has deleted messages of {{ $labels.topic }} that {{ $labels.consumer_group }} had not read."
+          description: >-
+            Run `quorate group describe {{ $labels.consumer_group }}` and `quorate doctor`. Start or add consumers, free
+            disk space, or raise `retention_hours` or `retention_bytes`. If the consumer group is unused, delete it.
+
       - alert: QuorateDelayedMessagesLate
         expr: rocketmq_timer_dequeue_latency_milliseconds / 1000 > 30
         for: 5m

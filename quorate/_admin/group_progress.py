@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Final, TypeVar
@@ -27,6 +28,8 @@ MEMBERS_ASKED_MAX: Final = 100
 """The maximum number of a group's members that are asked for their queues."""
 ASSUMED_AT_ONCE: Final = 900
 """So many topic names fit into a header, even the longest."""
+EXPIRING: Final = 0.75
+"""A message is near its deletion once it has used up this share of `retention_hours` or `retention_bytes`."""
 MEMBERS_RESPOND_S: Final = 0.6
 """How long the members of a group may take in all to report their queues."""
 
@@ -55,6 +58,14 @@ class GroupLag:
     """How fast the group's offsets advance, without retry topics."""
     retry_rate: float | None
     """How fast failed messages become due for redelivery."""
+    expired: int | None = None
+    """The number of messages that retention deleted before the group had finished them."""
+    expired_by_topic: tuple[tuple[str, int], ...] = ()
+    """The known parts of `expired` that are not 0, as (topic, count)."""
+    expired_since_ms: int | None = None
+    """The Unix time from which `expired` is complete, because the Raft groups' leaders have been running since."""
+    expiring_topics: tuple[str, ...] = ()
+    """The topics in which an unfinished message is near its deletion by age or size. Empty without ages."""
 
 
 @frozen
@@ -132,7 +143,8 @@ class GroupProgressAdmin(GroupAdmin):
             if row.members is None or row.dead_letters is None:
                 unknown.append(row.group)
             else:
-                summaries.append(GroupSummary(row.group, row.members, row.lag, row.retries or 0, row.dead_letters))
+                figures = row.members, row.lag, row.retries or 0, row.dead_letters
+                summaries.append(GroupSummary(row.group, *figures, expired=row.expired))
         if unknown:
             summaries += await map_concurrently(
                 partial(self._summary, frozenset(await self.topics()), unavailable), unknown
@@ -425,6 +437,10 @@ def _totals_of(reports: Sequence[GroupReport]) -> GroupLag:
     _, _, produced_rate, consumed_rate = _sums_of([part for part in parts if not _is_retry(part.topic)])
     retries, _, retry_rate, _ = _sums_of([part for part in parts if _is_retry(part.topic)])
     is_broadcast = any(report.is_broadcast for report in reports)
+    expired: Counter[str] = Counter()
+    for part in parts:
+        expired[part.topic] += part.expired or 0
+    since = [report.expired_since_ms for report in reports]
     return GroupLag(
         group=reports[0].group,
         is_enabled=all(report.is_enabled for report in reports),
@@ -439,4 +455,8 @@ def _totals_of(reports: Sequence[GroupReport]) -> GroupLag:
         produced_rate=produced_rate,
         consumed_rate=consumed_rate,
         retry_rate=retry_rate,
+        expired=None if is_broadcast or None in since else expired.total(),
+        expired_by_topic=tuple(sorted((+expired).items())),
+        expired_since_ms=None if None in since else max(each or 0 for each in since),
+        expiring_topics=tuple(sorted({part.topic for part in parts if (part.retention_used or 0) >= EXPIRING})),
     )

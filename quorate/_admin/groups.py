@@ -63,6 +63,11 @@ class GroupSummary:
     """The part of `lag` that is in retry topics. A failed message counts once its retry delay has passed."""
     dead_letters: int
     """The number of stored dead letters, including those that have been resent."""
+    expired: int | None = field(default=None, eq=False, kw_only=True)
+    """The number of messages that retention deleted before the group had finished them, or None if it is unknown.
+
+    Losses from before a leader's last start may be missing.
+    """
 
 
 @frozen

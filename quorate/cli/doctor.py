@@ -76,7 +76,13 @@ async def _run_checks(
     """
     import quorate
     from quorate.cli.raft import answering, reached
-    from quorate.cluster.checkup import config_findings, group_address_findings, machine_findings, security_findings
+    from quorate.cluster.checkup import (
+        config_findings,
+        group_address_findings,
+        machine_findings,
+        retention_findings,
+        security_findings,
+    )
     from quorate.cluster.config import DEFAULT_NAME
     from quorate.cluster.doctor import Finding, check_group, check_name_servers
     from quorate.cluster.hints import command
@@ -104,6 +110,8 @@ async def _run_checks(
                     live += check_group(group, sections.get(group.name), is_supervised=is_supervised)
                 if namesrv is None:
                     live += await group_address_findings(env, cluster.client, cluster.groups, config)
+                if any(group.leader is not None for group in cluster.groups):
+                    live += await retention_findings(cluster.client)
                 name_servers = await _name_servers(env, namesrv, config)
                 live += check_name_servers(name_servers)
                 expected = config if namesrv is None else None

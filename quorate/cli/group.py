@@ -14,7 +14,7 @@ from quorate.cli.lazy import LazyGroup
 from quorate.cli.output import number, table
 from quorate.cli.run import run
 from quorate.cli.target import given, json_option, remote_options
-from quorate.cli.times import TIME
+from quorate.cli.times import TIME, local_time
 from quorate.cli.unavailable import fail_if_incomplete, unregistered_groups
 from quorate.cluster.hints import command
 
@@ -99,7 +99,8 @@ def list_groups(namesrv: str | None, data_path: str | None, config_path: str | N
     """List all consumer groups, connected or not, with their lag.
 
     Lag is the number of retained messages that the group has not finished processing. It includes retries whose delay
-    has expired. If a Raft group is down, the figures are lower bounds and the exit code is 3.
+    has passed. Expired messages are those that retention deleted before the group had finished them. If a Raft group is
+    down, the figures are lower bounds and the exit code is 3.
     """
     run(_list, (namesrv, data_path, config_path), as_json)
 
@@ -110,7 +111,7 @@ async def _list(target: Target, as_json: bool) -> None:
         found = await mq.admin.groups(unavailable=unavailable)
         if not found:
             await check_reachable(mq, target)
-    totals = [{"lag": each.lag, "retries": each.retries, "dead_letters": each.dead_letters} for each in found]
+    totals = [{name: getattr(each, name) for name in ("lag", "retries", "dead_letters", "expired")} for each in found]
     if as_json:
         pairs = zip(found, totals, strict=True)
         print_json([{"group": each.group, "members": each.members, **_totals(own, unavailable)} for each, own in pairs])
@@ -119,7 +120,7 @@ async def _list(target: Target, as_json: bool) -> None:
             (each.group, number(each.members), *(_total_text(total, unavailable) for total in own.values()))
             for each, own in zip(found, totals, strict=True)
         ]
-        click.echo(table(("group", "members", "lag", "retries", "dead letters"), rows))
+        click.echo(table(("group", "members", "lag", "retries", "dead letters", "expired"), rows))
     elif not unavailable:
         click.echo("no consumer groups yet")
     fail_if_incomplete(unavailable)
@@ -151,13 +152,22 @@ async def _describe(name: str, target: Target, as_json: bool) -> None:
     async with connected(target) as mq:
         unavailable = await unregistered_groups(mq, target)
         found = await mq.admin.describe_group(name, unavailable=unavailable)
+        rows = await mq.admin.group_lags([name], unavailable=unavailable)
+    expired, by_topic, since_ms = next(
+        ((row.expired, dict(row.expired_by_topic), row.expired_since_ms) for row in rows), (None, {}, None)
+    )
     if as_json:
-        totals = _totals({"lag": found.lag, "retries": found.retries}, unavailable)
+        totals = _totals({"lag": found.lag, "retries": found.retries, "expired": expired}, unavailable)
+        totals = {**totals, "expired_by_topic": by_topic, "expired_since_ms": since_ms}
         members = [attrs.asdict(member) for member in found.members]
         queues = [attrs.asdict(queue) for queue in found.queues]
         print_json({"group": found.group, **totals, "members": members, "queues": queues})
     else:
         _print_description(found, unavailable)
+        for topic, count in by_topic.items():
+            click.echo(f"expired: retention deleted {number(count)} unread message{'s' * (count > 1)} of {topic}")
+        if by_topic and since_ms is not None:
+            click.echo(f"messages that expired before {local_time(since_ms)} may not be counted")
     fail_if_incomplete(unavailable)
 
 

@@ -7,7 +7,7 @@ from contextlib import suppress
 
 import quorate
 from quorate.cluster.config import ClusterConfig, ConfigError
-from quorate.cluster.doctor import Finding, check_config, check_group_address, check_machine
+from quorate.cluster.doctor import Finding, check_config, check_group_address, check_machine, check_retention
 from quorate.cluster.raft_groups import GroupView, view_groups
 from quorate.cluster.security import read_secrets, security_warnings
 from quorate.cluster.security_status import check_security, read_security
@@ -55,6 +55,20 @@ async def group_address_findings(
     addresses = {each.name: [str(each.address)] for each in config.groups if each.address and each.name in running}
     views = await view_groups(env, client, addresses)
     return [check_group_address(running[view.name], view.nodes[0]) for view in views]
+
+
+async def retention_findings(client: quorate.Client) -> list[Finding]:
+    """Warn of consumer groups whose unread messages retention has deleted, or will delete soon."""
+    unavailable: dict[str, str] = {}
+    try:
+        rows = await client.admin.group_lags(with_ages=True, unavailable=unavailable)
+    except quorate.QuorateError as error:
+        return [Finding("retention", "warning", f"unread messages were not checked: {error}")]
+    findings = list(check_retention(rows))
+    if unavailable:
+        text = f"unread messages were not checked in {', '.join(sorted(unavailable))}"
+        findings.append(Finding("retention", "warning", text))
+    return findings
 
 
 async def security_findings(

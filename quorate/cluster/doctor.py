@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from typing import Any, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 from attrs import asdict, frozen
 
@@ -15,6 +15,9 @@ from quorate.cluster.status import NodeStatus, with_cause
 from quorate.runtime.limits import OPEN_FILES_RECOMMENDED, OPEN_FILES_RESERVED, can_lock_memory
 from quorate.runtime.net import address_text, numeric_host
 
+if TYPE_CHECKING:
+    from quorate._admin.group_progress import GroupLag
+
 Level = Literal["ok", "warning", "bad"]
 
 DESCRIPTORS_NEEDED = OPEN_FILES_RECOMMENDED
@@ -23,6 +26,7 @@ LAG_SECONDS_MAX = 10.0
 FREE_BYTES_MIN = 1 << 30
 CLOCKS_APART_S_MAX = 5.0
 """The largest clock skew between nodes that causes no warning. The measurement itself can be off by up to 2 s."""
+GROUPS_NAMED_MAX = 10
 HANDSHAKE_ADVICE = (
     "give all nodes the same cluster.toml, including `secret` in [cluster], and restart the node whose file differed"
 )
@@ -134,6 +138,27 @@ def check_name_servers(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
         else:
             text = f"does not respond at {status.listen}: {status.reason}"
             yield Finding(status.name, level, text, "check its log, or start it")
+
+
+def check_retention(groups: Sequence[GroupLag]) -> Iterator[Finding]:
+    """Warn of the consumer groups that have lost unread messages to retention, or soon will. `groups` have ages."""
+    affected = [group for group in groups if group.expiring_topics or group.expired_by_topic]
+    affected.sort(key=lambda group: not group.expiring_topics)
+    for group in affected[:GROUPS_NAMED_MAX]:
+        about = f"consumer group {group.group}"
+        if group.expiring_topics:
+            yield Finding(
+                about,
+                "warning",
+                f"retention will soon delete its oldest unread messages in {', '.join(group.expiring_topics)}",
+                "start or add consumers, raise retention_hours or retention_bytes, or delete the group if it is unused",
+            )
+        if group.expired_by_topic:
+            text = f"retention has deleted {sum(count for _, count in group.expired_by_topic):,} of its messages unread"
+            yield Finding(about, "warning", text, command("group", "describe", group.group))
+    if further := len(affected[GROUPS_NAMED_MAX:]):
+        text = f"{further:,} more have lost unread messages to retention, or soon will"
+        yield Finding("consumer groups", "warning", text, command("group", "list"))
 
 
 def _check_names(config: ClusterConfig) -> Iterator[Finding]:

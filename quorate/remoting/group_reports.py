@@ -51,6 +51,10 @@ class TopicReport(msgspec.Struct, kw_only=True, omit_defaults=True):
     """How fast the group's offsets advance. This includes messages that the group's filter skips."""
     is_pop: bool = False
     """Whether the group is known to consume the topic by POP, where members share all queues."""
+    expired: int | None = None
+    """The number of messages that retention deleted before the group had finished them, or None if it is unknown."""
+    retention_used: float | None = None
+    """How near the oldest unfinished message is to deletion by age or size, which is due at 1. Comes with `age_ms`."""
     queues: list[QueueReport] = []
     """Empty in the response to GROUP_LAGS."""
 
@@ -78,6 +82,8 @@ class GroupReport(msgspec.Struct, kw_only=True, omit_defaults=True):
     """Whether the members subscribe to different topics, or with different filters."""
     member_count: int | None = 0
     dead_letters: int | None = 0
+    expired_since_ms: int | None = None
+    """The Unix time from which the topics' `expired` counts are complete. Earlier losses may be missing."""
     topics: list[TopicReport] = []
     members: list[MemberReport] = []
     """Empty in the response to GROUP_LAGS."""

@@ -37,7 +37,24 @@ class Finding:
 
 
 def diagnose(group: GroupProgress) -> list[Finding]:
-    """Return the causes of lag that the group's figures show, the most fundamental first."""
+    """Return the causes of lag that the group's figures show, the most fundamental first, and then its losses."""
+    return [*_causes(group), *_expiry(group)]
+
+
+def _expiry(group: GroupProgress) -> Iterator[Finding]:
+    totals = group.totals
+    if totals.expiring_topics:
+        evidence = f"The oldest unfinished message of {_names(totals.expiring_topics)} is near the retention limit."
+        advice = "Let the group catch up, or raise retention_hours or retention_bytes."
+        yield Finding("expiring", "Retention will soon delete unread messages.", evidence, advice)
+    if totals.expired_by_topic:
+        parts = [f"{plural(count, 'message')} of {topic}" for topic, count in totals.expired_by_topic]
+        evidence = f"The group had not finished {_names(parts)}. Losses before a leader's last start may be missing."
+        advice = "Send them again from their source if they are needed."
+        yield Finding("expired", "Retention has deleted unread messages.", evidence, advice)
+
+
+def _causes(group: GroupProgress) -> list[Finding]:
     totals = group.totals
     if not totals.is_enabled:
         evidence = "The brokers reject every request for messages, because the group's setting consumeEnable is false."

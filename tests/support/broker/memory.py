@@ -77,6 +77,7 @@ class MemoryGroup:
         self.is_ready_leader = leading
         self.is_serving = True
         self.first_position = 0
+        self.agreed_trim_position = 0
         self.committed_position = 0
         self.full = False
         """If True, `reserve` raises Overloaded."""

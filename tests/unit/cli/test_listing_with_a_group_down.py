@@ -59,7 +59,7 @@ async def test_group_list_shows_lower_bounds(
         with pytest.raises(Failure, match="Raft group broker-b is down") as raised:
             await group._list((namesrv, None, None), True)
     assert (raised.value.exit_code, raised.value.fields) == (NOBODY_REACHED, {"unavailable": ["broker-b"]})
-    known = {"lag": 2, "retries": 0, "dead_letters": 1}
+    known = {"lag": 2, "retries": 0, "dead_letters": 1, "expired": 0}
     assert json.loads(capsys.readouterr().out) == [
         {"group": "g", "members": 0, **dict.fromkeys(known), "at_least": known}
     ]

@@ -1,0 +1,194 @@
+"""Counts the messages that retention deleted before a consumer group had finished them.
+
+Every member of a Raft group counts for itself, from the log that it applies, so an election changes nothing. The counts
+are kept in memory. After a restart, a node knows only of the losses that no group's offset has passed yet.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Final
+
+import trio
+
+from broker.pop.table import QueueKey, offsets_of
+from quorate.remoting.codes import RETRY_TOPIC_PREFIX
+from quorate.runtime.clock import next_tick
+
+if TYPE_CHECKING:
+    from broker.state.machine import BrokerState
+
+SCAN_INTERVAL_S: Final = 10.0
+OFFSETS_AT_ONCE: Final = 1_000
+"""The number of offsets or queues that a scan examines before other tasks may run."""
+LOGGED_MAX: Final = 20
+"""The number of (group, topic) pairs that one scan names in the log."""
+
+
+class ExpiredMessages:
+    """Compares the groups' offsets with the minimum offsets of their queues.
+
+    A background scan does this after a trim. An offset that moves earlier is compared first, because it then no longer
+    shows the loss. Each queue offset is counted at most once for a group, even if the group's offset moves back.
+    """
+
+    def __init__(self, state: BrokerState) -> None:
+        self._state = state
+        self._clear()
+        state.offsets.on_moving = self._offset_moving
+        state.on_trim.append(self._count_in_flight)
+        state.on_reset.append(self._clear)
+        state.on_topics_changed.append(self._topics_changed)
+        state.on_groups_changed.append(self._groups_changed)
+
+    def _clear(self) -> None:
+        self.since_ms = self._state.env.clock.wall_ms()
+        """The wall time from which the counts are complete."""
+        self.counts: dict[str, Counter[str]] = {}
+        """The number of expired messages by topic and group."""
+        self._unlogged: Counter[tuple[str, str]] = Counter()
+        self._scanned_to: int | None = None
+        """The start of the log at the last scan, or None before the first."""
+        self._scanned: dict[str, dict[int, int]] = {}
+        """By topic and queue id, the offset up to which all groups have been counted."""
+        self._ahead: dict[str, dict[int, dict[str, int]]] = {}
+        """By topic, queue id and group, the offset up to which a group has been counted since that scan."""
+        self._in_flight: dict[QueueKey, int] = {}
+        """The offset up to which in-flight messages have been counted, for queues that have deleted ones."""
+
+    @property
+    def _is_in_log_order(self) -> bool:
+        """Whether offsets and minimum offsets belong to the same log entry.
+
+        They do not while the node catches up with the entry for a trim that its files already reflect.
+        """
+        return self._state.group.is_serving and self._state.queues.trimmed_to <= self._state.group.agreed_trim_position
+
+    def of(self, group: str, topic: str) -> int:
+        """Return the number of the topic's messages that have expired for the group, without waiting for a scan."""
+        queues = self._state.queues
+        if queues.trimmed_to > (self._scanned_to or 0) and self._is_in_log_order:
+            for queue_id in queues.queues_of(topic):
+                self._count_up_to(queues.min_offset(topic, queue_id), group, topic, queue_id)
+        return self.counts[topic][group] if topic in self.counts else 0
+
+    # -------------------------------------------------------------------------------------------------------- counting
+
+    def _offset_moving(self, group: str, topic: str, queue_id: int) -> None:
+        state = self._state
+        if state.queues.trimmed_to <= (self._scanned_to or 0) or not self._is_in_log_order:
+            return
+        is_new = not state.offsets.has_offsets(group, topic)
+        for each in state.queues.queues_of(topic) if is_new else (queue_id,):
+            self._count_up_to(state.queues.min_offset(topic, each), group, topic, each)
+
+    def _count_up_to(self, low: int, group: str, topic: str, queue_id: int) -> None:
+        """Count the messages from the group's offset to `low`, the queue's minimum, unless they have been counted."""
+        scanned = self._scanned[topic].get(queue_id, 0) if topic in self._scanned else 0
+        if low <= scanned:
+            return
+        offsets = self._state.offsets
+        offset = offsets.query(group, topic, queue_id)
+        if offset is None:
+            # A queue without an offset is newer than the group. Only an earlier scan shows that the group had begun.
+            has_begun = self._scanned_to is not None and offsets.has_offsets(group, topic)
+            offset = 0 if has_begun or group == _owner_of(topic) else low
+        ahead = self._ahead.setdefault(topic, {}).setdefault(queue_id, {})
+        self._add(group, topic, low - max(offset, scanned, ahead.get(group, 0)))
+        ahead[group] = max(low, ahead.get(group, 0))
+
+    def _count_in_flight(self) -> None:
+        """Count the deleted messages that were popped and not acknowledged. Only a forced trim deletes any."""
+        state, table = self._state, self._state.tables.pop
+        if not self._is_in_log_order:
+            return
+        counted, self._in_flight = self._in_flight, {}
+        for group in table.in_flight_by_group:
+            for topic in state.offsets.topics_of(group):
+                for queue_id, first in table.first_in_flight(group, topic).items():
+                    queue, low = (group, topic, queue_id), state.queues.min_offset(topic, queue_id)
+                    if first < low:
+                        # After a reset, the messages from the group's offset on are counted as waiting.
+                        deleted = range(counted.get(queue, 0), min(low, state.offsets.query(*queue) or 0))
+                        batches = (each for each in table.of_topic(group, topic) if each[0].queue_id == queue_id)
+                        offsets = (offset for key, batch in batches for offset in offsets_of(key.start, batch.bits))
+                        self._add(group, topic, sum(offset in deleted for offset in offsets))
+                        self._in_flight[queue] = low
+
+    def _add(self, group: str, topic: str, count: int) -> None:
+        if count > 0 and self._state.groups.get(group) is not None:
+            self.counts.setdefault(topic, Counter())[group] += count
+            self._unlogged[group, topic] += count
+
+    # -------------------------------------------------------------------------------------------------------- scanning
+
+    async def run(self) -> None:
+        """Count and log the losses of all groups after each trim, until cancelled."""
+        state, clock = self._state, self._state.env.clock
+        while True:
+            runs, position = state.runs, state.queues.trimmed_to
+            if position != self._scanned_to and self._is_in_log_order:
+                for done, _ in enumerate(self._scan(position), 1):
+                    if not done % OFFSETS_AT_ONCE:
+                        await trio.lowlevel.checkpoint()
+                        if state.runs != runs or not self._is_in_log_order:
+                            break
+            self._log()
+            await clock.sleep_until(next_tick(clock, SCAN_INTERVAL_S))
+
+    def _scan(self, position: int) -> Iterator[None]:
+        """Count all groups in the queues that have lost messages. The tables may change while this is suspended."""
+        queues, is_whole = self._state.queues, True
+        self._count_in_flight()
+        for topic in queues.topics() if position else ():
+            for queue_id in queues.queues_of(topic):
+                if (queue := queues.get(topic, queue_id)) is None:
+                    continue
+                is_whole &= queue.settled_to >= position
+                low = queue.min_offset
+                if low > self._scanned.get(topic, {}).get(queue_id, 0):
+                    for group in self._groups_of(topic):
+                        if not queue.gone:
+                            self._count_up_to(low, group, topic, queue_id)
+                        yield
+                    if not queue.gone:
+                        self._scanned.setdefault(topic, {})[queue_id] = low
+                        # A later trim may have let groups be counted further meanwhile.
+                        if queue.min_offset == low:
+                            self._ahead.get(topic, {}).pop(queue_id, None)
+                yield
+        if is_whole:
+            self._scanned_to = position
+
+    def _groups_of(self, topic: str) -> Iterator[str]:
+        yield from self._state.offsets.groups_of(topic)
+        if (owner := _owner_of(topic)) is not None:
+            yield owner
+
+    def _log(self) -> None:
+        log, unlogged, self._unlogged = self._state.log, self._unlogged, Counter()
+        for (group, topic), count in unlogged.most_common(LOGGED_MAX):
+            log.warning("retention deleted unread messages", consumer_group=group, topic=topic, messages=count)
+            del unlogged[group, topic]
+        if unlogged:
+            text = "retention deleted unread messages of further groups and topics; see `quorate group list`"
+            log.warning(text, pairs=len(unlogged), messages=unlogged.total())
+
+    def _topics_changed(self, names: list[str]) -> None:
+        for name in names:
+            if self._state.topics.get(name) is None:
+                for table in (self.counts, self._scanned, self._ahead):
+                    table.pop(name, None)
+                self._in_flight = {queue: low for queue, low in self._in_flight.items() if queue[1] != name}
+
+    def _groups_changed(self, names: list[str]) -> None:
+        for name in names:
+            if self._state.groups.get(name) is None:
+                for counts in self.counts.values():
+                    counts.pop(name, None)
+
+
+def _owner_of(topic: str) -> str | None:
+    """Return the consumer group of a retry topic, which reads it from the start even without an offset."""
+    return topic.removeprefix(RETRY_TOPIC_PREFIX).partition("+")[0] if topic.startswith(RETRY_TOPIC_PREFIX) else None

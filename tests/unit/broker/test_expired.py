@@ -1,0 +1,148 @@
+"""Messages that retention deletes before a group has finished them are counted, once, and reported."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+import trio
+
+import quorate
+from broker.consume.expired import SCAN_INTERVAL_S
+from broker.monitoring.message_metrics import MessageMetrics
+from broker.node import BrokerNode
+from broker.service import ignore_result
+from quorate._admin.group_progress import _totals_of
+from quorate.cluster.checkup import retention_findings
+from quorate.console.pages.group_diagnosis import diagnose
+from quorate.remoting.bodies import SubscriptionGroupConfig, TopicConfig
+from quorate.remoting.group_reports import GroupReport, TopicReport
+from tests.support.broker.node_rig import cluster_of
+from tests.support.client.jobs import fill
+from tests.support.client.whole_cluster import whole_cluster
+from tests.support.env import wait_until
+
+SEGMENT_BYTES = 64 * 1024
+SMALL = {"segment_bytes": SEGMENT_BYTES}
+
+
+async def log(node: BrokerNode, *op: object) -> None:
+    node.state.proposer.propose_op(op, ignore_result)
+    await wait_until(lambda: not node.state.in_flight)
+
+
+async def store(node: BrokerNode, topic: str, count: int, *, queue_id: int = 0, nbytes: int = 1) -> None:
+    for _ in range(count):
+        node.state.proposer.append(topic.encode(), queue_id, 0, 0, 0, bytes(8), 0, bytes(nbytes), b"")
+    await wait_until(lambda: not node.state.in_flight)
+
+
+async def delete_all(node: BrokerNode) -> None:
+    """Have the Raft group trim everything that has been stored so far."""
+    end = node.group.committed_position
+    for _ in range(5):
+        await store(node, "filler", 1, nbytes=SEGMENT_BYTES * 3 // 4)
+    node.group.trim_to(node.group.committed_position, is_forced=True)
+    await wait_until(lambda: node.state.queues.trimmed_to >= end)
+
+
+async def prepare(node: BrokerNode) -> None:
+    """Store 100 messages in queue 0 of T, of which group g has finished 10."""
+    await log(node, "topic_put", TopicConfig(topic_name="T"))
+    await log(node, "group_put", SubscriptionGroupConfig(group_name="g"))
+    await store(node, "T", 100)
+    await log(node, "offsets", [["g", "T", 0, 10]])
+
+
+@pytest.mark.parametrize("pause_s", [0, 2 * SCAN_INTERVAL_S], ids=["before a scan", "after a scan"])
+async def test_every_member_counts_a_message_once_however_the_offset_moves(tmp_path: Path, pause_s: float) -> None:
+    async with cluster_of(3, tmp_path, group=SMALL) as (cluster, _):
+        name = await cluster.leader()
+        node = cluster.nodes[name]
+        await prepare(node)
+        await log(node, "group_put", SubscriptionGroupConfig(group_name="late"))
+        await delete_all(node)
+        await trio.sleep(pause_s)
+        for offset in (100, 0, 100):
+            await log(node, "offsets", [["g", "T", 0, offset], ["late", "T", 0, offset]])
+        await store(node, "T", 5)
+        await delete_all(node)
+        await cluster.kill(name)
+        await trio.sleep(2 * SCAN_INTERVAL_S)
+        for each in cluster.nodes.values():
+            assert each.broker.expired.counts == {"T": {"g": 95, "late": 5}}
+
+
+async def test_a_restarted_node_counts_only_what_the_offsets_still_show(tmp_path: Path) -> None:
+    async with cluster_of(1, tmp_path, group=SMALL) as (cluster, _):
+        node = cluster.nodes[await cluster.leader()]
+        await prepare(node)
+        await log(node, "group_put", SubscriptionGroupConfig(group_name="in-time"))
+        for offset in (0, 100):
+            await log(node, "offsets", [["in-time", "T", 0, offset]])
+        await delete_all(node)
+        await wait_until(lambda: node.group.first_position > 0)
+        await cluster.kill("n0")
+        again = await cluster.start("n0")
+        await trio.sleep(2 * SCAN_INTERVAL_S)
+        assert again.broker.expired.counts == {"T": {"g": 90}}
+        assert again.broker.expired.since_ms > node.broker.expired.since_ms
+
+
+async def test_a_node_that_trimmed_alone_counts_nothing(tmp_path: Path) -> None:
+    async with cluster_of(1, tmp_path, group=SMALL) as (cluster, _):
+        node = cluster.nodes[await cluster.leader()]
+        await prepare(node)
+        node.state.trim(node.group.committed_position)
+        await log(node, "offsets", [["g", "T", 0, 100]])
+        assert node.broker.expired.of("g", "T") == 0
+
+
+async def test_retries_new_queues_and_messages_in_flight_count(tmp_path: Path) -> None:
+    async with cluster_of(1, tmp_path, group=SMALL) as (cluster, _):
+        node = cluster.nodes[await cluster.leader()]
+        await prepare(node)
+        await trio.sleep(SCAN_INTERVAL_S)
+        await log(node, "pop", [["g", "T", 0, 100, 10, 1, 3_600_000, 0b1011]])
+        await store(node, "T", 20, queue_id=1)
+        await store(node, "%RETRY%g", 2)
+        await store(node, "%RETRY%g+T", 4)
+        for _ in range(2):
+            await delete_all(node)
+            await trio.sleep(2 * SCAN_INTERVAL_S)
+        assert node.broker.expired.counts == {"T": {"g": 23}, "%RETRY%g": {"g": 2}, "%RETRY%g+T": {"g": 4}}
+        await log(node, "topic_del", "T")
+        await log(node, "group_del", "g", True)
+        assert not any(node.broker.expired.counts.values())
+
+
+async def test_tools_warn_beforehand_and_report_the_loss(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    async with whole_cluster(tmp_path, group={**SMALL, "retention_hours": 0.01}) as (mq, _, cluster):
+        node = cluster.nodes["n0"]
+        await fill(mq, 100)
+        await mq.admin.create_group("g")
+        await mq.pull_consumer(group="g").commit(quorate.MessageQueue("jobs", "broker-a", 0), 0)
+        assert await retention_findings(mq) == []
+        await trio.sleep(30)
+        assert ["will soon delete" in each.text for each in await retention_findings(mq)] == [True]
+
+        await delete_all(node)
+        (summary,) = await mq.admin.groups()
+        assert (summary.lag, summary.expired) == (0, 100)
+        assert [each.text for each in await retention_findings(mq)] == [
+            "retention has deleted 100 of its messages unread"
+        ]
+        assert [each.kind for each in diagnose(await mq.admin.group_progress("g"))] == ["expired"]
+
+        await trio.sleep(2 * SCAN_INTERVAL_S)
+        assert caplog.text.count("retention deleted unread messages") == 1
+        metrics = MessageMetrics(node.broker)
+        list(metrics.measure())
+        (family,) = (each for each in metrics.families({}) if each.name == "quorate_consumer_expired_messages")
+        assert {each.labels["consumer_group"]: each.value for each in family.samples} == {"g": 100, "(overflow)": 0}
+
+
+def test_the_count_of_an_older_broker_is_unknown() -> None:
+    new = GroupReport(group="g", expired_since_ms=1, topics=[TopicReport(topic="T", expired=3)])
+    totals = _totals_of([new, GroupReport(group="g", topics=[TopicReport(topic="T")])])
+    assert (totals.expired, totals.expired_by_topic) == (None, (("T", 3),))
