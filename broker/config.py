@@ -71,6 +71,7 @@ class BrokerConfig:
     dedup_window_ms: int = field(default=60_000, validator=validators.ge(0))
     """How long a repeated send is recognized as a duplicate. 0 disables deduplication."""
     dedup_keys: int = 1_000_000
+    """Maximum number of remembered sends. The window ends early once half as many have arrived within it."""
 
     offsets_interval_ms: int = 200
     lock_lease_ms: int = 60_000

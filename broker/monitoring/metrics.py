@@ -109,6 +109,8 @@ def _storage_families(broker: BrokerContext, labels: Labels) -> Iterator[Metric]
     yield gauge("rocketmq_topic_number", "Number of topics.", labels, len(state.topics.committed))
     groups = len(state.groups.committed) if group.is_ready_leader else None
     yield gauge("rocketmq_consumer_group_number", "Number of consumer groups, as leader.", labels, groups)
+    text = "How old a send may be for its retry to be deduplicated now."
+    yield gauge("quorate_dedup_window_seconds", text, labels, state.dedup.age_ms(broker.env.clock.wall_ms()) / 1000)
     text = "The broker's permission: 4 to read, 2 to write, 6 for both."
     yield gauge("rocketmq_broker_permission", text, labels, state.broker_permission)
 

@@ -54,6 +54,7 @@ GROUP_SETTINGS = (
 BROKER_SETTINGS = (
     "auto_create_topic", "auto_create_group", "trace_topic", "transaction_check_interval_ms", "transaction_timeout_ms",
     "transaction_check_max", "max_transactions", "connections_per_address", "max_popped", "max_popped_per_group",
+    "dedup_keys",
 )  # fmt: skip
 QUOTA_SETTINGS = (
     "client_messages_per_second", "client_bytes_per_second", "topic_messages_per_second", "topic_bytes_per_second",

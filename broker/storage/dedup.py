@@ -231,6 +231,14 @@ class DedupWindow:
             return True
         return age_ms <= self.window_ms and (self._noted[-1][0] - noted_s) * 1000 < self.window_ms
 
+    def age_ms(self, now_ms: int) -> int:
+        """Return how old a send may be for a retry to be recognised now. This is `window_ms`, or less under load."""
+        if not self.enabled:
+            return 0
+        if not self.previous_start_index:
+            return self.window_ms
+        return min(self.window_ms, max(0, now_ms - self.previous_start_ms))
+
     def note_waited(self, since_s: float, positions: Sequence[int]) -> None:
         """Mark the messages just appended at the log `positions` as late, if they have waited over 2.5 s since the
         monotonic time `since_s`.

@@ -524,6 +524,7 @@ def broker_config(assignment: Assignment) -> BrokerConfig:
             transaction_timeout_ms=group.transaction_timeout_ms,
             transaction_check_max=group.transaction_check_max,
             max_transactions=group.max_transactions,
+            dedup_keys=group.dedup_keys,
             client_messages_per_second=group.client_messages_per_second,
             client_bytes_per_second=group.client_bytes_per_second,
             topic_messages_per_second=group.topic_messages_per_second,

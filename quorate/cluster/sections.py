@@ -236,6 +236,9 @@ class GroupSection:
         "transactionCheckMax",
     )
     max_transactions: int = _setting(1_000_000, "maximum number of open transactions; further ones are rejected")
+    dedup_keys: int = _setting(
+        1_000_000, "message ids that a node keeps to recognise retried sends; the newest half is always kept"
+    )
     client_messages_per_second: int = _setting(0, "send quota per client, in messages; 0: no limit")
     client_bytes_per_second: int = _setting(0, "send quota per client, in bytes; 0: no limit")
     topic_messages_per_second: int = _setting(0, "send quota per topic, in messages; 0: no limit")

@@ -164,6 +164,9 @@ def _group_problems(group: GroupSection) -> Iterator[str]:
     ):
         if getattr(group, name) < 0:
             yield f"{where}: {name} {getattr(group, name)} is below 0"
+    # Growing a larger hash table would pause the node for about an election timeout.
+    if not 1_000 <= group.dedup_keys <= 16_000_000:
+        yield f"{where}: dedup_keys {group.dedup_keys} is not between 1000 and 16000000"
     if group.drain_s is not None and not 0 <= group.drain_s <= 3600:
         yield f"{where}: drain_s {group.drain_s:g} is not between 0 and 3600"
     try:

@@ -75,6 +75,7 @@ def test_default_is_one_name_server_and_one_group_of_three(config: ClusterConfig
         ('flush = "async"', "heartbeat_ms = 0", ["heartbeat_ms", "between"]),
         ('flush = "async"', "election_timeout_ms_max = 900", ["election_timeout_ms_min", "above"]),
         ('flush = "async"', "drain_s = -1", ["drain_s", "-1"]),
+        ('flush = "async"', "dedup_keys = 5", ["dedup_keys 5", "between"]),
         ('flush = "async"', "retention_hours = 0", ["retention_hours", "between"]),
         ('flush = "async"', "delete_hour = 24", ["delete_hour 24", "-1"]),
         ('flush = "async"', "retention_bytes = 5", ["retention_bytes 5", "four segments"]),
