@@ -74,6 +74,9 @@ class PendingResets:
     def __bool__(self) -> bool:
         return bool(self._offsets)
 
+    def has_space(self, count: int) -> bool:
+        return len(self._offsets) + count <= RESETS_MAX
+
     def put(self, group: str, topic: str, queue_id: int, offset: int) -> bool:
         """Record the group's new offset in this queue. Return False if too many resets are pending."""
         key = (group, topic, queue_id)
@@ -115,6 +118,7 @@ class OffsetService:
         self._state = state
         self._queues = state.queues
         self._settings = settings
+        self._clients = clients
         self._long_poll = long_poll
         self._pop_waits = pop_waits
         self._jobs = jobs
@@ -369,6 +373,10 @@ class OffsetService:
         return offset if request.is_forced or consumed is None else min(offset, consumed)
 
     def _store_reset(self, group: str, topic: str, offsets: dict[int, int], done: Callback[Reset]) -> None:
+        if not self.resets.has_space(len(offsets)) and self._clients.consumer_group(group) is not None:
+            message = f"{RESETS_MAX} resets await their consumers: stop the members of {group}, then reset again"
+            done(Failure(ErrorCode.FAILED, message))
+            return
         # Ignore the members' updates from now on, and drop the unlogged ones, which would overwrite the reset.
         for queue_id, offset in offsets.items():
             self.resets.put(group, topic, queue_id, offset)

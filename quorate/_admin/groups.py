@@ -140,6 +140,8 @@ class OffsetReset:
     """The offset that the caller requested. If it lies outside the queue, `to_offset` is the queue's start or end."""
     _resume_offset: int | None = field(default=None, eq=False, repr=False)
     """The offset at which the group would have continued without the reset, limited to the queue's current range."""
+    in_flight: int = field(default=0, eq=False, kw_only=True)
+    """The number of popped messages that the reset leaves alone: they are redelivered unless they are acknowledged."""
 
     @property
     def _distance(self) -> int:
@@ -392,12 +394,16 @@ class GroupAdmin(TopicAdmin):
         datetime or Unix milliseconds, and selects the first message stored at or after it. With `preview`, nothing is
         changed.
 
-        Connected members finish the messages that they are handling and continue at the new offsets. The retry topic is
-        not affected. Raises NoGroup, NoTopic, or InvalidArgument for a queue that does not exist.
+        Connected members finish the messages that they are handling and continue at the new offsets. Retries and
+        unacknowledged POP messages are not affected, and neither is a Raft group that the name servers do not list.
+        Raises NoGroup, NoTopic, InvalidArgument for a queue that does not exist, or QuorateError if the reset cannot
+        take effect.
         """
         group, topic = text_of("a group", group), text_of("a topic", topic)
         await self._config_of(group)
         queues = (await self.route(topic)).readable
+        if not queues:
+            raise QuorateError(f"topic {topic} has no readable queue to reset: restore its read permission first")
         consumer = PullConsumer(self._client, group)
         wanted = _offsets_of(to, queues) if isinstance(to, Mapping) else dict.fromkeys(queues, _place_of(to))
         names = {queue.broker_name for queue in wanted}
@@ -416,13 +422,17 @@ class GroupAdmin(TopicAdmin):
             stored = await consumer.query(queue)
             reported = progress[queue.broker_name].get(queue, OffsetWrapper())
             to_offset = min(max(asked, low), high)
-            return OffsetReset(
-                topic, queue.broker_name, queue.queue_id, stored, to_offset, asked, reported.resume_offset
-            )
+            resume = reported.resume_offset
+            in_flight = 0 if resume is None else max(0, (reported.lag or 0) - (reported.broker_offset - resume))
+            place_of_queue = topic, queue.broker_name, queue.queue_id
+            return OffsetReset(*place_of_queue, stored, to_offset, asked, resume, in_flight=in_flight)
 
         resets = await map_concurrently(plan, sorted(wanted))
         if not preview:
             connected = await self.consumer_connections(group)
+            if connected is not None and connected.message_model == "BROADCASTING" and connected.connection_set[1:]:
+                # The broker redirects only the first pull from each queue.
+                raise QuorateError(f"group {group} broadcasts, so each member keeps its own offsets: nothing was reset")
             await map_concurrently(partial(self._reset, group, is_connected=connected is not None), resets)
         return resets
 

@@ -201,10 +201,13 @@ async def _resend(
     group: str, message_ids: list[str] | None, filters: Mapping[str, Any], target: Target, as_json: bool
 ) -> None:
     async with connected(target) as mq:
+        unavailable = await unregistered_groups(mq, target)
         sent = await mq.admin.resend_dead_letters(group, message_ids, **filters)
     if as_json:
         print_json({"group": group, "sent": sent})
     elif sent:
         click.echo(f"resent {number(sent)} dead letter{'s' if sent > 1 else ''} to group {group}")
-    else:
+    elif not unavailable:
         click.echo("nothing to resend: no dead letters match, or all were already resent")
+    if message_ids is None:  # a named dead letter that is not found is an error already
+        fail_if_incomplete(unavailable)

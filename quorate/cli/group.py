@@ -22,7 +22,17 @@ if TYPE_CHECKING:
     import quorate
 
 ENDS = ("earliest", "latest", "first", "last")
-RESET_FIELDS = ("topic", "broker_name", "queue_id", "from_offset", "to_offset", "asked_offset", "skipped", "repeated")
+RESET_FIELDS = (
+    "topic",
+    "broker_name",
+    "queue_id",
+    "from_offset",
+    "to_offset",
+    "asked_offset",
+    "skipped",
+    "repeated",
+    "in_flight",
+)
 
 
 @click.group(
@@ -315,31 +325,38 @@ def reset(
 ) -> None:
     """Reset the offsets of GROUP in TOPIC.
 
-    Connected members are notified and continue from the new offsets. Messages waiting for a retry are not affected.
+    Connected members are notified and continue from the new offsets. Retries and unacknowledged POP messages are not
+    affected. If a Raft group is down, its queues are not reset, and the exit code is 3.
     """
     target, to = (namesrv, data_path, config_path), _place_of(places)
     if preview or not (yes or as_json):
-        resets = run(_reset, name, topic, to, True, target)
+        resets, unavailable = run(_reset, name, topic, to, True, target)
         _print_resets(resets, as_json)
         if preview:
+            fail_if_incomplete(unavailable)
             return
     unconfirmed = (
         f"this resets the offsets of group {name} in topic {topic}; pass --yes, or --preview to see the effect"
     )
     confirm(f"Reset the offsets of group {name} in topic {topic}?", unconfirmed, yes, as_json)
-    resets = run(_reset, name, topic, to, False, target)
+    resets, unavailable = run(_reset, name, topic, to, False, target)
     if yes or as_json:
         _print_resets(resets, as_json)
+    fail_if_incomplete(unavailable)
     if not as_json:
-        click.echo(f"reset the offsets of group {name}")
+        click.echo(f"reset the offsets of group {name}; its pending retries are still delivered")
 
 
-async def _reset(name: str, topic: str, to: Any, preview: bool, target: Target) -> list[quorate.OffsetReset]:
+async def _reset(
+    name: str, topic: str, to: Any, preview: bool, target: Target
+) -> tuple[list[quorate.OffsetReset], dict[str, str]]:
+    """Return the effect on each queue, and the Raft groups that are down and may have further queues."""
     async with connected(target) as mq:
+        unavailable = await unregistered_groups(mq, target)
         if isinstance(to, Mapping):
             queues = (await mq.admin.route(topic)).readable
             to = {queue_of(text, queues): offset for text, offset in to.items()}
-        return await mq.admin.reset_offsets(name, topic, to, preview=preview)
+        return await mq.admin.reset_offsets(name, topic, to, preview=preview), unavailable
 
 
 def _place_of(places: Sequence[str]) -> str | int | dict[str, int]:
@@ -385,6 +402,8 @@ def _print_resets(resets: Sequence[quorate.OffsetReset], as_json: bool) -> None:
         for each in resets
     ]
     click.echo(table(("broker", "queue", "from", "to", "skipped", "repeated"), rows))
+    if in_flight := sum(each.in_flight for each in resets):
+        click.echo(f"popped messages that are still redelivered unless they are acknowledged: {number(in_flight)}")
     for each in resets:
         if each.asked_offset != each.to_offset:
             end = "begins" if each.asked_offset < each.to_offset else "ends"

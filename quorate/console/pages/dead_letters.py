@@ -145,7 +145,11 @@ async def resend_all(visit: Visit) -> Done:
         "resent are skipped, so you can safely repeat this if it is interrupted.",
         button="Resend all",
     )
-    return _resent(group, await visit.admin.resend_dead_letters(group, **filters))
+    down = ", ".join(sorted(await visit.unregistered()))
+    sent = await visit.admin.resend_dead_letters(group, **filters)
+    if down:
+        return Done(f"Resent {plural(sent, 'dead letter')}, but none of Raft group {down}, which is down.", kind="warn")
+    return _resent(group, sent)
 
 
 def _resent(group: str, sent: int, skipped: int = 0) -> Done:

@@ -181,7 +181,9 @@ async def reset(visit: Visit) -> Done:
         for each in applied
     ]
     text = f"The offsets were reset. In topic {topic}, the group will {_effect(applied)}."
-    return Done(text, to=url("/group", name=name), details=lines)
+    if down := ", ".join(sorted(await visit.unregistered())):
+        text += f" Raft group {down} is down, so any queues there were not reset."
+    return Done(text, to=url("/group", name=name), kind="warn" if down else "ok", details=lines)
 
 
 async def _queues_of(visit: Visit, topic: str) -> dict[str, MessageQueue]:
@@ -231,4 +233,6 @@ def _effect(resets: Sequence[OffsetReset]) -> str:
     skipped, repeated = sum(each.skipped for each in resets), sum(each.repeated for each in resets)
     parts = [f"skip {plural(skipped, 'message')}"] if skipped else []
     parts += [f"consume {plural(repeated, 'message')} again"] if repeated else []
-    return " and ".join(parts) or "neither skip nor repeat a message"
+    in_flight = sum(each.in_flight for each in resets)
+    rest = f", but still get {plural(in_flight, 'popped message')} again unless acknowledged" if in_flight else ""
+    return (" and ".join(parts) or "neither skip nor repeat a message") + rest
