@@ -61,10 +61,13 @@ class GrpcConsumer:
         self._group = group
         self._name = name
         self._is_push = is_push
+        self._preference = context.rng(f"{name}/node").random()
 
-    def addresses(self, queue: Any) -> list[tuple[str, int]]:
-        """Return the addresses of the `pb.MessageQueue`, in the order in which the client tries them."""
-        return addresses_of(queue)
+    def _addresses(self, queue: Any) -> list[tuple[str, int]]:
+        """Return the addresses of the `pb.MessageQueue`, rotated so that consumers connect to different nodes."""
+        addresses = addresses_of(queue)
+        first = int(self._preference * len(addresses))
+        return addresses[first:] + addresses[:first]
 
     async def send_heartbeats(self, queue: Any) -> None:
         """Send heartbeats to the brokers of the `pb.MessageQueue` until cancelled."""
@@ -72,7 +75,7 @@ class GrpcConsumer:
         request = pb.HeartbeatRequest(group=pb.Resource(name=self._group), client_type=kind)
         while True:
             with suppress(CallFailed):
-                await self._client.call(self.addresses(queue), "Heartbeat", request)
+                await self._client.call(self._addresses(queue), "Heartbeat", request)
             await self._clock.sleep(HEARTBEAT_S)
 
     async def receive_forever(self, queue: Any) -> None:
@@ -105,7 +108,7 @@ class GrpcConsumer:
                 request.attempt_id = f"{self._name}/{queue.id}/{asked_at if self.repeats_attempt_id else history.now()}"
             with suppress(CallFailed):
                 timeout = self.poll_s + TIMEOUT_S
-                responses = await self._client.call(self.addresses(queue), "ReceiveMessage", request, timeout)
+                responses = await self._client.call(self._addresses(queue), "ReceiveMessage", request, timeout)
                 if any(each.status.code in (pb.Code.OK, pb.Code.MESSAGE_NOT_FOUND) for each in responses):
                     break
             if not self._is_push:  # the response may have been lost, and then its messages expire
@@ -142,7 +145,7 @@ class GrpcConsumer:
         if_expired: Outcome = "refused"
         while True:
             with suppress(CallFailed):
-                response, *_ = await self._client.call(self.addresses(queue), method, request)
+                response, *_ = await self._client.call(self._addresses(queue), method, request)
                 if response.status.code == pb.Code.OK:
                     return "done"
                 if response.status.code == pb.Code.INVALID_RECEIPT_HANDLE:

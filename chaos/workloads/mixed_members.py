@@ -11,7 +11,7 @@ import trio
 from attrs import define
 
 from chaos.history import Acknowledged, Acknowledging, Failed, Interrupted, Received, Subscribed
-from chaos.workloads.grpc_client import CallFailed, GrpcClient, addresses_of
+from chaos.workloads.grpc_client import CallFailed, GrpcClient
 from chaos.workloads.grpc_consumer import GrpcConsumer, connect
 from chaos.workloads.workload import REBALANCE_S, WorkloadContext, number_in
 from quorate.grpc import messages as pb
@@ -155,12 +155,6 @@ class _GrpcMember(GrpcConsumer):
         self.tag = member.group.tag or "*"
         self.repeats_attempt_id = member.rng.random() < 0.5
         self._member = member
-        self._first_address = member.rng.randrange(60)
-
-    def addresses(self, queue: Any) -> list[tuple[str, int]]:
-        addresses = addresses_of(queue)
-        first = self._first_address % len(addresses)
-        return addresses[first:] + addresses[:first]
 
     def delivery_of(self, message: Any, at: float, hidden_s: float) -> Received:
         return self._member.delivery_of(message.body, message.system_properties.delivery_attempt - 1)
@@ -189,7 +183,7 @@ class _GrpcMember(GrpcConsumer):
         """Tell the broker of a clean shutdown. If that fails, the broker takes the shutdown for a crash."""
         request = pb.NotifyClientTerminationRequest(group=pb.Resource(name=self._group))
         with suppress(CallFailed):
-            response, *_ = await self._client.call(self.addresses(queue), "NotifyClientTermination", request)
+            response, *_ = await self._client.call(self._addresses(queue), "NotifyClientTermination", request)
             if response.status.code == pb.Code.OK:
                 return
         self.interrupted()

@@ -7,7 +7,7 @@ from random import Random
 
 import trio
 
-from chaos.sim.full.plan import FAR_BEHIND, FREEZE, ISOLATE, MISTAKES, TOPIC_FAULTS
+from chaos.sim.full.plan import FAR_BEHIND, FREEZE, ISOLATE, MISTAKES, MIXED, TOPIC_FAULTS
 from chaos.sim.full.world import SystemUnderTest, World
 from chaos.sim.machines.disk import Disk
 from chaos.sim.machines.machine import Machine
@@ -17,6 +17,8 @@ from chaos.sim.scenario import LEADER, Fault
 CRASH_COUNTDOWN_MAX = 40
 SLOW_WRITE_SECONDS = 0.06
 HEAL_PAUSE_SECONDS = 0.1
+NEARLY_FULL_SHARE = 0.92
+"""Brokers reject new messages at this disk usage, and still serve consumers."""
 WALL_STEPS_MS = (-3_600_000, -2_000, 2_000, 3_600_000)
 
 
@@ -266,12 +268,20 @@ class Nemesis:
         self._later(fault.seconds, end)
 
     def _full_disk(self, fault: Fault, name: str, rng: Random) -> None:
-        disk = self._inject(name, f"is full for {fault.seconds} s")
-        disk.reserved = disk.quota
-        disk.was_full_until = self._world.time.now + fault.seconds
+        """Fill a node's disk with other files. For the "mixed" workload, all disks may get nearly full instead."""
+        plan = self._world.plan
+        is_nearly = MIXED in plan.workloads and rng.random() < 0.5
+        share = NEARLY_FULL_SHARE if is_nearly else 1.0
+        how = f"is {'nearly ' if is_nearly else ''}full for {fault.seconds} s"
+        disks = [self._inject(each, how) for each in (plan.members if is_nearly else (name,))]
+        for disk in disks:
+            disk.reserved = int(disk.quota * share)
+            if not is_nearly:
+                disk.was_full_until = self._world.time.now + fault.seconds
 
         def end() -> None:
-            disk.reserved = 0
+            for disk in disks:
+                disk.reserved = 0
 
         self._later(fault.seconds, end)
 
