@@ -246,10 +246,15 @@ class Oracle:
         if copies[0].is_remade:
             kept_from = max(kept_from, self.cleared_to + 1)
         kept = [place for position, place in places.items() if position >= kept_from or position == unit.position]
-        if len(kept) > len(copies):
+        if len(kept) > len(copies) and not self.may_be_repeated(number, kept_from):
             self._world.fail(f"message {number} is stored at {kept[0]} and at {kept[1:]}, and was sent {len(copies)}x")
         if copies[0].kind == "delayed":
             self._came(unit, number, copies[0].begun_at, copies[0].level)
+
+    def may_be_repeated(self, number: int, kept_from: int) -> bool:
+        """Return whether a full disk may have deleted a delayed message's first record before its send was retried."""
+        is_delayed = self.copies[number][0].kind == "delayed"
+        return is_delayed and kept_from > 0 and bool(self._world.faults_applied["full disk"])
 
     def _came(self, unit: Unread, number: int, begun_at: float, level: int) -> None:
         """Check that a delayed message was not added to its queue too early.
