@@ -183,6 +183,13 @@ class Removed(Event, tag="removed", frozen=True):
     message: int
 
 
+class Expired(Event, tag="expired", frozen=True):
+    """Event: at the end of a run, a broker has counted this many messages that retention deleted unread by a group."""
+
+    group: str
+    count: int
+
+
 class Overfull(Event, tag="overfull", frozen=True):
     """Event: a disk was so full that brokers may have deleted undelivered transactional or delayed messages."""
 

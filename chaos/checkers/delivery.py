@@ -15,6 +15,7 @@ from chaos.history import (
     Acknowledging,
     DeadLettered,
     Event,
+    Expired,
     Failed,
     Interrupted,
     LagSeen,
@@ -47,8 +48,9 @@ class Delivery(Checker):
     """Checks that a consumer group receives every stored message that matches its filter, until it is finished.
 
     A message is finished once a consumer has acknowledged it, or once it is a dead letter after enough real failures.
-    A reset or a resend makes it due again. Messages that retention has deleted are exempt. The check assumes that, at
-    the end of a run, the consumers acknowledge every message that they receive. A blocked queue therefore violates it.
+    A reset or a resend makes it due again. Messages that retention has deleted are exempt, if a broker has counted
+    those that never arrived. The check assumes that, at the end of a run, the consumers acknowledge every message that
+    they receive. A blocked queue therefore violates it.
     """
 
     name: ClassVar[str] = "delivery"
@@ -75,6 +77,8 @@ class Delivery(Checker):
         """For each queue, the matching message at each offset."""
         self._finished_ms = Column()
         self._removed = Column()
+        self._unread: set[int] = set()
+        """The messages that were due, and have neither arrived nor become dead letters."""
         self._newest = 0
         self._newest_removed = 0
         self._done = 0
@@ -86,6 +90,8 @@ class Delivery(Checker):
         self._attempts.feed(event)
         if self._lag is not None:
             self._lag.feed(event, self)
+        if isinstance(event, Received | DeadLettered):
+            self._unread.discard(event.message)
         match event:
             case Subscribed():
                 self._has_started = True
@@ -104,8 +110,12 @@ class Delivery(Checker):
                 self._operate(event)
             case Removed():
                 self._remove(event.message)
-            case Overfull():
+            case Overfull() if self._lag is None:
                 self._open.clear()
+            case Expired():
+                deleted = sum(self._removed[number] != EMPTY for number in self._unread)
+                if deleted > event.count:
+                    self.fail(self._about(f"{deleted} messages expired unread, and {event.count} were counted"), event)
             case _:
                 pass
 
@@ -115,10 +125,13 @@ class Delivery(Checker):
             self._sending.add(event.message)
             if self._has_started:
                 self._open[event.message] = _Open(event, self._newest)
+                self._unread.add(event.message)
 
     def _sent(self, event: Sent) -> None:
         self._sending.remove(event.message)
-        if event.offset >= 0:
+        if event.outcome != "done":
+            self._unread.discard(event.message)
+        elif event.offset >= 0:
             self._queues[event.queue][event.offset] = event.message
         message = self._open.get(event.message)
         if message is None or message.is_stored:

@@ -72,16 +72,15 @@ class Mixed(Workload):
                 await self.context.clock.sleep(rng.expovariate(self.context.rate))
 
     async def _resize(self, admin: Admin) -> None:
-        rng, queues = self.context.rng("mixed-resize"), QUEUES
+        rng = self.context.rng("mixed-resize")
         if rng.random() < 0.5:
             return
         while True:
             await self.context.clock.sleep(rng.expovariate(1 / OPERATION_S / 2))
             if not self.is_busy:
                 return
-            queues = rng.randint(queues, QUEUES_MAX)
             with suppress(QuorateError):
-                await admin.create_topic(TOPIC, queues=queues)
+                await admin.create_topic(TOPIC, queues=rng.randint(1, QUEUES_MAX))
 
 
 async def _until_done(context: WorkloadContext, request: Callable[[], Awaitable[T]]) -> T:

@@ -22,13 +22,14 @@ from broker.storage.records import UNIT, decode_record
 from chaos.sim.full.cluster_checks import check_connections, check_keys, wrong_route
 from chaos.sim.full.operators import Operators
 from chaos.sim.full.oracle import Names, Oracle, Place, Sent, number_in
-from chaos.sim.full.plan import FullPlan
+from chaos.sim.full.plan import INITIAL_MEMBERS, MIXED, FullPlan
 from chaos.sim.full.programs import PROGRAMS, QUEUES_MAX, Readers, Senders, Sending
 from chaos.sim.full.servers import BROKER_PORT, NAMESRV_PORT, PEER_PORT, ServerSystem
 from chaos.sim.full.workloads import DELAY_LEVELS, Workloads
 from chaos.sim.full.world import Broken, World
 from chaos.sim.machines.machine import ProcessDead
 from chaos.sim.machines.process import Process
+from chaos.workloads.mixed import GROUPS
 from dledger.core.types import Role
 from dledger.group import RaftGroup
 
@@ -300,7 +301,21 @@ class ClusterSystem(ServerSystem):
         self.check_logs_equal()
         ports = {PEER_PORT: "raft group", NAMESRV_PORT: "name server"}
         check_connections(self._world.network, self._plan.members, ports)
+        self._report_expired()
         self._workloads.check()
+
+    def _report_expired(self) -> None:
+        """Pass on the counts of expired messages. They are in memory, so only a node that never restarted has all."""
+        nodes = [self.nodes[name] for name in INITIAL_MEMBERS if self._has_seen_all(name)]
+        for group in GROUPS if nodes and MIXED in self._plan.workloads else ():
+            counts = [
+                sum(node.broker.expired.of(group, topic) for topic in node.state.queues.topics()) for node in nodes
+            ]
+            self._workloads.counted_expired(group, max(counts))
+
+    def _has_seen_all(self, name: str) -> bool:
+        is_first_process = name in self.members() and self._world.machines[name].lives == 1
+        return is_first_process and not self.groups[name].statistics().counters["installs"]
 
     async def _find_damage(self) -> None:
         """Wait until the node that suffered a bit flip, if any, has repaired its log.

@@ -14,7 +14,7 @@ from typing import Final
 import trio
 
 from chaos.checkers.verdict import Checker
-from chaos.history import Event, History, Misdated, Overfull, Received, Removed, Sending
+from chaos.history import Event, Expired, History, Misdated, Overfull, Received, Removed, Sending
 from chaos.sim.full.oracle import DRIFT_SHARE, EARLY_SECONDS_MAX
 from chaos.sim.full.plan import MIXED
 from chaos.sim.full.programs import PROGRAMS, connect
@@ -160,6 +160,10 @@ class Workloads:
         """Describe an event that a checker is still waiting for, such as a delivery, or return None."""
         self._record_deletions()
         return next((f"{each.name}: {what}" for each in self._checkers if (what := each.awaited())), None)
+
+    def counted_expired(self, group: str, count: int) -> None:
+        """Tell the checkers how many messages a broker has counted as deleted before `group` had read them."""
+        self._history.add(Expired(self._history.now(), "all", group, count))
 
     def check(self) -> None:
         """Collect the verdicts of all checkers. Raises Broken on a violation."""

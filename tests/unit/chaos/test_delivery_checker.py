@@ -8,6 +8,7 @@ from chaos.history import (
     Acknowledging,
     DeadLettered,
     Event,
+    Expired,
     Failed,
     Interrupted,
     LagSeen,
@@ -90,6 +91,12 @@ def test_the_lag_of_an_idle_group_equals_what_then_arrives() -> None:
     assert after(1) == ["the lag was 1, and then 2 unfinished messages arrived"]
     assert after(3) == ["the lag was 3, and then only 2 messages arrived"]
     assert after(3, tag="red") == [], "the lag includes the messages that do not match"
+
+
+def test_a_message_that_expires_unread_must_be_counted() -> None:
+    deleted = *BEGIN, *send(1), *send(2), *consume(1, 1), Removed(2, "all", 1), Removed(2, "all", 2), END
+    assert violations(*deleted, Expired(99, "all", "G", 1)) == []
+    assert violations(*deleted, Expired(99, "all", "G", 0)) == ["1 messages expired unread, and 0 were counted"]
 
 
 def test_the_lag_must_end_at_zero() -> None:
