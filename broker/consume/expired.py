@@ -20,7 +20,9 @@ if TYPE_CHECKING:
     from broker.state.machine import BrokerState
 
 SCAN_INTERVAL_S: Final = 10.0
-OFFSETS_AT_ONCE: Final = 1_000
+PAUSE_PER_SCAN: Final = 20
+"""The pause after a scan is at least this many times as long as the scan, which matters with very many groups."""
+OFFSETS_AT_ONCE: Final = 500
 """The number of offsets or queues that a scan examines before other tasks may run."""
 LOGGED_MAX: Final = 20
 """The number of (group, topic) pairs that one scan names in the log."""
@@ -127,29 +129,30 @@ class ExpiredMessages:
         """Count and log the losses of all groups after each trim, until cancelled."""
         state, clock = self._state, self._state.env.clock
         while True:
-            runs, position = state.runs, state.queues.trimmed_to
-            if position != self._scanned_to and self._is_in_log_order:
+            # Wait until the queues have found their minimum offsets in the background, because that reads files.
+            runs, position, begun_s = state.runs, state.queues.all_settled_to, clock.monotonic()
+            if position != self._scanned_to and (position or not state.queues.trimmed_to) and self._is_in_log_order:
                 for done, _ in enumerate(self._scan(position), 1):
                     if not done % OFFSETS_AT_ONCE:
                         await trio.lowlevel.checkpoint()
                         if state.runs != runs or not self._is_in_log_order:
                             break
             self._log()
-            await clock.sleep_until(next_tick(clock, SCAN_INTERVAL_S))
+            earliest_s = begun_s + PAUSE_PER_SCAN * (clock.monotonic() - begun_s)
+            await clock.sleep_until(max(earliest_s, next_tick(clock, SCAN_INTERVAL_S)))
 
     def _scan(self, position: int) -> Iterator[None]:
         """Count all groups in the queues that have lost messages. The tables may change while this is suspended."""
-        queues, is_whole = self._state.queues, True
+        queues, query = self._state.queues, self._state.offsets.query
         self._count_in_flight()
         for topic in queues.topics() if position else ():
             for queue_id in queues.queues_of(topic):
                 if (queue := queues.get(topic, queue_id)) is None:
                     continue
-                is_whole &= queue.settled_to >= position
                 low = queue.min_offset
                 if low > self._scanned.get(topic, {}).get(queue_id, 0):
                     for group in self._groups_of(topic):
-                        if not queue.gone:
+                        if (query(group, topic, queue_id) or 0) < low and not queue.gone:
                             self._count_up_to(low, group, topic, queue_id)
                         yield
                     if not queue.gone:
@@ -158,8 +161,7 @@ class ExpiredMessages:
                         if queue.min_offset == low:
                             self._ahead.get(topic, {}).pop(queue_id, None)
                 yield
-        if is_whole:
-            self._scanned_to = position
+        self._scanned_to = position
 
     def _groups_of(self, topic: str) -> Iterator[str]:
         yield from self._state.offsets.groups_of(topic)

@@ -144,7 +144,8 @@ class GroupProgressAdmin(GroupAdmin):
                 unknown.append(row.group)
             else:
                 figures = row.members, row.lag, row.retries or 0, row.dead_letters
-                summaries.append(GroupSummary(row.group, *figures, expired=row.expired))
+                since_ms = row.expired_since_ms
+                summaries.append(GroupSummary(row.group, *figures, expired=row.expired, expired_since_ms=since_ms))
         if unknown:
             summaries += await map_concurrently(
                 partial(self._summary, frozenset(await self.topics()), unavailable), unknown

@@ -64,10 +64,9 @@ class GroupSummary:
     dead_letters: int
     """The number of stored dead letters, including those that have been resent."""
     expired: int | None = field(default=None, eq=False, kw_only=True)
-    """The number of messages that retention deleted before the group had finished them, or None if it is unknown.
-
-    Losses from before a leader's last start may be missing.
-    """
+    """The number of messages that retention deleted before the group had finished them, or None if it is unknown."""
+    expired_since_ms: int | None = field(default=None, eq=False, kw_only=True)
+    """The Unix time from which `expired` is complete. Earlier losses may be missing."""
 
 
 @frozen

@@ -123,17 +123,32 @@ async def _list(target: Target, as_json: bool) -> None:
             await check_reachable(mq, target)
     totals = [{name: getattr(each, name) for name in ("lag", "retries", "dead_letters", "expired")} for each in found]
     if as_json:
-        pairs = zip(found, totals, strict=True)
-        print_json([{"group": each.group, "members": each.members, **_totals(own, unavailable)} for each, own in pairs])
+        print_json(
+            [
+                {
+                    "group": each.group,
+                    "members": each.members,
+                    **_totals(own, unavailable),
+                    "expired_since_ms": each.expired_since_ms,
+                }
+                for each, own in zip(found, totals, strict=True)
+            ]
+        )
     elif found:
         rows = [
             (each.group, number(each.members), *(_total_text(total, unavailable) for total in own.values()))
             for each, own in zip(found, totals, strict=True)
         ]
         click.echo(table(("group", "members", "lag", "retries", "dead letters", "expired"), rows))
+        _print_coverage(max(each.expired_since_ms or 0 for each in found))
     elif not unavailable:
         click.echo("no consumer groups yet")
     fail_if_incomplete(unavailable)
+
+
+def _print_coverage(since_ms: int | None) -> None:
+    if since_ms:
+        click.echo(f"messages that expired before {local_time(since_ms)} may not be counted", err=True)
 
 
 def _totals(totals: Mapping[str, int | None], unavailable: Mapping[str, str]) -> Mapping[str, object]:
@@ -176,8 +191,8 @@ async def _describe(name: str, target: Target, as_json: bool) -> None:
         _print_description(found, unavailable)
         for topic, count in by_topic.items():
             click.echo(f"expired: retention deleted {number(count)} unread message{'s' * (count > 1)} of {topic}")
-        if by_topic and since_ms is not None:
-            click.echo(f"messages that expired before {local_time(since_ms)} may not be counted")
+        if by_topic:
+            _print_coverage(since_ms)
     fail_if_incomplete(unavailable)
 
 
