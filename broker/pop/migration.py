@@ -29,6 +29,7 @@ from quorate.runtime.clock import next_tick
 
 if TYPE_CHECKING:
     from broker.context import BrokerContext
+    from broker.state.machine import BrokerState
 
 SCAN_INTERVAL_S: Final = 2.0
 STALLED_S: Final = 2.0
@@ -44,6 +45,11 @@ MESSAGES_PER_ENTRY: Final = 256
 BYTES_PER_ENTRY: Final = 256 * 1024
 ENTRIES_PER_SCAN: Final = 16
 """Maximum number of log entries that one scan of `RetryMigration` writes to move the retries of one queue."""
+
+
+def bytes_per_entry(state: BrokerState) -> int:
+    """Return how many bytes of messages to copy in one log entry. A copy can be longer than its original."""
+    return min(BYTES_PER_ENTRY, state.config.group.entry_bytes_max // 2)
 
 
 class RetryMigration:
@@ -123,7 +129,7 @@ class RetryMigration:
         nbytes = 0
         while offset < end:
             data = await state.reader.read_queued(state.queues, topic, queue_id, offset)
-            if data is None or (records and nbytes + len(data) > BYTES_PER_ENTRY):
+            if data is None or (records and nbytes + len(data) > bytes_per_entry(state)):
                 break
             records += [data] if data else []
             nbytes += len(data)

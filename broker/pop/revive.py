@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 import trio
 from attrs import define
 
-from broker.pop.migration import BYTES_PER_ENTRY, RetryMigration
+from broker.pop.migration import RetryMigration, bytes_per_entry
 from broker.pop.retry_topics import pop_retry_queue
 from broker.pop.table import RELEASED_MS, BatchKey, offsets_of
 from broker.produce.destinations import one_queue_topic
@@ -103,7 +103,7 @@ class PopReviver:
                         gone.append((key, bit))
                         continue
                     size = redelivery.message.size(self._state)
-                    if redeliveries and nbytes + size > BYTES_PER_ENTRY:
+                    if redeliveries and nbytes + size > bytes_per_entry(self._state):
                         self._log(redeliveries)
                         redeliveries, nbytes = [], 0
                     redeliveries.append(redelivery)

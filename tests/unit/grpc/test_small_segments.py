@@ -1,0 +1,37 @@
+"""Retries are copied in log entries that fit into a segment, however small the segments are."""
+
+from __future__ import annotations
+
+import trio
+
+from quorate.remoting.codes import RequestCode
+from tests.support.broker.node_rig import send_ext
+from tests.support.broker.secured import G, T
+from tests.support.grpc.consumers import bodies, send_bodies
+from tests.support.grpc.rig import grpc_rig
+
+SMALL = {"segment_bytes": 65_536}
+BODIES = [bytes([letter]) * 10_000 for letter in b"abcdefghij"]
+
+
+async def receive_all(rig):
+    received = []
+    while len(received) < len(BODIES) and (messages := await rig.receive()):
+        received += bodies(messages)
+    return sorted(received)
+
+
+async def test_a_batch_that_is_larger_than_a_segment_is_redelivered(tmp_path):
+    async with grpc_rig(tmp_path, group=SMALL) as rig:
+        await send_bodies(rig, *BODIES)
+        assert await receive_all(rig) == BODIES
+        await trio.sleep(61)
+        assert await receive_all(rig) == BODIES
+
+
+async def test_pull_retries_that_are_larger_than_a_segment_reach_pops(tmp_path):
+    async with grpc_rig(tmp_path, group=SMALL) as rig:
+        ext = {**send_ext(0, topic=f"%RETRY%{G}"), "i": f"RETRY_TOPIC\x01{T}\x02"}
+        for body in BODIES:
+            await rig.remoting.call(rig.cluster.address(rig.leader), RequestCode.SEND_MESSAGE_V2, ext, body)
+        assert await receive_all(rig) == BODIES
