@@ -20,7 +20,7 @@ from quorate.access.control import Principal
 from quorate.access.model import Action, Kind
 from quorate.grpc import messages as pb
 from quorate.grpc.http2 import GrpcCode
-from quorate.grpc.namespaces import naming
+from quorate.grpc.namespaces import qualified_name
 from quorate.grpc.relay import RelayedCall, Sender, decode_responses, relay_request
 from quorate.grpc.server import Call, GrpcConnection
 from quorate.grpc.signature import Signature, identify
@@ -71,7 +71,7 @@ class AccessPoint:
         self._clock = env.clock
         self._failures = failures
         self._routes = routes
-        self._name_of = naming(config.grpc_namespaces)
+        self._has_namespaces = config.grpc_namespaces
         self._access = access
         self._is_enforcing = config.access.mode is AccessMode.ENFORCE
         self._client = Client(env, log=log, on_connect=self._prove if config.secrets.accepted else None)
@@ -117,14 +117,19 @@ class AccessPoint:
     def _forget(self, call: Call) -> None:
         self._streams.pop(call, None)
 
+    def _name_of(self, sender: Sender, resource: Any) -> str:
+        name: str = qualified_name(resource, sender.namespace) if self._has_namespaces else resource.name
+        return name
+
     def _note_rights(self, call: Call, settings: Any) -> None:
         """Remember which rules allow what a stream's settings announce. The broker decides whether they suffice."""
         if call not in self._streams:
             return
         principal, subscription = self._streams[call][0], settings.subscription
-        rights = [(Action.SUB, Kind.GROUP, self._name_of(subscription.group))]
-        rights += [(Action.SUB, Kind.TOPIC, self._name_of(entry.topic)) for entry in subscription.subscriptions]
-        rights += [(Action.PUB, Kind.TOPIC, self._name_of(topic)) for topic in settings.publishing.topics]
+        name_of = partial(self._name_of, Sender.of(call.connection.peer, call.headers))
+        rights = [(Action.SUB, Kind.GROUP, name_of(subscription.group))]
+        rights += [(Action.SUB, Kind.TOPIC, name_of(entry.topic)) for entry in subscription.subscriptions]
+        rights += [(Action.PUB, Kind.TOPIC, name_of(topic)) for topic in settings.publishing.topics]
         denial = self._access.control.denial
         self._streams[call] = principal, [right for right in dict.fromkeys(rights) if not denial(principal, *right)]
 
@@ -169,7 +174,9 @@ class AccessPoint:
         now = self._clock.monotonic()
         deadline = now + TIMEOUT_S if call.deadline is None else min(call.deadline, now + TIMEOUT_S)
         sender = Sender.of(call.connection.peer, call.headers)
-        topic = self._name_of(_parse(_WITH_TOPIC[call.method], body).topic) if call.method in _WITH_TOPIC else ""
+        topic = (
+            self._name_of(sender, _parse(_WITH_TOPIC[call.method], body).topic) if call.method in _WITH_TOPIC else ""
+        )
         addresses = self._brokers_for(topic)[:ATTEMPTS]
         problem = "no broker has registered with this name server"
         for address in addresses:

@@ -12,7 +12,6 @@ from broker.pop.ack import Renewal, report_expired, validate_invisible_time
 from broker.service import ErrorCode, Failure
 from quorate._limits import GRPC_ACKS
 from quorate.grpc import messages as pb
-from quorate.grpc.namespaces import naming
 from quorate.grpc.status import OK_RESPONSE
 from quorate.grpc.wire import field
 
@@ -43,7 +42,6 @@ class AckHandlers:
     """Serves the calls that finish or postpone a received message, on the leader."""
 
     def __init__(self, broker: BrokerContext) -> None:
-        self._name_of = naming(broker.config.grpc_namespaces)
         self._acks = broker.acks
         self._dead_letters = broker.dead_letters
         self._broker_name = broker.config.broker_name
@@ -51,7 +49,7 @@ class AckHandlers:
 
     def ack(self, rpc: Rpc, request: Any) -> None:
         """Handle AckMessage. Each entry gets its own status, and repeating an acknowledgement is not an error."""
-        entries, group, topic = request.entries, self._name_of(request.group), self._name_of(request.topic)
+        entries, group, topic = request.entries, rpc.name_of(request.group), rpc.name_of(request.topic)
         if not 0 < len(entries) <= GRPC_ACKS:
             rpc.reject(pb.Code.BAD_REQUEST, f"acknowledge 1 to {GRPC_ACKS} messages per call, not {len(entries)}")
             return
@@ -84,7 +82,7 @@ class AckHandlers:
         handle = self._own_handle(rpc, request)
         if handle is None:
             return
-        topic, text = self._name_of(request.topic), request.receipt_handle
+        topic, text = rpc.name_of(request.topic), request.receipt_handle
 
         def done(result: Renewal | Failure) -> None:
             if not isinstance(result, Failure):
@@ -109,7 +107,7 @@ class AckHandlers:
 
     def _own_handle(self, rpc: Rpc, request: Any) -> Handle | None:
         """Return the request's handle if this Raft group issued it. Otherwise reject or forward the call."""
-        handle = parse_handle(self._name_of(request.group), self._name_of(request.topic), request.receipt_handle)
+        handle = parse_handle(rpc.name_of(request.group), rpc.name_of(request.topic), request.receipt_handle)
         if handle is None:
             rpc.reject(pb.Code.INVALID_RECEIPT_HANDLE, _MALFORMED.message)
         elif handle.broker_name != self._broker_name:

@@ -28,7 +28,7 @@ from quorate._limits import CLIENT_ID_CHARS, GRPC_METADATA_BYTES
 from quorate.grpc import messages as pb
 from quorate.grpc.http2 import GrpcCode
 from quorate.grpc.relay import RelayedCall, Sender
-from quorate.grpc.signature import AUTHORIZATION, CLIENT_ID, DATE, LANGUAGE
+from quorate.grpc.signature import AUTHORIZATION, CLIENT_ID, DATE, LANGUAGE, NAMESPACE
 from quorate.grpc.wire import exceeds_metadata_limit
 
 if TYPE_CHECKING:
@@ -69,6 +69,7 @@ class Front:
         self._state = state = broker.state
         self._group = broker.group
         self._clock = broker.env.clock
+        self.has_namespaces = broker.config.grpc_namespaces
         self.handlers = handlers = Handlers(broker)
         self._methods = methods = handlers.methods
         self._gate = Gate(broker, methods) if broker.access.is_on else None
@@ -114,7 +115,7 @@ class Front:
                 continue
             counts[name] += 1
             get = call.headers.get
-            headers = get(CLIENT_ID), get(LANGUAGE), get(AUTHORIZATION), get(DATE)
+            headers = get(CLIENT_ID), get(LANGUAGE), get(AUTHORIZATION), get(DATE), get(NAMESPACE)
             if headers != client.headers:
                 client.headers, client.principal = headers, None
                 client.sender = Sender.of(connection.peer, call.headers)

@@ -11,7 +11,6 @@ from broker.grpc.rpc import Rpc
 from broker.service import Failure
 from quorate.access.control import Principal
 from quorate.grpc import messages as pb
-from quorate.grpc.namespaces import naming
 from quorate.grpc.signature import Signature, authenticate
 
 if TYPE_CHECKING:
@@ -27,7 +26,6 @@ class Gate:
         self._control = broker.access
         self._access = broker.authorizer
         self._methods = methods
-        self._name_of = naming(broker.config.grpc_namespaces)
         self._has_open_routes = broker.config.access.open_routes
 
     def is_open(self, method: Method) -> bool:
@@ -58,7 +56,7 @@ class Gate:
         if (failure := access.check_user(principal)) is not None:
             rpc.interrupt(pb.Code.UNAUTHORIZED, failure.message)
             return False
-        failure = method.permission(access, principal, request, self._name_of)
+        failure = method.permission(access, principal, request, rpc.name_of)
         failure = failure or access.claim_client_id(principal, rpc.client_id)
         if failure is not None:
             rpc.interrupt(pb.Code.FORBIDDEN, failure.message)
@@ -70,4 +68,4 @@ class Gate:
         if principal is None or not self._access.is_enforcing:
             return None
         request = method.request.FromString(rpc.body)
-        return self._access.check_user(principal) or method.permission(self._access, principal, request, self._name_of)
+        return self._access.check_user(principal) or method.permission(self._access, principal, request, rpc.name_of)

@@ -21,7 +21,6 @@ from broker.state.topics import is_forbidden_to_send
 from broker.storage.records import decode_record
 from quorate._limits import WAITING_FILTER_CHARS
 from quorate.grpc import messages as pb
-from quorate.grpc.namespaces import naming
 from quorate.grpc.status import OK_RESPONSE, status_response
 from quorate.remoting.codes import DLQ_TOPIC_PREFIX, SYSTEM_TOPIC_TEMPLATE
 from quorate.remoting.names import validate_group, validate_subscription
@@ -47,7 +46,6 @@ class ReceiveHandler:
 
     def __init__(self, broker: BrokerContext, routes: RouteCache | None = None) -> None:
         self._routes = routes or RouteCache(broker)
-        self._name_of = naming(broker.config.grpc_namespaces)
         self._state = broker.state
         self._leases = broker.leases
         self._acks = broker.acks
@@ -59,7 +57,7 @@ class ReceiveHandler:
     def receive(self, rpc: Rpc, request: Any, route: Route | Failure | None = None) -> None:
         """Pop from all queues of the topic, waiting for messages if there are none. `route` is a lookup's result."""
         queue = request.message_queue
-        group, topic, broker_name = self._name_of(request.group), self._name_of(queue.topic), queue.broker.name
+        group, topic, broker_name = rpc.name_of(request.group), rpc.name_of(queue.topic), queue.broker.name
         invisible_ms = RENEWED_MAX_MS if request.auto_renew else duration_ms(request.invisible_duration)
         wait_ms = duration_ms(request.long_polling_timeout) if request.HasField("long_polling_timeout") else WAIT_MAX_MS
         rejection = _validate(request, group, topic, invisible_ms, wait_ms)
@@ -103,12 +101,12 @@ class ReceiveHandler:
             path=rpc.path,
             deadline=rpc.deadline,
         )
-        encoder = MessageEncoder(queue.topic.name, queue.topic.resource_namespace)
+        encoder = MessageEncoder(queue.topic.name, rpc.namespace_of(queue.topic))
         self._leases.receive(rpc, pop, partial(self._respond, rpc, pop, encoder))
 
     def _wait_for_topic(self, rpc: Rpc, request: Any, wait_ms: int) -> None:
         """Treat a topic that its first send will create as empty, so that consumers may start before producers."""
-        group, topic = self._name_of(request.group), self._name_of(request.message_queue.topic)
+        group, topic = rpc.name_of(request.group), rpc.name_of(request.message_queue.topic)
         if self._state.topics.get(SYSTEM_TOPIC_TEMPLATE) is None or topic.startswith(DLQ_TOPIC_PREFIX):
             rpc.fail(topic_not_found(topic))
             return

@@ -12,7 +12,6 @@ from broker.grpc.rpc import Rpc
 from broker.service import Callback, ErrorCode, Failure
 from broker.state.topics import is_system_topic
 from quorate.grpc import messages as pb
-from quorate.grpc.namespaces import naming
 from quorate.grpc.routes import Address, GroupRoute, Viewer, assigned_queues, ip_version, route_queues
 from quorate.remoting.bodies import BrokerData, QueueData, TopicRouteData
 from quorate.remoting.codes import DLQ_TOPIC_PREFIX, PERM_INHERIT, RETRY_TOPIC_PREFIX, SYSTEM_TOPIC_TEMPLATE
@@ -217,7 +216,6 @@ class RouteHandlers:
     def __init__(self, broker: BrokerContext, routes: RouteCache) -> None:
         self._broker = broker
         self._routes = routes
-        self._name_of = naming(broker.config.grpc_namespaces)
         self._needs_tls = broker.config.tls is not None and broker.config.tls.mode is TlsMode.ENFORCING
 
     def query_route(self, rpc: Rpc, request: Any) -> None:
@@ -227,13 +225,13 @@ class RouteHandlers:
             queues = route_queues(request.topic, route.groups, types, Viewer(rpc.language, self._needs_tls))
             rpc.reply(pb.QueryRouteResponse(status=_OK, message_queues=queues))
 
-        topic = self._name_of(request.topic)
+        topic = rpc.name_of(request.topic)
         if is_usable_topic(rpc, topic, self._broker.config):
             self._routes.fetch(topic, partial(self._found, rpc, topic, respond))
 
     def query_assignment(self, rpc: Rpc, request: Any) -> None:
         """Respond with the queues from which a push consumer receives. All members of a group get the same queues."""
-        topic, name = self._name_of(request.topic), self._name_of(request.group)
+        topic, name = rpc.name_of(request.topic), rpc.name_of(request.group)
 
         def respond(route: Route, types: tuple[str, ...]) -> None:
             group = self._broker.state.groups.find(name)

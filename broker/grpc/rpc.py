@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from broker.service import Caller, ErrorCode, Failure
 from quorate.grpc import messages as pb
+from quorate.grpc.namespaces import qualified_name
 from quorate.grpc.relay import RelayedCall, Sender
 from quorate.grpc.status import status_response
 
@@ -48,6 +49,8 @@ def status_of(failure: Failure) -> Any:
 
 class Dispatcher(Protocol):
     """The operations of the gRPC front that an `Rpc` needs to pass its call on."""
+
+    has_namespaces: bool
 
     def to_leader(self, rpc: Rpc) -> None: ...
 
@@ -135,6 +138,15 @@ class Rpc(ABC):
     @property
     def attributes(self) -> dict[str, Any]:
         return {}
+
+    def name_of(self, resource: Any) -> str:
+        """Return the stored name of a topic or group in the request, which is a `pb.Resource`."""
+        name: str = qualified_name(resource, self.sender.namespace) if self._front.has_namespaces else resource.name
+        return name
+
+    def namespace_of(self, resource: Any) -> str:
+        """Return the namespace that is part of `name_of(resource)`, or ""."""
+        return (resource.resource_namespace or self.sender.namespace) if self._front.has_namespaces else ""
 
     def reply(self, *messages: Any) -> None:
         """End the call with these response messages. Each is a protobuf message, or its encoded bytes."""

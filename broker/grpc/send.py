@@ -20,7 +20,6 @@ from broker.grpc.transactions import transaction_id
 from broker.produce.native import DecodedSend, native_sender
 from broker.service import NOT_LEADER, ErrorCode, Failure
 from quorate.grpc import messages as pb
-from quorate.grpc.namespaces import naming
 from quorate.grpc.status import OK_RESPONSE
 from quorate.grpc.wire import field, varint
 from quorate.remoting.codes import SYSTEM_TOPIC_TEMPLATE
@@ -46,14 +45,13 @@ class SendHandler:
         self._topics = broker.state.topics
         self._service = broker.sends
         self._routes = routes
-        self._name_of = naming(broker.config.grpc_namespaces)
         self._take_native = native_sender(broker.state, broker.sends)
         self._gathered: list[_Gathered] = []
 
     def handle(self, rpc: Rpc, call: Any) -> None:
         """Handle one call on the leader. The response is written when the log entry commits, or when the send fails."""
         try:
-            request, ids, group = read_send(call.messages, self._config.max_message_bytes, self._name_of)
+            request, ids, group = read_send(call.messages, self._config.max_message_bytes, rpc.name_of)
         except InvalidMessage as error:
             rpc.reject(error.code, str(error))
             return

@@ -22,7 +22,7 @@ from broker.storage.records import Record
 from quorate._limits import GRPC_SESSIONS_BYTES, HEARTBEAT_SUBSCRIPTIONS
 from quorate.grpc import messages as pb
 from quorate.grpc.http2 import GrpcCode
-from quorate.grpc.namespaces import NameOf, local_name, naming
+from quorate.grpc.namespaces import local_name
 from quorate.grpc.settings import consumer_settings, producer_settings
 from quorate.grpc.status import OK_RESPONSE
 from quorate.remoting.bodies import SubscriptionGroupConfig
@@ -39,7 +39,6 @@ class SessionHandlers:
     def __init__(self, broker: BrokerContext) -> None:
         self._broker = broker
         self._sessions = broker.sessions
-        self._name_of = naming(broker.config.grpc_namespaces)
         self._streams: dict[str, dict[Rpc, Report]] = {}
         """Maps a client id to the client's open streams, oldest first, each with the last settings sent on it."""
         self._namespaces: dict[Rpc, str] = {}
@@ -58,7 +57,7 @@ class SessionHandlers:
         if (problem := validate_size("the client", count, HEARTBEAT_SUBSCRIPTIONS, "topics")) is not None:
             self._reject(rpc, problem)
             return
-        report = _report_of(rpc, settings, self._name_of)
+        report = _report_of(rpc, settings)
         growth = settings.ByteSize() - self._sizes.get(rpc, 0)
         if (problem := _validate(settings, report)) is not None:
             self._reject(rpc, problem)
@@ -73,16 +72,16 @@ class SessionHandlers:
             self._streams.setdefault(rpc.client_id, {})[rpc] = report
             self._sizes[rpc] = settings.ByteSize()
             self._nbytes += growth
-            self._namespaces[rpc] = next((topic.resource_namespace for topic in settings.publishing.topics), "")
-            self._warn_of_old_topics(settings)
+            self._namespaces[rpc] = next(map(rpc.namespace_of, settings.publishing.topics), "")
+            self._warn_of_old_topics(rpc, settings)
             rpc.on_cancel = partial(self._forget, rpc)
             rpc.write(self._response(settings, report))
 
-    def _warn_of_old_topics(self, settings: Any) -> None:
+    def _warn_of_old_topics(self, rpc: Rpc, settings: Any) -> None:
         """Log if a client probably expects its namespace to be ignored, as it was before Quorate 0.4.0."""
         topics = self._broker.state.topics
         for topic in (*settings.publishing.topics, *(entry.topic for entry in settings.subscription.subscriptions)):
-            if topics.get(topic.name) is not None and topics.get(name := self._name_of(topic)) is None:
+            if topics.get(topic.name) is not None and topics.get(name := rpc.name_of(topic)) is None:
                 advice = f"to use {topic.name}, remove the namespace, or set grpc_namespaces = false in [cluster]"
                 self._broker.log.warning("a gRPC client's namespace selects a new topic", topic=name, advice=advice)
                 return
@@ -115,7 +114,7 @@ class SessionHandlers:
 
     def heartbeat(self, rpc: Rpc, request: Any) -> None:
         """Keep the client registered, whether or not this node has seen its settings."""
-        group = self._name_of(request.group)
+        group = rpc.name_of(request.group)
         if group and (problem := validate_group(group)) is not None:
             rpc.reject(pb.Code.ILLEGAL_CONSUMER_GROUP, problem)
         elif group and self._broker.state.groups.find(group) is None:
@@ -174,18 +173,18 @@ def _user_of(rpc: Rpc) -> str:
     return "" if rpc.principal is None else rpc.principal.user
 
 
-def _report_of(rpc: Rpc, settings: Any, name_of: NameOf) -> Report:
+def _report_of(rpc: Rpc, settings: Any) -> Report:
     """Describe the client that has sent these settings."""
     subscriptions = tuple(
         (
-            name_of(entry.topic),
+            rpc.name_of(entry.topic),
             entry.expression.expression,
             SQL92 if entry.expression.type == pb.FilterType.SQL else TAG,
         )
         for entry in settings.subscription.subscriptions
     )
-    topics = tuple(sorted({name_of(topic) for topic in settings.publishing.topics}))
-    group = name_of(settings.subscription.group)
+    topics = tuple(sorted({rpc.name_of(topic) for topic in settings.publishing.topics}))
+    group = rpc.name_of(settings.subscription.group)
     return Report(rpc.client_id, rpc.language, rpc.peer, _user_of(rpc), group, subscriptions, topics)
 
 

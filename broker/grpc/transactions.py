@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Any, Final
 from broker.service import Failure
 from broker.transactions.resolve import Decision
 from quorate.grpc import messages as pb
-from quorate.grpc.namespaces import naming
 from quorate.grpc.status import OK_RESPONSE
 from quorate.remoting.recall_handle import read_recall_handle
 
@@ -41,7 +40,6 @@ class TransactionHandler:
 
     def __init__(self, broker: BrokerContext) -> None:
         self._broker = broker
-        self._name_of = naming(broker.config.grpc_namespaces)
 
     def end(self, rpc: Rpc, request: Any) -> None:
         """Handle EndTransaction. If the producer has not decided yet, respond with success and change nothing."""
@@ -54,7 +52,7 @@ class TransactionHandler:
         if decision is None:
             rpc.reply(OK_RESPONSE)
         elif not self._passed_on(rpc, found[3]):
-            topic = self._name_of(request.topic)
+            topic = rpc.name_of(request.topic)
 
             def done(failure: Failure | None) -> None:
                 if failure is None:
@@ -80,7 +78,7 @@ class TransactionHandler:
                 rpc.reply(OK_RESPONSE + pb.RecallMessageResponse(message_id=result).SerializeToString())
 
         if not self._passed_on(rpc, broker_name):
-            self._broker.recalls.recall(rpc, self._name_of(request.topic), request.recall_handle, done)
+            self._broker.recalls.recall(rpc, rpc.name_of(request.topic), request.recall_handle, done)
 
     def _passed_on(self, rpc: Rpc, broker_name: str) -> bool:
         """Return False if this node belongs to the Raft group `broker_name`. Otherwise let that group respond."""

@@ -15,25 +15,14 @@ NameOf = Callable[[Any], str]
 """Returns the stored name of a `pb.Resource`."""
 
 
-def qualified_name(resource: Any) -> str:
+def qualified_name(resource: Any, default_namespace: str = "") -> str:
     """Return the stored name of a `pb.Resource`. A name that already begins with its namespace is not changed."""
     name: str = resource.name
-    namespace = resource.resource_namespace
+    namespace = resource.resource_namespace or default_namespace
     if not (namespace and name):
         return name
     prefix, rest = _split(name)
     return f"{prefix}{namespace}%{rest.removeprefix(f'{namespace}%')}"
-
-
-def plain_name(resource: Any) -> str:
-    """Return the name of a `pb.Resource` without regard to its namespace."""
-    name: str = resource.name
-    return name
-
-
-def naming(has_namespaces: bool) -> NameOf:
-    """Return the function that applies under the setting `grpc_namespaces`."""
-    return qualified_name if has_namespaces else plain_name
 
 
 def local_name(name: str, namespace: str) -> str:

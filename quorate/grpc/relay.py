@@ -11,11 +11,14 @@ from typing import Final
 
 import msgspec
 
-from quorate.grpc.signature import CLIENT_ID, LANGUAGE, Signature
+from quorate.grpc.signature import CLIENT_ID, LANGUAGE, NAMESPACE, Signature
 from quorate.remoting.codes import VERSION, RequestCode
 from quorate.remoting.command import Command
 from quorate.remoting.errors import BodyError
 from quorate.remoting.fastjson import DECODE_ERRORS
+
+_NAMESPACE_BYTES: Final = 256
+"""Every name in a namespace of this length is too long, so the rest of the header need not be kept."""
 
 
 class Sender(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -30,12 +33,16 @@ class Sender(msgspec.Struct, frozen=True, array_like=True, gc=False):
     authorization: bytes = b""
     """The call's signature, which is passed on only if `user` is empty. The serving node then verifies it."""
     date: bytes = b""
+    namespace: str = ""
+    """Applies to topics and groups that name no namespace. Node's consumers send theirs only in this header."""
 
     @classmethod
     def of(cls, peer: tuple[str, int], headers: Mapping[bytes, bytes], user: str = "") -> Sender:
         """Describe the client at the address `peer` by the headers of its call."""
         client_id, language = (headers.get(name, b"").decode(errors="replace") for name in (CLIENT_ID, LANGUAGE))
-        return cls(*peer, client_id, language, user, *(() if user else Signature.of(headers)))
+        namespace = headers.get(NAMESPACE, b"")[:_NAMESPACE_BYTES].decode(errors="replace")
+        signature = Signature(b"", b"") if user else Signature.of(headers)
+        return cls(*peer, client_id, language, user, *signature, namespace)
 
 
 class RelayedCall(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -15,6 +15,7 @@ from quorate.access.control import BAD_SIGNATURE, AccessControl, Principal
 
 CLIENT_ID: Final = b"x-mq-client-id"
 LANGUAGE: Final = b"x-mq-language"
+NAMESPACE: Final = b"x-mq-namespace"
 DATE: Final = b"x-mq-date-time"
 AUTHORIZATION: Final = b"authorization"
 

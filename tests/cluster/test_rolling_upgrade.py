@@ -1,4 +1,4 @@
-"""Nodes and clients of release 0.2.0 work together with the current ones, on real processes."""
+"""Nodes and clients of earlier releases work together with the current ones, on real processes."""
 
 from __future__ import annotations
 
@@ -7,12 +7,18 @@ import json
 import subprocess
 import sys
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 import pytest
 import trio
 
 import quorate
+from chaos.history import History, Received
+from chaos.sim.randomness import stream
+from chaos.workloads.catalogue import WORKLOADS
+from chaos.workloads.mixed import Mixed
+from chaos.workloads.workload import AccessPoint, WorkloadContext
 from dledger.recovery.lost_writes import STAMP_FILE
 from quorate._consume.pop import pop
 from quorate.cluster.config import default_text, parse, with_port_base
@@ -29,6 +35,7 @@ from tests.support.env import wait_until
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(400)]
 
 RELEASE = "797f6a5"
+LAST_RELEASE = "babc2473"
 WITHIN_S = 120
 KINDS = ("timer", "transaction", "expired", "nak")
 """The messages that POP workers get. An `expired` one is first popped by a worker that never answers."""
@@ -150,9 +157,56 @@ async def test_a_rolling_upgrade_under_load_loses_nothing(tmp_path: Path) -> Non
     print(f"{len(promises.acknowledged)} plain messages and {len(jobs.acknowledged)} others were acknowledged")
 
 
+@pytest.mark.parametrize("seed", [1, 2])
+async def test_a_rolling_upgrade_under_changing_consumers_strands_nothing(tmp_path: Path, seed: int) -> None:
+    """Each upgraded node opens the messages in flight and the pending retries that the last release has written."""
+    env = real_env()
+    history = History(env.clock.monotonic)
+    checkers = [make() for make in WORKLOADS[Mixed.kind][1]]
+    received: list[Received] = []
+    history.listeners += [checker.feed for checker in checkers]
+    history.listeners.append(lambda event: isinstance(event, Received) and received.append(event))
+    installed = Installation(tmp_path / "venv", LAST_RELEASE)
+    with cluster(tmp_path / "data", python=installed.python) as running:
+        workload = Mixed(
+            WorkloadContext(
+                connect=lambda name: quorate.connect(running.namesrv, producer_group=name),
+                clock=env.clock,
+                rng=partial(stream, seed),
+                history=history,
+                rate=30,
+                bytes_max=100,
+                access_point=AccessPoint(env, [running.namesrv], quorate.Credentials()),
+            )
+        )
+        workload.is_busy = True
+        async with quorate.connect(running.namesrv) as mq, trio.open_nursery() as nursery:
+
+            async def serve_from(*names: str) -> None:
+                for name in names:
+                    await leads(mq, running, name)
+                    wanted = len(received) + 300
+                    await wait_until(lambda wanted=wanted: len(received) >= wanted, limit=WITHIN_S, what="deliveries")
+
+            nursery.start_soon(workload.run)
+            await serve_from(*BROKERS)
+            installed.upgrade()
+            for count, name in enumerate(BROKERS):
+                await env.run_in_thread(running.restart, name)
+                await serve_from(name, *BROKERS[count + 1 : count + 2])
+            await env.run_in_thread(running.restart, "ns0")
+            workload.is_busy = False
+            with suppress(TimeoutError):
+                await wait_until(lambda: not any(checker.awaited() for checker in checkers), limit=WITHIN_S)
+            assert [checker.awaited() for checker in checkers] == [None] * len(checkers)
+            nursery.cancel_scope.cancel()
+        await same_logs(env, running)
+
+
+@pytest.mark.parametrize("release", [RELEASE, LAST_RELEASE])
 @pytest.mark.parametrize("old", ["client", "brokers"])
-def test_clients_and_brokers_of_different_releases_work_together(tmp_path: Path, old: str) -> None:
-    released = Installation(tmp_path / "venv", RELEASE).python
+def test_clients_and_brokers_of_different_releases_work_together(tmp_path: Path, old: str, release: str) -> None:
+    released = Installation(tmp_path / "venv", release).python
     client, brokers = (released, sys.executable) if old == "client" else (sys.executable, released)
     with cluster(tmp_path / "data", python=brokers) as running:
         program = [client, "-P", retrying_consumer.__file__, running.namesrv, "g"]

@@ -15,8 +15,9 @@ from attrs import evolve
 
 from tests.support.cluster.harness import cluster, config_with, wait_for
 from tests.support.env import HANG_S
-from tests.support.interop.grpc_drivers import CLIENTS, ClientError
+from tests.support.interop.grpc_drivers import CLIENTS
 from tests.support.interop.grpc_features import bodies, open_session, start_slow_listener, take
+from tests.support.interop.grpc_streams import Stream, wait_for_progress
 from tests.support.interop.target import Target
 
 pytestmark = [pytest.mark.interop, pytest.mark.timeout(600)]
@@ -25,52 +26,10 @@ FIRST = "n0"
 """Routes list this node first, so its death also breaks the clients' connections."""
 SEND_GAP_S = 2
 RECEIVE_GAP_S = 3
-SEND_EVERY_S = 0.01
-MESSAGES_PER_PHASE = 200
-"""Each consumer gets this many messages before the kill, and at least as many after it."""
-
-
-class Stream:
-    """A producer that sends numbered messages one at a time, and a consumer that records them."""
-
-    def __init__(self, session, message_type, consumer):
-        self.session, self.name = session, f"{message_type.lower()}_{consumer}"
-        self.fields = {"message_group": "one"} if message_type == "FIFO" else {}
-        self.acknowledged, self.errors = [], []
-        session.create(message_type)
-        self.simple = session.simple() if consumer == "simple" else None
-        self.delivered = [] if self.simple else session.push()
-        self.producer = session.producer()
-
-    def send(self, stop):
-        while not stop.wait(SEND_EVERY_S):
-            try:
-                self.producer.send(str(len(self.acknowledged)), **self.fields)
-                self.acknowledged.append(time.monotonic())
-            except ClientError as error:
-                self.errors.append(str(error))
-
-    def receive(self, stop):
-        while self.simple and not stop.is_set():
-            try:
-                for message in self.simple.receive(invisible_s=10):
-                    self.delivered.append(message | {"at": time.monotonic()})
-                    self.simple.ack(message)
-            except ClientError:
-                pass  # a simple consumer's application repeats a call whose connection broke
-
-    def is_complete(self):
-        return set(bodies(self.delivered)) >= {str(number) for number in range(len(self.acknowledged))}
 
 
 def longest_gap(times, since):
     return round(max(after - before for before, after in itertools.pairwise(times) if after > since), 2)
-
-
-def wait_for_progress(streams):
-    goals = [len(stream.delivered) + MESSAGES_PER_PHASE for stream in streams]
-    for stream, goal in zip(streams, goals, strict=True):
-        wait_for(lambda stream=stream, goal=goal: len(stream.delivered) >= goal, 2 * HANG_S, stream.name)
 
 
 def make_leader(running, name):

@@ -18,7 +18,7 @@ import (
 type command struct {
 	ID, Ref, Count, Seconds                                          int32
 	Op, Client, Endpoint, Topic, Group, Filter, Mode, Handle, Result string
-	Body, Tag                                                        string
+	Body, Tag, Namespace                                             string
 	SQL                                                              bool
 	Keys                                                             []string
 	Properties                                                       map[string]string
@@ -112,7 +112,7 @@ func run(c command) (any, error) {
 
 func create(c command, await time.Duration) (client, error) {
 	keys := &credentials.SessionCredentials{AccessKey: c.AccessKey, AccessSecret: c.SecretKey}
-	config := &rmq.Config{Endpoint: c.Endpoint, ConsumerGroup: c.Group, Credentials: keys}
+	config := &rmq.Config{Endpoint: c.Endpoint, NameSpace: c.Namespace, ConsumerGroup: c.Group, Credentials: keys}
 	subscription := map[string]*rmq.FilterExpression{c.Topic: rmq.NewFilterExpression(c.Filter)}
 	if c.SQL {
 		subscription[c.Topic] = rmq.NewFilterExpressionWithType(c.Filter, rmq.SQL92)

@@ -25,7 +25,7 @@ function ask(c, view) {
 
 async function start(c, Client, options) {
   const sessionCredentials = c.access_key && { accessKey: c.access_key, accessSecret: c.secret_key };
-  const client = new Client({ endpoints: c.endpoint, namespace: '', sessionCredentials, ...options });
+  const client = new Client({ endpoints: c.endpoint, namespace: c.namespace, sessionCredentials, ...options });
   clients.set(c.client, client);
   await client.startup();
 }

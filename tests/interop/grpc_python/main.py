@@ -53,7 +53,7 @@ class Callback(rocketmq.MessageListener, rocketmq.TransactionChecker):
 
 def create(c):
     keys = rocketmq.Credentials(c.get("access_key"), c.get("secret_key"))
-    configuration = rocketmq.ClientConfiguration(c["endpoint"], keys)
+    configuration = rocketmq.ClientConfiguration(c["endpoint"], keys, c["namespace"])
     if c["op"] == "producer":
         return rocketmq.Producer(configuration, [c["topic"]], Callback(c["client"]))
     subscription = {c["topic"]: rocketmq.FilterExpression(c["filter"], FilterType.SQL if c["sql"] else FilterType.TAG)}

@@ -65,6 +65,7 @@ class Driver:
 
     def start(self, kind: str, keys: str | None, callback: Callback | None = None, **fields: Any) -> StockClient:
         """Start a "producer", or a "simple" or "push" consumer. `keys` has the form ACCESS_KEY:SECRET_KEY."""
+        fields.setdefault("namespace", "")
         name = f"{kind}-{next(self._numbers)}"
         if callback is not None:
             self._callbacks[name] = callback

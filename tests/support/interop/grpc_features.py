@@ -55,6 +55,11 @@ class Session:
     """Makes the names of the topic and the group unique."""
     keys: Mapping[str, str] = field(factory=dict)
     """The users' keys, as `create_users` returns them."""
+    namespace: str = ""
+
+    def qualified(self, name: str) -> str:
+        """Return the name under which the cluster stores a topic or group of this session's clients."""
+        return f"{self.namespace}%{name}" if self.namespace else name
 
     @property
     def topic(self) -> str:
@@ -66,14 +71,15 @@ class Session:
 
     def create(self, message_type: str = "NORMAL", **group_settings: Any) -> None:
         """Create the topic and the consumer group. The group of a FIFO topic is ordered."""
-        self.mq.admin.create_topic(self.topic, message_type=message_type.lower())
+        self.mq.admin.create_topic(self.qualified(self.topic), message_type=message_type.lower())
         is_ordered = message_type == "FIFO"
-        config = SubscriptionGroupConfig(group_name=self.group, consume_message_orderly=is_ordered, **group_settings)
-        self.mq.admin.create_group(config)
+        settings = {"group_name": self.qualified(self.group), "consume_message_orderly": is_ordered, **group_settings}
+        self.mq.admin.create_group(SubscriptionGroupConfig(**settings))
 
     def producer(self, checker: Callback = lambda message: "ROLLBACK", topic: str | None = None) -> StockClient:
         keys = self.keys.get("INTEROP_PRODUCER")
-        return self.driver.start("producer", keys, checker, endpoint=self.endpoint, topic=topic or self.topic)
+        fields = {"endpoint": self.endpoint, "namespace": self.namespace, "topic": topic or self.topic}
+        return self.driver.start("producer", keys, checker, **fields)
 
     def simple(self, **fields: Any) -> StockClient:
         return self._consumer("simple", None, seconds=AWAIT_S, **fields)
@@ -91,14 +97,16 @@ class Session:
 
     def stored(self) -> int:
         """Return the number of messages in the topic."""
-        return sum(queue.max_offset for queue in self.mq.admin.topic_stats(self.topic).offset_table.values())
+        queues = self.mq.admin.topic_stats(self.qualified(self.topic)).offset_table
+        return sum(queue.max_offset for queue in queues.values())
 
     def wait_for_no_lag(self) -> None:
-        wait_for(lambda: self.mq.admin.describe_group(self.group).lag == 0, HANG_S, "no lag", 0.5)
+        wait_for(lambda: self.mq.admin.describe_group(self.qualified(self.group)).lag == 0, HANG_S, "no lag", 0.5)
 
     def _consumer(self, kind: str, listener: Callback | None, **fields: Any) -> StockClient:
         defaults = {"endpoint": self.endpoint, "topic": self.topic, "group": self.group, "filter": "*", "sql": False}
-        return self.driver.start(kind, self.keys.get("INTEROP_CONSUMER"), listener, **(defaults | fields))
+        fields = defaults | fields
+        return self.driver.start(kind, self.keys.get("INTEROP_CONSUMER"), listener, namespace=self.namespace, **fields)
 
 
 @contextmanager
@@ -303,8 +311,8 @@ def _dead_letter(s: Session, message_type: str, **fields: Any) -> list[Message]:
     receipt = s.producer().send("poison", **fields)
     wait_for_count(delivered, 2)
     topic, reader = f"%DLQ%{s.group}", f"{s.group}_reader"
-    wait_for(lambda: topic in s.mq.admin.topics(), HANG_S, "the dead letter topic", 0.5)
-    s.mq.admin.create_group(reader)
+    wait_for(lambda: f"%DLQ%{s.qualified(s.group)}" in s.mq.admin.topics(), HANG_S, "the dead letter topic", 0.5)
+    s.mq.admin.create_group(s.qualified(reader))
     [letter] = take(s.simple(topic=topic, group=reader), 1)
     expect((letter["body"], letter["message_id"]), ("poison", receipt["message_id"]))
     return delivered

@@ -64,6 +64,16 @@ async def test_clients_in_different_namespaces_get_only_their_own_messages(tmp_p
             assert f"{namespace}%{T}" in rig.broker().state.offsets.topics_of(f"{namespace}%{G}")
 
 
+async def test_a_consumer_may_name_its_namespace_only_in_a_header(tmp_path):
+    async with grpc_rig(tmp_path, 3) as rig:
+        await rig.ok("SendMessage", within("live", send_request()))
+        client = await rig.connect(rig.follower)
+        for namespace, expected in [("test", []), ("live", [b"payload"])]:
+            headers = {"x-mq-namespace": namespace}
+            responses = await client.call("ReceiveMessage", receive_request(wait_s=0), headers=headers)
+            assert bodies(messages_in(responses)) == expected
+
+
 async def test_dead_letters_stay_in_their_namespace(tmp_path):
     async with grpc_rig(tmp_path) as rig:
         await rig.ok("SendMessage", within("live", send_request()))

@@ -26,7 +26,7 @@ public final class Driver {
     static final class Command {
         int id, ref, count, seconds;
         String op, client, endpoint, access_key, secret_key, topic, group, filter, mode, handle, result;
-        String body, tag, message_group;
+        String namespace, body, tag, message_group;
         boolean sql;
         String[] keys;
         Map<String, String> properties;
@@ -120,6 +120,7 @@ public final class Driver {
     static ClientConfiguration configuration(Command c) {
         ClientConfigurationBuilder builder = ClientConfiguration.newBuilder().setEndpoints(c.endpoint);
         if (c.access_key != null) builder.setCredentialProvider(new StaticSessionCredentialsProvider(c.access_key, c.secret_key));
+        if (!c.namespace.isEmpty()) builder.setNamespace(c.namespace);
         return builder.build();
     }
 
