@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from quorate._admin.requests import AdminRequests
 from quorate._session.routes import TopicRoute
-from quorate.errors import InvalidArgument, NoRoute, RequestRefused
+from quorate.errors import AccessDenied, InvalidArgument, NoRoute, RequestRefused
 from quorate.remoting.bodies import (
     ClusterInfo,
     QueueData,
@@ -87,9 +87,8 @@ class TopicAdmin(AdminRequests):
         wanted: dict[str, TopicConfig] = {}
 
         async def change(name: str) -> None:
-            # Reading the settings needs another right than creating the topic, so do it only if they matter.
             needs_old = name in before and (changes != given or before[name].read_queue_nums > (queues or 0))
-            old = await self._config_in(name, topic) if needs_old else None
+            old = await self._config_in(name, topic, before[name]) if needs_old else None
             default = TopicConfig(topic_name=topic, read_queue_nums=QUEUES, write_queue_nums=QUEUES)
             new = wanted[name] = replace(old or default, **changes)
             if old is not None and new.read_queue_nums < old.read_queue_nums:
@@ -119,12 +118,19 @@ class TopicAdmin(AdminRequests):
         data = await self._client.routes.ask_name_server(topic)
         return {} if data is None else {each.broker_name: each for each in data.queue_datas}
 
-    async def _config_in(self, name: str, topic: str) -> TopicConfig | None:
-        """Return a topic's settings in the Raft group `name`, or None if it has just been deleted there."""
+    async def _config_in(self, name: str, topic: str, routed: QueueData) -> TopicConfig | None:
+        """Return a topic's settings in the Raft group `name`, or None if it has just been deleted there.
+
+        A user who may change the topic but not read its settings gets those that its route has.
+        """
         accept = (ResponseCode.SUCCESS, ResponseCode.TOPIC_NOT_EXIST)
-        response = await self._call_group(
-            name, RequestCode.GET_TOPIC_CONFIG, {"topic": topic, "lo": False}, accept=accept
-        )
+        try:
+            response = await self._call_group(
+                name, RequestCode.GET_TOPIC_CONFIG, {"topic": topic, "lo": False}, accept=accept
+            )
+        except AccessDenied:
+            read, write = routed.read_queue_nums, routed.write_queue_nums
+            return TopicConfig(topic_name=topic, read_queue_nums=read, write_queue_nums=write, perm=routed.perm)
         return decode_body(response.body, TopicConfig) if response.code == ResponseCode.SUCCESS else None
 
     async def _put_topic(self, name: str, config: TopicConfig, attributes: str | None) -> None:
@@ -145,7 +151,12 @@ class TopicAdmin(AdminRequests):
     async def _shrink(self, name: str, config: TopicConfig, readable: int, attributes: str | None) -> None:
         """Store `config`, after raising its read queues to cover those of the `readable` ones that hold messages."""
         topic = config.topic_name
-        response = await self._call_group(name, RequestCode.GET_TOPIC_STATS_INFO, {"topic": topic})
+        try:
+            response = await self._call_group(name, RequestCode.GET_TOPIC_STATS_INFO, {"topic": topic})
+        except AccessDenied:  # any queue may hold messages
+            config.read_queue_nums = readable
+            await self._put_topic(name, config, attributes)
+            return
         spans = {queue.queue_id: span for queue, span in decode_topic_stats(response.body).offset_table.items()}
         filled = [number + 1 for number, span in spans.items() if span.min_offset < span.max_offset]
         config.read_queue_nums = min(readable, max([config.read_queue_nums, *filled]))

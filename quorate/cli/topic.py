@@ -126,6 +126,8 @@ async def _create(
         count = queues or max([known[group] for group in groups if group in known] or known.values(), default=QUEUES)
         if not known:
             await mq.admin.create_topic(name, queues=count, message_type=message_type, raft_groups=groups or None)
+        elif queues and not (groups or lacking):
+            await mq.admin.create_topic(name, queues=queues, perm=None, order=None, message_type=message_type)
         elif not is_untouched:
             old = await mq.admin.topic_config(name)
             kind = topic_type(old.attributes)

@@ -9,12 +9,15 @@ from typing import Any
 import pytest
 
 import quorate
+from quorate.access.config import AccessMode
 from quorate.cli import topic
 from quorate.remoting.codes import PERM_READ, PERM_WRITE
 from tests.support.broker.node_rig import cluster_of
+from tests.support.broker.secured import user
 from tests.support.client.jobs import fill, receive
 from tests.support.client.whole_cluster import whole_cluster
 from tests.support.env import wait_until
+from tests.support.grpc.rig import grpc_rig
 
 
 async def create(
@@ -26,8 +29,9 @@ async def create(
 
 
 async def queues_of(mq: quorate.Client) -> tuple[int, int]:
-    route = await mq.admin.route("jobs")
-    return len(route.readable), len(route.writable)
+    """Ask a name server, because `Admin.route` reuses a very recent route."""
+    groups = (await mq.admin._routed_queues("jobs")).values()
+    return sum(each.read_queue_nums for each in groups), sum(each.write_queue_nums for each in groups)
 
 
 async def test_its_queues_change_only_on_demand(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -88,3 +92,17 @@ async def test_settings_that_are_not_named_are_kept(
         config = await mq.admin.topic_config("jobs")
         assert (config.read_queue_nums, config.write_queue_nums) == (2, 2)
         assert (config.perm, config.order, config.attributes) == (perm, True, {"message.type": "FIFO"})
+
+
+async def test_a_user_who_may_only_change_the_topic_shrinks_it_without_loss(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("QUORATE_ACCESS_KEY", "operator")
+    monkeypatch.setenv("QUORATE_SECRET_KEY", "operator-secret")
+    async with grpc_rig(tmp_path, mode=AccessMode.ENFORCE) as rig:
+        rig.set_users(user("operator", "Create,Update Topic:jobs", "Get Cluster:*"))
+        await rig.create_topic("jobs")
+        await wait_until(lambda: rig.name_server.routes.route("jobs"))
+        await create(rig.broker().config.namesrv[0], capsys, 2)
+        config = rig.broker().state.topics.get("jobs")
+        assert (config.read_queue_nums, config.write_queue_nums) == (4, 2)
