@@ -233,7 +233,8 @@ class AckService:
             )
             return Failure(ErrorCode.INVALID_MESSAGE, message)
         low, high = self._state.queues.offsets_of(key.topic, key.queue_id)
-        if not low <= offset <= high:
+        # An ordered message blocks its queue until it is finished, even if retention has deleted it meanwhile.
+        if not low <= offset <= high and not self.is_in_flight(Receipt(key, offset, is_ordered=True)):
             message = f"offset is illegal, key:{key.topic}@{key.queue_id}, commit:{offset}, store:{low}~{high}"
             return Failure(ErrorCode.MESSAGE_NOT_FOUND, message)
         return None

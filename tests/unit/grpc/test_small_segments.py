@@ -1,4 +1,4 @@
-"""Retries are copied in log entries that fit into a segment, however small the segments are."""
+"""Delivery continues when segments are smaller than a batch of retries, and when retention deletes them."""
 
 from __future__ import annotations
 
@@ -7,8 +7,9 @@ import trio
 from quorate.remoting.codes import RequestCode
 from tests.support.broker.node_rig import send_ext
 from tests.support.broker.secured import G, T
-from tests.support.grpc.consumers import bodies, send_bodies
-from tests.support.grpc.rig import grpc_rig
+from tests.support.env import wait_until
+from tests.support.grpc.consumers import bodies, consumer, push_receive, send_bodies
+from tests.support.grpc.rig import ack_request, grpc_rig
 
 SMALL = {"segment_bytes": 65_536}
 BODIES = [bytes([letter]) * 10_000 for letter in b"abcdefghij"]
@@ -35,3 +36,16 @@ async def test_pull_retries_that_are_larger_than_a_segment_reach_pops(tmp_path):
         for body in BODIES:
             await rig.remoting.call(rig.cluster.address(rig.leader), RequestCode.SEND_MESSAGE_V2, ext, body)
         assert await receive_all(rig) == BODIES
+
+
+async def test_an_ordered_queue_continues_after_retention_has_deleted_its_messages_in_flight(tmp_path):
+    async with grpc_rig(tmp_path, group=SMALL) as rig:
+        await rig.create_group(consumeMessageOrderly=True)
+        await send_bodies(rig, b"deleted")
+        client, state = await consumer(rig, "c"), rig.broker().state
+        (held,) = await push_receive(client)
+        await send_bodies(rig, *BODIES * 3)
+        state.group.trim_to(state.group.committed_position, is_forced=True)
+        await wait_until(lambda: state.queues.min_offset(T, held.system_properties.queue_id) > 0)
+        await rig.ok("AckMessage", ack_request(held))
+        assert bodies(await push_receive(client))[-1] == BODIES[-1]
