@@ -341,14 +341,15 @@ async def test_handshakes_share_each_loop_iteration(
         do_handshake(self)
 
     steps, do_handshake = [0], ssl.SSLObject.do_handshake
-    hello = ManualClient(load_client_context(certificates.client())).hello()
+    context = load_client_context(certificates.client())
+    clients = [ManualClient(context) for _ in range(30)]
     async with echo_on(node_of(certificates.node()).clients) as echo:
-        streams = [await dial_and_send(echo, b"") for _ in range(30)]
+        streams = [await client.connect(echo.address) for client in clients]
         monkeypatch.setattr(ssl.SSLObject, "do_handshake", count)
         trio.lowlevel.add_instrument(Iterations())
-        for stream in streams:
-            stream.send_nowait([hello])
-        await wait_until(lambda: sum(steps) == len(streams))
+        for stream, client in zip(streams, clients, strict=True):
+            stream.send_nowait([client.outgoing.read()])
+        await wait_until(lambda: sum(steps) >= len(streams))
         for stream in streams:
             stream.abort()
     assert max(steps) <= tls.STEPS_PER_ITERATION
