@@ -51,7 +51,7 @@ static void expect_records(const uint8_t *record, size_t size, size_t left)
     size_t border = RECORDS_AHEAD * size;
     if (border > END_BYTES && border + END_BYTES < left)
         for (size_t at = border - END_BYTES; at <= border + END_BYTES; at += CACHE_LINE_BYTES)
-            __builtin_prefetch(record + at);
+            prefetch(record + at);
 }
 
 /* Return the due time of a delayed message, like `tags_code_of` in broker/storage/records.py. */

@@ -120,7 +120,7 @@ static void free_slot(KeyTable *table, Slot *slot)
 void expect_key(const KeyTable *table, uint64_t key)
 {
     if (table->slots)
-        __builtin_prefetch(&table->slots[home_of(table->bits, key)]);
+        prefetch(&table->slots[home_of(table->bits, key)]);
 }
 
 int has_key(const KeyTable *table, uint64_t key)
