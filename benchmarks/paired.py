@@ -409,8 +409,12 @@ class PairedRun:
         }
         pairs = defaultdict[str, list[Pair]](list)
         try:
-            for done in range(0, self.rounds, _ROUNDS_PER_START):
-                with subject() as one, baseline() as other:
+            for number, done in enumerate(range(0, self.rounds, _ROUNDS_PER_START)):
+                # The cluster that starts second can be several percent faster, so they take turns.
+                order = -1 if number % 2 else 1
+                first, second = (subject, baseline)[::order]
+                with first() as earlier, second() as later:
+                    one, other = (earlier, later)[::order]
                     rounds = min(_ROUNDS_PER_START, self.rounds - done)
                     for what in goals:
                         load = partial(_Loads.resumed, load=loads[what]) if suspends else loads[what]
