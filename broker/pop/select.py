@@ -185,12 +185,12 @@ class Selector:
             if error.errno not in TRANSIENT_ERRNOS and error.errno != EIO:
                 raise
             return None  # the units are being rebuilt, or no file descriptor is available
-        return self._found(selection)
+        return self.found(selection)
 
-    def _found(self, selection: Selection) -> Selection | None:
+    def found(self, selection: Selection) -> Selection | None:
+        """Move the group past a selection without messages. Return None if the queue has no further message either."""
         if selection.messages:
             return selection
-        # Move the group past the messages that did not match.
         self._state.offsets.update(selection.group, selection.topic, selection.queue_id, selection.next_offset)
         return (
             selection if selection.next_offset < self._queues.max_offset(selection.topic, selection.queue_id) else None
@@ -252,7 +252,7 @@ class Selector:
         if self._batcher.next_offset(*queue) != needed.begun_at or self._resets.get(*queue) is not None:
             return None  # the offset was reset, or an earlier pop was rejected
         self._add_matches(selection, scan)
-        return self._found(selection)
+        return self.found(selection)
 
     @staticmethod
     def _add_matches(selection: Selection, scan: PropertyScan) -> None:
@@ -311,8 +311,8 @@ class OrderedSelector:
     def reconcile(self, selection: Selection, attempt_id: str) -> Selection | None:
         """Remove already acknowledged messages from `selection`, and set the redelivery counts of the rest.
 
-        The acknowledgements and counts come from the queue's previous ordered pop. Return `selection`, or None if every
-        message was removed.
+        The acknowledgements and counts come from the queue's previous ordered pop. If every message is removed, the
+        group moves past them, because the unacknowledged message that held it back has expired or no longer matches.
         """
         if not selection.messages:
             return selection
@@ -328,7 +328,9 @@ class OrderedSelector:
         if window is not None:
             done = {message.offset for message in window.messages if message.is_acknowledged}
             selection.messages = [row for row in selection.messages if row[0] not in done]
-        return selection if selection.messages else None
+            while not selection.messages and selection.next_offset in done:
+                selection.next_offset += 1
+        return self._selector.found(selection)
 
     def operation(self, selection: Selection, pop_ms: int, invisible_ms: int, attempt_id: str) -> tuple[Any, ...]:
         """Return the log operation that records an ordered pop.

@@ -49,3 +49,18 @@ async def test_an_ordered_queue_continues_after_retention_has_deleted_its_messag
         await wait_until(lambda: state.queues.min_offset(T, held.system_properties.queue_id) > 0)
         await rig.ok("AckMessage", ack_request(held))
         assert bodies(await push_receive(client))[-1] == BODIES[-1]
+
+
+async def test_an_ordered_queue_continues_past_acknowledged_messages_behind_a_deleted_one(tmp_path):
+    async with grpc_rig(tmp_path, group=SMALL) as rig:
+        await rig.create_group(consumeMessageOrderly=True)
+        state = rig.broker().state
+        await send_bodies(rig, *BODIES * 3)
+        held = await rig.receive(batch_size=32)
+        state.group.trim_to(state.group.committed_position, is_forced=True)
+        await wait_until(lambda: state.queues.min_offset(T, held[0].system_properties.queue_id) > 0)
+        for message in held[1:]:
+            await rig.ok("AckMessage", ack_request(message))
+        await send_bodies(rig, b"next")
+        await trio.sleep(60)
+        assert bodies(await rig.receive(batch_size=1) or await rig.receive(batch_size=1)) == [b"next"]
