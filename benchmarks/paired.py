@@ -416,11 +416,15 @@ class PairedRun:
                 with first() as earlier, second() as later:
                     one, other = (earlier, later)[::order]
                     rounds = min(_ROUNDS_PER_START, self.rounds - done)
-                    for what in goals:
-                        load = partial(_Loads.resumed, load=loads[what]) if suspends else loads[what]
-                        pairs[what].extend(
-                            self._alternate(partial(load, one), partial(load, other), rounds, writes=False)
-                        )
+                    try:
+                        for what in goals:
+                            load = partial(_Loads.resumed, load=loads[what]) if suspends else loads[what]
+                            pairs[what].extend(
+                                self._alternate(partial(load, one), partial(load, other), rounds, writes=False)
+                            )
+                    except QuorateFailed as error:
+                        # A node that is suspended during a background write takes its disk for stalled.
+                        self._note(f"{title}: start {number + 1} ended at the load {what!r}, because {error}")
         finally:  # a failure keeps the rounds before it
             for what in filter(pairs.get, goals):
                 self._add(f"{what}, {title}", pairs[what], goals[what], _ROUNDS_PER_START)
