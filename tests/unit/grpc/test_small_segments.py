@@ -56,11 +56,11 @@ async def test_an_ordered_queue_continues_past_acknowledged_messages_behind_a_de
         await rig.create_group(consumeMessageOrderly=True)
         state = rig.broker().state
         await send_bodies(rig, *BODIES * 3)
-        held = await rig.receive(batch_size=32)
+        held = await rig.receive(batch_size=20)
         state.group.trim_to(state.group.committed_position, is_forced=True)
         await wait_until(lambda: state.queues.min_offset(T, held[0].system_properties.queue_id) > 0)
         for message in held[1:]:
             await rig.ok("AckMessage", ack_request(message))
-        await send_bodies(rig, b"next")
         await trio.sleep(60)
-        assert bodies(await rig.receive(batch_size=1) or await rig.receive(batch_size=1)) == [b"next"]
+        (following,) = await rig.receive(batch_size=1) or await rig.receive(batch_size=1)
+        assert following.system_properties.queue_offset == len(held)
