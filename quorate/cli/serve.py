@@ -167,7 +167,7 @@ def serve(
     raise_gc_threshold()
     raise_open_files_limit()
     try:
-        env = real_env(monotonic=PlainTime.current_time)
+        env = real_env(monotonic=PlainTime.current_time, keeps_owners=True)
     except OSError as error:  # invalid fault injection plan
         raise Failure(str(error), USAGE) from None
     cluster_uuid = None

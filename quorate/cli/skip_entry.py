@@ -31,7 +31,7 @@ def skip_entry(folder: str, index: int, is_accepted: bool, as_json: bool) -> Non
     from dledger.errors import LedgerError
     from dledger.tools.offline import open_offline
 
-    env = real_env()
+    env = real_env(keeps_owners=True)
     try:
         with open_offline(env, absolute_path(folder), every_frame=False) as found:
             entry = next((entry for entry in found.entries(index) if entry.index == index), None)

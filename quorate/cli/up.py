@@ -103,7 +103,7 @@ def up(
     if ephemeral and data_path is not None:
         raise Failure("--ephemeral uses a temporary directory; omit --data", USAGE)
     raise_open_files_limit()
-    env = real_env()
+    env = real_env(keeps_owners=True)
     config = load_config(env.files, config_path)
     try:
         if secure:

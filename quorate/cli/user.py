@@ -18,6 +18,7 @@ from quorate.cli.output import table
 from quorate.cli.run import run
 from quorate.cli.target import config_of, credentials_for, given, json_option, remote_options
 from quorate.cluster.hints import command
+from quorate.runtime.owners import OwnerKeepingFiles
 from quorate.runtime.real import real_env
 from quorate.runtime.system.processes import absolute_path
 
@@ -149,9 +150,10 @@ def _check_writable(out: str | None, name: str) -> None:
 
 
 def write_private(path: str, data: bytes) -> None:
-    """Write a file that only this user can read. Raises Failure."""
+    """Write a file that only this user can read, or replace one for its present readers. Raises Failure."""
+    files = real_env().files
     try:
-        real_env().files.write_atomic(absolute_path(path), data)
+        (OwnerKeepingFiles() if files.exists(absolute_path(path)) else files).write_atomic(absolute_path(path), data)
     except OSError as error:
         raise Failure(f"cannot write {path}: {error.strerror}; choose another file", USAGE) from None
 

@@ -31,6 +31,7 @@ from quorate.runtime.certificates import (
 )
 from quorate.runtime.env import Env
 from quorate.runtime.files import read_private
+from quorate.runtime.owners import OwnerKeepingFiles
 from quorate.runtime.system.processes import absolute_path
 
 _LOOPBACK_HOSTS: Final = ("localhost", "127.0.0.1")
@@ -80,7 +81,7 @@ class CertificateFiles:
             raise CertificateError(f"{config.source} has no [tls] table; add the line [tls] to use the default paths")
         if "{node}" in config.tls.ca:
             raise CertificateError(f"{config.source}: tls: ca contains {{node}}; use one file for all nodes")
-        self._files = env.files
+        self._files = OwnerKeepingFiles()
         self._now_ms = env.clock.wall_ms()
         self._config = config
         self._tls = config.tls
@@ -138,7 +139,7 @@ class CertificateFiles:
         if self._files.exists(self._ca_key):
             former = self._read_key(self._ca_key)
             if former.public_key() == trusted[0].public_key():  # otherwise an interrupted attempt left this key
-                written.append(self._write(f"{self._ca_key}.old", key_pem(former)))
+                written.append(self._write(f"{self._ca_key}.old", key_pem(former), like=self._ca_key))
         return written + self._add_authority(trusted)
 
     def retire_authorities(self) -> list[str]:
@@ -150,7 +151,7 @@ class CertificateFiles:
                 raise CertificateError(f"{path} is from an old authority; run `{command('cert', 'renew')}` first")
         if len(self._read(self._tls.ca)) == 1:
             return []
-        return [self._write(self._tls.ca, certificates_pem(current))]
+        return [self._write(self._tls.ca, certificates_pem(current), is_public=True)]
 
     def describe(self, nodes: Sequence[str]) -> list[CertificateInfo]:
         """Return a summary of each trusted CA certificate, and of the certificates of `nodes`."""
@@ -200,7 +201,7 @@ class CertificateFiles:
         authority = Authority.create(self._now_ms, AUTHORITY_DAYS)
         return [
             self._write(self._ca_key, key_pem(authority.key)),
-            self._write(self._tls.ca, certificates_pem(authority.certificate, *trusted)),
+            self._write(self._tls.ca, certificates_pem(authority.certificate, *trusted), is_public=True),
         ]
 
     def _authority(self) -> Authority:
@@ -230,7 +231,7 @@ class CertificateFiles:
         key = self._read_key(key_path) if is_kept else new_key()
         certificate = authority.issue(name, key, hosts, self._now_ms, days)
         written = [] if is_kept else [self._write(key_path, key_pem(key))]
-        return [*written, self._write(cert, certificates_pem(certificate))]
+        return [*written, self._write(cert, certificates_pem(certificate), is_public=True)]
 
     def _read(self, path: str) -> list[x509.Certificate]:
         with _reading(path, "a PEM certificate"):
@@ -243,10 +244,10 @@ class CertificateFiles:
                 raise TypeError(path)
             return key
 
-    def _write(self, path: str, data: bytes) -> str:
+    def _write(self, path: str, data: bytes, *, is_public: bool = False, like: str | None = None) -> str:
         try:
             self._files.make_dirs(absolute_path("..", path))
-            self._files.write_atomic(path, data)
+            self._files.write_atomic(path, data, is_public=is_public, like=like)
         except OSError as error:
             raise CertificateError(f"cannot write {path}: {error.strerror}") from None
         return path

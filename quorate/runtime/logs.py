@@ -16,7 +16,7 @@ from traceback import format_exc
 from typing import Any
 
 from quorate.runtime.escaping import printable, unescaped
-from quorate.runtime.file_modes import LOG_FILE_MODE, make_directories
+from quorate.runtime.file_modes import make_directories, open_log
 
 _LEVELS = {"debug": 10, "info": 20, "warning": 30, "error": 40, "critical": 50}
 
@@ -44,12 +44,9 @@ class RotatingFile:
         self._keep = keep
         self._lock = threading.Lock()
         make_directories(os.path.dirname(path) or ".")  # noqa: PTH120
-        self._descriptor = self._open()
+        self._descriptor = open_log(self._path)
         self._size = os.fstat(self._descriptor).st_size
         self._is_line_incomplete = False
-
-    def _open(self) -> int:
-        return os.open(self._path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, LOG_FILE_MODE)
 
     def write_line(self, line: str) -> None:
         """Append a line with one system call. On a full disk the line is dropped, so that logging cannot stop the
@@ -77,7 +74,7 @@ class RotatingFile:
             if os.path.exists(older):  # noqa: PTH110 - anybody may have removed it
                 os.replace(older, f"{self._path}.{number + 1}")  # noqa: PTH105
         # Open the new file before closing the old one: a data file could otherwise get the old descriptor's number.
-        old, self._descriptor = self._descriptor, self._open()
+        old, self._descriptor = self._descriptor, open_log(self._path)
         os.close(old)
 
     def close(self) -> None:

@@ -18,6 +18,7 @@ from quorate.runtime.env import Env
 from quorate.runtime.files import RealFiles
 from quorate.runtime.limits import usable_memory_bytes
 from quorate.runtime.net import TcpNet, numeric_host
+from quorate.runtime.owners import OwnerKeepingFiles
 from quorate.runtime.write_marker import MemoryWriteMarker
 
 T = TypeVar("T")
@@ -97,14 +98,20 @@ def environment_variables() -> Mapping[str, str]:
 
 
 def real_env(
-    rng: Callable[[str], random.Random] = _fresh_rng, *, monotonic: Callable[[], float] = trio.current_time
+    rng: Callable[[str], random.Random] = _fresh_rng,
+    *,
+    monotonic: Callable[[], float] = trio.current_time,
+    keeps_owners: bool = False,
 ) -> Env:
     """Create the `Env` of a real node, as opposed to a simulated one.
 
     Each trio event loop needs its own `Env`, because the TCP streams of an `Env` share a receive buffer. `monotonic`
     returns trio's current time. Raises OSError if `QUORATE_FAULTS` names a fault injection file that cannot be used.
+
+    Commands that write a node's files set `keeps_owners`, which selects `OwnerKeepingFiles` if root runs them.
     """
-    files, boot_id, clock = RealFiles(), None, RealClock(monotonic)
+    files = OwnerKeepingFiles() if keeps_owners and os.geteuid() == 0 else RealFiles()
+    boot_id, clock = None, RealClock(monotonic)
     if (plan := fault_plan()) is not None:
         from quorate.runtime.faults import FaultyFiles
 

@@ -22,7 +22,7 @@ from typing import Any, NoReturn
 import trio
 from attrs import define, field, frozen
 
-from quorate.runtime.file_modes import LOG_FILE_MODE, make_directories
+from quorate.runtime.file_modes import make_directories, open_log
 from quorate.runtime.limits import open_files_max as open_files_max  # a released import path
 from quorate.runtime.system.bytecode import FALLBACK_VARIABLE
 
@@ -249,7 +249,7 @@ def detach(log_path: str) -> Daemon:
     os.close(reading)
     os.setsid()
     null = os.open(os.devnull, os.O_RDONLY)
-    log = os.open(log_path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, LOG_FILE_MODE)
+    log = open_log(log_path)
     os.dup2(null, 0)
     os.dup2(log, 1)
     os.dup2(log, 2)
@@ -395,7 +395,7 @@ def spawn(
     """
     reading, writing = os.pipe()
     try:
-        log = os.open(stderr_path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, LOG_FILE_MODE)
+        log = open_log(stderr_path)
         try:
             popen = subprocess.Popen(
                 [*argv, event_fd_option, str(writing)],
