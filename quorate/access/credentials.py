@@ -116,6 +116,11 @@ def format_credentials(credentials: Credentials) -> str:
     )
 
 
+def _key_in(variables: Mapping[str, str], name: str) -> str | None:
+    """Return the key in a variable, without the line end that it has if it was filled from a file."""
+    return variables.get(name, "").rstrip("\r\n") or None
+
+
 def resolve_credentials(
     files: Files,
     variables: Mapping[str, str],
@@ -140,8 +145,8 @@ def resolve_credentials(
         stored = Credentials() if path is None else load_credentials(files, path)
     stored_tls = stored.tls or ClientTls()
     if credentials is None:
-        access_key = variables.get(ACCESS_KEY_VARIABLE) or None if access_key is None else access_key
-        secret_key = variables.get(SECRET_KEY_VARIABLE) or None if secret_key is None else secret_key
+        access_key = _key_in(variables, ACCESS_KEY_VARIABLE) if access_key is None else access_key
+        secret_key = _key_in(variables, SECRET_KEY_VARIABLE) if secret_key is None else secret_key
     if access_key is None and secret_key is None:
         access_key = stored.access_key
     if secret_key is None and access_key == stored.access_key:  # a file's secret is never paired with another user

@@ -85,14 +85,14 @@ def access_config(config: ClusterConfig, node: str) -> AccessConfig:
 def read_secrets(files: Files, environment: Mapping[str, str], config: ClusterConfig, node: str) -> ClusterSecrets:
     """Read the named node's cluster secrets from the configuration, a file or the environment. Raises ConfigError.
 
-    White space around a secret from a file or a variable is ignored.
+    White space around a secret is ignored, except as `_without_padding` describes.
     """
 
-    def read(name: str) -> bytes | None:
+    def read(name: str) -> str | None:
         literal, path, variable = (getattr(config.cluster, name + suffix) for suffix in ("", "_file", "_env"))
         if path is not None:
-            text = _read_secret_file(files, path_for(path, node), f"{config.source}: {name}_file")
-        elif variable is not None:
+            return _read_secret_file(files, path_for(path, node), f"{config.source}: {name}_file")
+        if variable is not None:
             text = environment.get(variable, "").strip()
             if not text or not text.isprintable():
                 # The name is not repeated, because the secret itself may have been entered by mistake.
@@ -100,11 +100,24 @@ def read_secrets(files: Files, environment: Mapping[str, str], config: ClusterCo
                     f"{config.source}: the environment variable that {name}_env names is unset, empty or not "
                     "printable text; set it to the secret"
                 )
-        else:
-            text = literal
-        return None if text is None else text.encode()
+            return text
+        return None if literal is None else str(literal)
 
-    return ClusterSecrets(read("secret"), read("alternate_secret"))
+    return _without_padding(read("secret"), read("alternate_secret"))
+
+
+def _without_padding(current: str | None, alternate: str | None) -> ClusterSecrets:
+    """Return the secrets without the white space around them, as far as nodes of 0.3.0 can still connect.
+
+    Those nodes keep the white space of `secret` and `alternate_secret`, also if a QUORATE__ variable sets them. A
+    padded current secret therefore stays valid. Its trimmed form is accepted too, unless an alternate secret takes its
+    place: a handshake has room for two proofs.
+    """
+    if current is not None and current != current.strip():
+        alternate = alternate or current.strip() or None
+    elif alternate is not None:
+        alternate = alternate.strip() or alternate
+    return ClusterSecrets(*(None if text is None else text.encode() for text in (current, alternate)))
 
 
 def _read_secret_file(files: Files, path: str, where: str) -> str:
