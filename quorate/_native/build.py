@@ -1,10 +1,12 @@
 """Build hook that compiles the C files of this directory into one extension module during installation.
 
-Without a C compiler the installation still succeeds, and the Python implementations are used.
+Without a working C compiler the installation still succeeds, and the Python implementations are used. The machine's
+load never decides what the wheel contains: the compiler has no time limit, and the build fails if it is killed.
 """
 
 from __future__ import annotations
 
+import errno
 import os
 import runpy
 import shlex
@@ -19,7 +21,6 @@ from typing import Any, Final
 from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 
 MODULE: Final = "_quorate_hot"
-LIMIT_S: Final = 120
 AS_MODULE: Final = ["-bundle", "-undefined", "dynamic_lookup"] if sys.platform == "darwin" else ["-shared"]
 
 
@@ -55,17 +56,24 @@ class ExtensionBuildHook(BuildHookInterface[Any]):
 
 
 def compile_module(sources: list[Path], module: Path) -> str | None:
-    """Compile `sources` into `module`, honouring `CC` and `CFLAGS`. Return an error message, or None on success."""
+    """Compile `sources` into `module`, honouring `CC` and `CFLAGS`. Return an error message, or None on success.
+
+    Raises RuntimeError if the compiler was killed, and OSError if the machine lacks the resources to start it.
+    """
     compiler = _compiler()
     checksum = runpy.run_path(str(Path(__file__).with_name("sources.py")))["checksum"]()
     options = ["-O2", "-fPIC", f"-DSOURCES={checksum}L", *AS_MODULE, f"-I{sysconfig.get_path('include')}"]
     command = [*compiler, *options, *shlex.split(os.environ.get("CFLAGS", "")), *map(str, sources), "-o", str(module)]
     try:
-        done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=LIMIT_S)
+        done = subprocess.run(command, capture_output=True, text=True, check=False)
     except FileNotFoundError:
         return f"no C compiler was found ({compiler[0]})"
-    except (OSError, subprocess.TimeoutExpired) as error:
+    except OSError as error:
+        if error.errno in (errno.EAGAIN, errno.ENOMEM):
+            raise
         return str(error)
+    if done.returncode < 0 or "Killed" in done.stderr:  # gcc and clang report a killed subprocess with this word
+        raise RuntimeError(f"{compiler[0]} was killed, probably for lack of memory; free some, and build again")
     if done.returncode != 0:
         return next((line for line in done.stderr.splitlines() if "error" in line), f"{compiler[0]} failed")
     return None
