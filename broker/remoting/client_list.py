@@ -15,6 +15,7 @@ from broker.remoting.responses import Client
 from quorate.remoting.bodies import ClientList, ConnectedClient, encode_body
 from quorate.remoting.codes import ResponseCode, version_name
 from quorate.remoting.command import Command, encode_response
+from quorate.remoting.connection import Connection
 from quorate.remoting.headers import optional
 
 if TYPE_CHECKING:
@@ -41,7 +42,7 @@ def list_clients(broker: BrokerContext, long: LongResponses, request: Command, c
             if member.client_id > after:
                 client = clients.get(member.client_id)
                 if client is None:
-                    client = clients[member.client_id] = _describe(member, shows_users)
+                    client = clients[member.client_id] = _describe(member, shows_users, broker.env.clock.monotonic())
                 _add_group(client, group, is_consumer)
                 client.last_heartbeat_ms = max(client.last_heartbeat_ms, member.last_seen_ms)
                 if any(contains in text.casefold() for text in (client.client_id, client.address, client.user, group)):
@@ -66,7 +67,8 @@ def _memberships(table: ClientTable) -> Iterator[tuple[str, bool, Member]]:
             yield name, False, member
 
 
-def _describe(member: Member, shows_user: bool) -> ConnectedClient:
+def _describe(member: Member, shows_user: bool, now: float) -> ConnectedClient:
+    has_tls = isinstance(member.conn, Connection) and member.conn.channel_binding
     return ConnectedClient(
         client_id=member.client_id,
         address=member.conn.peer_text,
@@ -74,6 +76,7 @@ def _describe(member: Member, shows_user: bool) -> ConnectedClient:
         language=member.language,
         version="" if member.is_grpc else version_name(member.version),
         user=member.principal.user if shows_user and member.principal is not None else "",
+        tls_connected_ms=round((now - member.joined) * 1000) if has_tls else 0,
     )
 
 

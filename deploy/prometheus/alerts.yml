@@ -149,5 +149,5 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "The certificate of {{ $labels.node_id }} expires within two weeks, or its TLS files are unusable."
-          description: Replace the node's certificate and key before you restart it. The node reloads them by itself.
+          summary: "The certificate or a CA of {{ $labels.node_id }} expires within two weeks, or its files are unusable."
+          description: Run `quorate doctor`, and replace the files that it names before you restart the node.

@@ -10,7 +10,7 @@ record is needed, so a resend is a single atomic write.
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from datetime import datetime
 from functools import partial
 from itertools import chain
@@ -27,7 +27,7 @@ from quorate._admin.stored_bodies import head_of
 from quorate._admin.times import nearest_datetime
 from quorate._session.arguments import Text, text_of
 from quorate._session.compression import inflate_if_whole
-from quorate.errors import InvalidArgument, NoTopic, QuorateError, SendRefused
+from quorate.errors import AccessDenied, InvalidArgument, NoTopic, QuorateError, SendRefused
 from quorate.producer import Producer
 from quorate.remoting.bodies import SubscriptionGroupConfig
 from quorate.remoting.codes import DLQ_TOPIC_PREFIX, RETRY_TOPIC_PREFIX, ResponseCode
@@ -88,8 +88,8 @@ class DeadLetter:
     sent_at: datetime
     """The producer's time of sending, or the nearest that `datetime` can hold."""
     died_at: datetime
-    is_resent: bool
-    """Whether this dead letter has been resent to the group."""
+    is_resent: bool | None
+    """Whether this dead letter has been resent to the group. None if the user has neither Sub nor Get on the group."""
     broker_name: str
     queue_id: int
     queue_offset: int
@@ -246,7 +246,8 @@ class DeadLetterAdmin(GroupAdmin, MessageLookup):
         try:
             route = await self.route(dlq)
         except NoTopic:
-            await self._config_of(group, unavailable)
+            with suppress(AccessDenied):  # only a user with Get on the cluster learns of a mistyped group
+                await self._config_of(group, unavailable)
             return []
         if set(route.writable) - set(route.readable):
             # Brokers reject pulls from a write-only topic (NO_PERMISSION), so make it readable.
@@ -359,9 +360,18 @@ async def stored_letters(
     group, count = text_of("a group", group), 0
     if isinstance(after, str):
         after, _ = await stored_letter(admin, group, after)
+    may_ask = True
     async with aclosing(admin._read(group, after, topic, key, since, until, unavailable)) as pages:
         async for page in pages:
-            marks = await map_concurrently(partial(admin._is_resent, group), page)
+            marks: Sequence[bool | None] = [None] * len(page)
+            try:
+                if may_ask:  # the first is asked alone, so that the audit log gets at most one rejection
+                    first = await admin._is_resent(group, page[0])
+                    marks = [first, *await map_concurrently(partial(admin._is_resent, group), page[1:])]
+            except AccessDenied:
+                if unsent:
+                    raise
+                may_ask = False
             for raw, is_resent in zip(page, marks, strict=True):
                 if not (unsent and is_resent):
                     yield _letter_of(group, raw, is_resent=is_resent), raw
@@ -373,7 +383,10 @@ async def stored_letters(
 async def stored_letter(admin: DeadLetterAdmin, group: str, message_id: str) -> StoredLetter:
     """Return what `Admin.dead_letter` finds."""
     raw = (await admin._letters_with_id(text_of("a group", group), message_id))[-1]
-    return _letter_of(group, raw, is_resent=await admin._is_resent(group, raw)), raw
+    is_resent = None
+    with suppress(AccessDenied):
+        is_resent = await admin._is_resent(group, raw)
+    return _letter_of(group, raw, is_resent=is_resent), raw
 
 
 def letter_document(letter: DeadLetter) -> dict[str, Any]:
@@ -407,7 +420,7 @@ def letter_at(group: str, place: str) -> DeadLetter:
     return _letter_of(group, raw, is_resent=False)
 
 
-def _letter_of(group: str, raw: MessageExt, *, is_resent: bool) -> DeadLetter:
+def _letter_of(group: str, raw: MessageExt, *, is_resent: bool | None) -> DeadLetter:
     return DeadLetter(
         group=group,
         topic=_topic_of(raw),

@@ -17,6 +17,7 @@ from attrs import frozen
 from quorate._admin.groups import GroupAdmin, is_rocketmq_group
 from quorate._admin.lookup import FOREVER_MS
 from quorate._admin.requests import AdminRequests, map_concurrently
+from quorate.errors import AccessDenied
 from quorate.pull import matches
 from quorate.remoting.bodies import ConsumerConnection, GroupList, decode_body, decode_consume_stats
 from quorate.remoting.codes import DLQ_TOPIC_PREFIX, RETRY_TOPIC_PREFIX, SCHEDULE_TOPIC, RequestCode, ResponseCode
@@ -111,7 +112,12 @@ class MessageSearch(GroupAdmin):
             response = await self._call_group(name, RequestCode.QUERY_MESSAGE, fields, accept=accept)
             return [stored_by(name, each) for each in decode_stored_many(response.body)]
 
-        pages = (await self._ask_each_group(ask, self._unavailable)).values()
+        try:
+            pages = (await self._ask_each_group(ask, self._unavailable)).values()
+        except AccessDenied:
+            if topic not in HOLDING_TOPICS:
+                raise
+            return [], True  # a right on a topic does not extend to the system topics that hold its messages
         # The index compares only hashes.
         exact = [each for each in chain(*pages) if each.topic == topic and key in (each.unique_key, *each.keys.split())]
         return exact, any(len(page) >= MATCHES_MAX for page in pages)
@@ -146,11 +152,17 @@ class MessageSearch(GroupAdmin):
     async def _trace(self, message: MessageExt) -> FoundMessage:
         held, groups = HOLDING_TOPICS.get(message.topic), []
         if held is None:
-            if message.topic not in self._groups:
-                await self._load_members(message.topic, await self._names_of_groups(message.topic))
-            members = self._groups[message.topic]
-            scheduled = await self._with_key(message.unique_key, SCHEDULE_TOPIC) if message.unique_key else ([], True)
-            groups = await map_concurrently(partial(self._consumption, message, *scheduled), sorted(members))
+            names: list[str] = []
+            try:
+                if message.topic not in self._groups:
+                    names = await self._names_of_groups(message.topic)
+                    await self._load_members(message.topic, names)
+                names = sorted(self._groups[message.topic])
+                key = message.unique_key
+                scheduled = await self._with_key(key, SCHEDULE_TOPIC) if key else ([], True)
+                groups = await map_concurrently(partial(self._consumption, message, *scheduled), names)
+            except AccessDenied:  # the user may read the message, but not inspect the groups
+                groups = [Consumption(name, "unknown", 0) for name in names]
         return FoundMessage(message, destination_of(message), held, groups)
 
     async def _names_of_groups(self, topic: str) -> list[str]:

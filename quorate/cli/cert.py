@@ -13,9 +13,11 @@ import click
 
 from quorate.cli.exits import CHECK_FAILED, DONE, USAGE, Failure, print_json
 from quorate.cli.lazy import LazyGroup
-from quorate.cli.output import table
-from quorate.cli.target import given, json_option, layout_of, load_config, local_options
+from quorate.cli.output import printable, table
+from quorate.cli.run import run
+from quorate.cli.target import credential_options, given, json_option, layout_of, load_config, local_options
 from quorate.cluster.config import ConfigError
+from quorate.cluster.hints import command
 from quorate.cluster.layout import ClusterError, read_identity
 from quorate.cluster.security import AUTHORITY_DAYS, CERTIFICATE_DAYS
 from quorate.runtime.real import real_env
@@ -165,7 +167,10 @@ def client(
 def rotate_ca(ca_key: str | None, data_path: str | None, config_path: str | None, as_json: bool) -> None:
     """Add a new authority, and keep trusting the old one."""
     with _opened(data_path, config_path, ca_key) as (certificates, _):
-        next_step = "next: copy the certificate file to every node and client, and only then run `quorate cert renew`"
+        next_step = (
+            "next: copy the certificate file to every node and client, and restart the clients; renew the certificates "
+            f"only once `{command('cert', 'check')}` succeeds"
+        )
         _report(certificates.add_authority(), as_json, next_step)
 
 
@@ -187,7 +192,7 @@ def retire_ca(ca_key: str | None, data_path: str | None, config_path: str | None
 def show(nodes: tuple[str, ...], data_path: str | None, config_path: str | None, as_json: bool) -> int:
     """Show when each certificate file expires.
 
-    Exit code 5 means that a certificate is missing, is not trusted, lacks a host, or expires within 30 days.
+    Exit code 5 means that a node would reject its files, or that a certificate lacks a host or expires within 30 days.
     """
     with _opened(data_path, config_path, None, nodes) as (certificates, names):
         found = certificates.describe(names)
@@ -200,6 +205,35 @@ def show(nodes: tuple[str, ...], data_path: str | None, config_path: str | None,
             if one.problem is not None:
                 click.echo(f"{one.name}: {one.problem}")
     return CHECK_FAILED if any(one.problem for one in found) else DONE
+
+
+@cert.command()
+@local_options
+@credential_options
+@json_option
+def check(data_path: str | None, config_path: str | None, as_json: bool) -> int:
+    """Check that the running nodes and clients have picked up the files here.
+
+    Run it before each step of replacing the authority. Exit code 5 means that a node has other files, or that a client
+    has not been restarted since `rotate-ca`.
+    """
+    found = run(_check, data_path, config_path)
+    if as_json:
+        print_json([{"name": name, "problems": problems} for name, problems in found.items()])
+    else:
+        for name, problems in found.items():
+            for problem in problems or ["ok"]:
+                click.echo(f"{name}: {printable(problem)}")
+    return CHECK_FAILED if any(found.values()) else DONE
+
+
+async def _check(data_path: str | None, config_path: str | None) -> dict[str, list[str]]:
+    from quorate.cli.connect import open_client
+    from quorate.cluster.certificate_rollout import rollout_problems
+
+    with _opened(data_path, config_path, None) as (certificates, _):
+        async with open_client((None, data_path, config_path)) as mq:
+            return await rollout_problems(real_env(), mq, certificates)
 
 
 def _date(at_ms: int | None) -> str:

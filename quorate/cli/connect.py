@@ -18,7 +18,8 @@ if TYPE_CHECKING:
 Target = tuple[str | None, str | None, str | None]
 """The values of --namesrv, --data and --config, which together select a cluster."""
 
-ANSWERS_WITHIN_S: Final = 1.0
+ANSWERS_WITHIN_S: Final = 3.0
+"""As long as the client allows for connecting, so that the check rejects no cluster that the command could use."""
 
 
 def open_client(target: Target) -> AbstractAsyncContextManager[quorate.Client]:

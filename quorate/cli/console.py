@@ -124,9 +124,7 @@ def _https_files(cert: str | None, key: str | None) -> tuple[str, str] | None:
     try:
         server_context(cert, key)
     except OSError as error:
-        raise Failure(
-            f"cannot use {cert} and {key} as a PEM certificate and its key: {error.strerror}", USAGE
-        ) from None
+        raise Failure(str(error), USAGE) from None
     return cert, key
 
 

@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from quorate._admin.dead_letters import StoredLetter
 
 Decorated = TypeVar("Decorated", bound=Callable[..., Any])
+_WORDS = {True: "yes", False: "no", None: "unknown"}
 
 
 @click.group(
@@ -116,14 +117,14 @@ def _print_letters(group: str, letters: list[StoredLetter], limit: int) -> None:
             " ".join(letter.keys) or "-",
             letter.reconsume_times,
             head_of(raw).size_text,
-            "yes" if letter.is_resent else "no",
+            _WORDS[letter.is_resent],
         )
         for letter, raw in letters
     ]
     click.echo(table(("message id", "given up", "topic", "keys", "tries", "bytes", "sent again"), rows))
     if len(letters) == limit:
         click.echo(f"for more, add --after {printable(letters[-1][0].message_id)}")
-    unsent = [letter.message_id for letter, _ in letters if not letter.is_resent]
+    unsent = [letter.message_id for letter, _ in letters if letter.is_resent is False]
     if unsent:
         click.echo(f"to resend the first: {command('dlq', 'resend', group, printable(unsent[0]))}")
 
@@ -160,8 +161,8 @@ def _field(name: str, value: Any) -> tuple[str, str]:
     """Return the label and the text of one of a dead letter's JSON fields."""
     if name.endswith("_ms"):
         return name.removesuffix("_ms"), local_time(value)
-    if isinstance(value, bool):
-        return name, "yes" if value else "no"
+    if name == "sent_again":
+        return name, _WORDS[value]
     return name, " ".join(value) if isinstance(value, list) else str(value)
 
 

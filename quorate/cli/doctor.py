@@ -13,7 +13,15 @@ from quorate.cli.exits import CHECK_FAILED, DONE, Failure, print_json
 from quorate.cli.output import paragraph
 from quorate.cli.plain import handling
 from quorate.cli.run import as_failure, run
-from quorate.cli.target import CONFIG_NAME, credentials_for, json_option, layout_of, load_config, remote_options
+from quorate.cli.target import (
+    CONFIG_NAME,
+    credentials_for,
+    is_served,
+    json_option,
+    layout_of,
+    load_config,
+    remote_options,
+)
 from quorate.runtime.real import real_env
 
 if TYPE_CHECKING:
@@ -84,9 +92,10 @@ async def _run_checks(
         security_findings,
     )
     from quorate.cluster.config import DEFAULT_NAME
-    from quorate.cluster.doctor import Finding, check_group, check_name_servers
+    from quorate.cluster.doctor import CHECK_HOSTS, Finding, check_group, check_name_servers
     from quorate.cluster.hints import command
     from quorate.cluster.layout import read_identity, read_up_state
+    from quorate.cluster.startup_files import check_startup_files
 
     env = real_env()
     layout = layout_of(env.files, data_path, config_path)
@@ -122,9 +131,11 @@ async def _run_checks(
             raise
         if namesrv is not None:
             return findings, reason
-        live.append(Finding("cluster", "warning", reason.format_message(), command("up")))
+        start = CHECK_HOSTS if is_served(env.files, layout, config) else command("up")
+        live.append(Finding("cluster", "warning", reason.format_message(), start))
     if namesrv is None:
         findings += config_findings(env.files, os.environ, config, running)
+        findings += check_startup_files(env.files, config, layout)
     return findings + live, None
 
 

@@ -54,8 +54,9 @@ def health(
 ) -> None:
     """Show whether each node is alive, ready, the leader and safe to stop.
 
-    Queries the named nodes, or else all nodes that `quorate up` runs here or that cluster.toml lists. The exit code is
-    0 if all of them pass --check, 5 if one does not, 3 if none responds, and 4 if --wait times out.
+    Queries the named nodes, or else all nodes that `quorate up` runs here or that cluster.toml lists. Without names,
+    `ready` also tries each group address. The exit code is 0 if all pass --check, 5 if one does not, 3 if no node
+    responds, and 4 if --wait times out.
     """
     if timeout is not None and not waits:
         raise click.UsageError("--timeout limits --wait: add --wait, or leave out --timeout")
@@ -81,17 +82,23 @@ async def _health(
         nodes = [config.find(name) for name in dict.fromkeys(names)] or config.nodes()
     except ConfigError as error:
         raise Failure(str(error), USAGE) from None
-    found = await HealthReader(env, config, credentials_for(env.files, config)).wait(nodes, check, wait_s or 0)
+    reader = HealthReader(env, config, credentials_for(env.files, config), check == READY and not names)
+    found = await reader.wait(nodes, check, wait_s or 0)
     if as_json:
         print_json([_row(each) for each in found])
     else:
         rows = [(each.node.name, *(_WORDS[each.result(name)] for name in CHECKS)) for each in found]
         click.echo(table(("node", *CHECKS), rows))
     failed = [each for each in found if not each.result(check)]
-    if not failed:
+    addresses = {
+        each.node.group: each.group_address.reason for each in found if each.group_address and not each.group_address.ok
+    }
+    if not failed and not addresses:
         return
     details = "".join(f"\n  {each.node.name}: {each.reason(check)}" for each in failed)
-    text = f"the check `{check}` fails on {', '.join(each.node.name for each in failed)}"
+    details += "".join(f"\n  {reason}" for reason in addresses.values())
+    where = [*(each.node.name for each in failed), *(f"the address of {group}" for group in addresses)]
+    text = f"the check `{check}` fails on {', '.join(where)}"
     if wait_s is not None:
         raise Failure(f"{text} after {wait_s:g} s{details}", GAVE_UP_WAITING)
     raise Failure(text + details, CHECK_FAILED if any(each.result(ALIVE) for each in found) else NOBODY_REACHED)
@@ -100,4 +107,6 @@ async def _health(
 def _row(found: NodeHealth) -> dict[str, Any]:
     node = found.node
     checks = {name.replace("-", "_"): {"ok": found.result(name), "reason": found.reason(name)} for name in CHECKS}
+    if found.group_address is not None:
+        checks["group_address"] = {"ok": found.group_address.ok, "reason": found.group_address.reason}
     return {"name": node.name, "group": node.group, "kind": node.kind, **checks}

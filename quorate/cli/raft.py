@@ -152,11 +152,15 @@ def _configured(files: Any, data_path: str | None, config_path: str | None) -> M
     from quorate.cluster.layout import read_up_state
 
     state = read_up_state(files, layout_of(files, data_path, config_path))
-    nodes = state.nodes if state is not None else load_config(files, config_path).nodes()
+    if state is not None:
+        nodes = [(node.group, node.listen) for node in state.nodes]
+    else:
+        config = load_config(files, config_path)
+        nodes = [(node.group, str(config.client_address(node))) for node in config.nodes()]
     found: dict[str, list[str]] = {}
-    for node in nodes:
-        if node.group is not None:
-            found.setdefault(node.group, []).append(str(node.listen))
+    for group, address in nodes:
+        if group is not None:
+            found.setdefault(group, []).append(address)
     return found
 
 

@@ -16,7 +16,9 @@ from quorate.cli.run import run
 from quorate.cli.target import (
     credential_options,
     credentials_for,
+    is_served,
     json_option,
+    layout_of,
     load_config,
     local_options,
     running_cluster,
@@ -53,12 +55,13 @@ async def _status(data_path: str | None, config_path: str | None, as_json: bool)
     try:
         running = running_cluster(env.files, data_path, config_path)
     except Failure:
-        config = None if data_path is not None else load_config(env.files, config_path)
+        config = None if data_path and not config_path else load_config(env.files, config_path)
         if config is None or config.source == DEFAULT_NAME:
             raise
         statuses, security = await _read(env, ";".join(config.namesrv_addresses()), _nodes_of(config), config)
         # A node that fails the TLS handshake is running, so the advice to start a cluster would be wrong.
-        if all(one.state == "down" and "TLS" not in (one.reason or "") for one in statuses):
+        is_silent = all(one.state == "down" and "TLS" not in (one.reason or "") for one in statuses)
+        if is_silent and not is_served(env.files, layout_of(env.files, data_path, config_path), config):
             raise
     else:
         config = running.config

@@ -16,7 +16,15 @@ import click
 from attrs import evolve, frozen
 
 from quorate.cli.exits import NOBODY_REACHED, USAGE, Failure
-from quorate.cluster.config import ClusterConfig, ConfigError, default_text, parse, with_absolute_paths
+from quorate.cluster.config import (
+    DEFAULT_NAME,
+    ClusterConfig,
+    ConfigError,
+    default_text,
+    is_loopback,
+    parse,
+    with_absolute_paths,
+)
 from quorate.cluster.hints import command
 from quorate.cluster.layout import Layout, UpRefused, UpState, read_identity, read_up_state
 from quorate.runtime.env import Files
@@ -159,8 +167,30 @@ def running_cluster(files: Files, data_path: str | None, config_path: str | None
     except UpRefused as error:
         raise Failure(str(error), USAGE) from None
     if state is None or identity is None or not state.is_running:
+        if _selects_served(files, data_path, config_path):
+            text = "this command is for `quorate up`, but these nodes run with `quorate serve`"
+            raise Failure(f"{text}; use their service manager, or `{command('status')}`", NOBODY_REACHED)
         raise _nothing_runs(layout)
     return Running(layout, identity.config, state)
+
+
+def is_served(files: Files, layout: Layout, config: ClusterConfig) -> bool:
+    """Return whether `quorate serve` runs the nodes: they are on a network, or have data that is not from `up`."""
+    if config.source == DEFAULT_NAME or files.exists(layout.cluster_file):
+        return False
+    nodes = config.nodes()
+    return any(
+        not is_loopback(config.client_address(node).host) or files.exists(layout.node(node.name)) for node in nodes
+    )
+
+
+def _selects_served(files: Files, data_path: str | None, config_path: str | None) -> bool:
+    if data_path and not config_path:  # a data directory alone must not select an unrelated ./cluster.toml
+        return False
+    try:
+        return is_served(files, layout_of(files, data_path, config_path), load_config(files, config_path))
+    except Failure:
+        return False
 
 
 def _nothing_runs(layout: Layout) -> Failure:
@@ -201,7 +231,7 @@ def namesrv_of(files: Files, namesrv: str | None, data_path: str | None, config_
         raise Failure(str(error), USAGE) from None
     if state is not None:
         return state.namesrv
-    if data_path is not None:
+    if data_path is not None and not _selects_served(files, data_path, config_path):
         raise _nothing_runs(layout)
     return ";".join(load_config(files, config_path).namesrv_addresses())
 

@@ -12,17 +12,19 @@ from typing import Final
 from attrs import frozen
 from cryptography import x509
 from cryptography.exceptions import UnsupportedAlgorithm
+from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
 from quorate.cluster.config import ClusterConfig, is_loopback, path_for
 from quorate.cluster.hints import command
 from quorate.cluster.layout import ClusterError
 from quorate.cluster.sections import ALL_ADDRESSES
-from quorate.cluster.security import AUTHORITY_DAYS, CERTIFICATE_DAYS, DAY_MS, EXPIRY_WARNING_DAYS
+from quorate.cluster.security import AUTHORITY_DAYS, CERTIFICATE_DAYS, DAY_MS, EXPIRY_WARNING_DAYS, configured_tls
 from quorate.runtime.certificates import (
     Authority,
     PrivateKey,
     certificates_pem,
+    created_ms,
     hosts_in,
     is_signed_by,
     key_pem,
@@ -33,6 +35,8 @@ from quorate.runtime.env import Env
 from quorate.runtime.files import read_private
 from quorate.runtime.owners import OwnerKeepingFiles
 from quorate.runtime.system.processes import absolute_path
+from quorate.runtime.tls_files import TlsFileError, ca_digest, load_node_contexts, unlisted_hosts
+from quorate.runtime.tls_formats import wrong_format
 
 _LOOPBACK_HOSTS: Final = ("localhost", "127.0.0.1")
 
@@ -83,7 +87,7 @@ class CertificateFiles:
             raise CertificateError(f"{config.source}: tls: ca contains {{node}}; use one file for all nodes")
         self._files = OwnerKeepingFiles()
         self._now_ms = env.clock.wall_ms()
-        self._config = config
+        self.config = config
         self._tls = config.tls
         self._folder = absolute_path("..", config.tls.ca)
         self._ca_key = ca_key or f"{self._folder}/ca.key"
@@ -92,7 +96,7 @@ class CertificateFiles:
         """Create the CA certificate and the certificates of `nodes`, skipping any that already exist."""
         written = []
         if not self._files.exists(self._tls.ca):
-            for path in (self._ca_key, *(self._paths(node.name)[0] for node in self._config.nodes())):
+            for path in (self._ca_key, *(self._paths(node.name)[0] for node in self.config.nodes())):
                 if self._files.exists(path):
                     raise CertificateError(
                         f"{self._tls.ca} is missing, but {path} exists; restore the former, or move the latter aside"
@@ -145,7 +149,7 @@ class CertificateFiles:
     def retire_authorities(self) -> list[str]:
         """Stop trusting old certificate authorities. Fails unless the current one signed all node certificates."""
         current = self._authority().certificate
-        for node in self._config.nodes():
+        for node in self.config.nodes():
             path = self._paths(node.name)[0]
             if not is_signed_by(self._read(path)[0], [current]):
                 raise CertificateError(f"{path} is from an old authority; run `{command('cert', 'renew')}` first")
@@ -154,31 +158,51 @@ class CertificateFiles:
         return [self._write(self._tls.ca, certificates_pem(current), is_public=True)]
 
     def describe(self, nodes: Sequence[str]) -> list[CertificateInfo]:
-        """Return a summary of each trusted CA certificate, and of the certificates of `nodes`."""
-        trusted = self._read(self._tls.ca)
-        found = [self._summary("ca", self._tls.ca, each, None) for each in trusted]
-        for node in nodes:
-            path = self._paths(node)[0]
-            try:
-                chain = self._read(path)
-            except CertificateError as error:
-                found.append(CertificateInfo(name=node, path=path, problem=str(error)))
-                continue
-            lacking = sorted(set(self._hosts(node, ())) - set(hosts_in(chain[0])) - set(_LOOPBACK_HOSTS))
-            problem = f"does not list {', '.join(lacking)}" if lacking else None
-            if not any(is_signed_by(each, trusted) for each in chain):
-                problem = "is not signed by a trusted authority"
-            found.append(self._summary(node, path, chain[0], problem))
+        """Return a summary of each trusted CA certificate, and of the files of `nodes` as those would load them."""
+        trusted = [self._summary("ca", self._tls.ca, each, _end_ms(each), None) for each in self._read(self._tls.ca)]
+        return [*trusted, *map(self._describe_node, nodes)]
+
+    def _describe_node(self, node: str) -> CertificateInfo:
+        tls = configured_tls(self.config, node)
+        try:
+            certificate = self._read(tls.cert)[0]
+        except CertificateError as error:
+            return CertificateInfo(name=node, path=tls.cert, problem=str(error))
+        try:
+            contexts = load_node_contexts(tls)
+        except TlsFileError as error:
+            return self._summary(node, tls.cert, certificate, _end_ms(certificate), str(error))
+        lacking = unlisted_hosts(tls, contexts, sorted(set(self._hosts(node, ())) - set(_LOOPBACK_HOSTS)))
+        problem = f"does not list {', '.join(lacking)}" if lacking else None
+        return self._summary(node, tls.cert, certificate, contexts.expires_at * 1000, problem, contexts.expiring_ca)
+
+    def _summary(
+        self,
+        name: str,
+        path: str,
+        certificate: x509.Certificate,
+        end_ms: int,
+        problem: str | None,
+        ca: str | None = None,
+    ) -> CertificateInfo:
+        if end_ms <= self._now_ms:
+            problem = "has expired"
+        elif problem is None and end_ms - self._now_ms < EXPIRY_WARNING_DAYS * DAY_MS:
+            problem = f"expires within {EXPIRY_WARNING_DAYS} days" + ("" if ca is None else f', with its CA "{ca}"')
+        hosts = tuple(hosts_in(certificate))
+        return CertificateInfo(name=name, path=path, expires_ms=end_ms, hosts=hosts, problem=problem)
+
+    def digests(self, node: str) -> dict[str, tuple[str, str]]:
+        """Return (path, hash) of those of a node's certificate files that are here, by the field of a node's report."""
+        found, path = {"ca_sha256": (self._tls.ca, ca_digest(self._tls.ca))}, self._paths(node)[0]
+        if self._files.exists(path):
+            found["certificate_sha256"] = path, self._read(path)[0].fingerprint(SHA256()).hex()
         return found
 
-    def _summary(self, name: str, path: str, certificate: x509.Certificate, problem: str | None) -> CertificateInfo:
-        expires_ms = int(certificate.not_valid_after_utc.timestamp()) * 1000
-        if expires_ms <= self._now_ms:
-            problem = "has expired"
-        elif problem is None and expires_ms - self._now_ms < EXPIRY_WARNING_DAYS * DAY_MS:
-            problem = f"expires within {EXPIRY_WARNING_DAYS} days"
-        hosts = tuple(hosts_in(certificate))
-        return CertificateInfo(name=name, path=path, expires_ms=expires_ms, hosts=hosts, problem=problem)
+    def rotation_began_ms(self) -> int | None:
+        """Return when `add_authority` created the newer CA, or None unless it is trusted beside an older one."""
+        newest, *older = self._read(self._tls.ca)
+        return created_ms(newest) if older else None
 
     def _paths(self, node: str) -> tuple[str, str]:
         return path_for(self._tls.cert, node), path_for(self._tls.key, node)
@@ -188,8 +212,8 @@ class CertificateFiles:
 
         If several nodes use the same certificate file, the result covers all of them.
         """
-        sharing = [each.name for each in self._config.nodes() if self._paths(each.name)[0] == self._paths(node)[0]]
-        hosts = [*(host for name in sharing for host in hosts_of(self._config, name)), *extra]
+        sharing = [each.name for each in self.config.nodes() if self._paths(each.name)[0] == self._paths(node)[0]]
+        hosts = [*(host for name in sharing for host in hosts_of(self.config, name)), *extra]
         if not hosts:
             raise CertificateError(f"{node} has no address; add one with --host")
         try:
@@ -211,7 +235,7 @@ class CertificateFiles:
         key = self._read_key(self._ca_key)
         for certificate in trusted:
             if certificate.public_key() == key.public_key():
-                if certificate.not_valid_after_utc.timestamp() * 1000 <= self._now_ms:
+                if _end_ms(certificate) <= self._now_ms:
                     raise CertificateError(f"{self._tls.ca} has expired; run `{command('cert', 'rotate-ca')}`")
                 return Authority(certificate, key)
         raise CertificateError(f"{self._ca_key} is not the key of {self._tls.ca}; give the right one with --ca-key")
@@ -234,11 +258,11 @@ class CertificateFiles:
         return [*written, self._write(cert, certificates_pem(certificate), is_public=True)]
 
     def _read(self, path: str) -> list[x509.Certificate]:
-        with _reading(path, "a PEM certificate"):
+        with _reading(path, "CA" if path == self._tls.ca else "certificate", "a PEM certificate"):
             return x509.load_pem_x509_certificates(self._files.read_bytes(path))
 
     def _read_key(self, path: str) -> PrivateKey:
-        with _reading(path, "an unencrypted elliptic-curve key in PEM format"):
+        with _reading(path, "key", "an unencrypted elliptic-curve key in PEM format"):
             key = load_pem_private_key(read_private(self._files, path), None)
             if not isinstance(key, PrivateKey):
                 raise TypeError(path)
@@ -253,8 +277,12 @@ class CertificateFiles:
         return path
 
 
+def _end_ms(certificate: x509.Certificate) -> int:
+    return int(certificate.not_valid_after_utc.timestamp()) * 1000
+
+
 @contextmanager
-def _reading(path: str, expected: str) -> Iterator[None]:
+def _reading(path: str, kind: str, expected: str) -> Iterator[None]:
     """Convert the errors of reading and parsing a file into a CertificateError."""
     try:
         yield
@@ -263,4 +291,5 @@ def _reading(path: str, expected: str) -> Iterator[None]:
     except OSError as error:
         raise CertificateError(f"cannot use {path}: {error.strerror}") from None
     except (ValueError, TypeError, UnsupportedAlgorithm):
-        raise CertificateError(f"{path} is not {expected}; restore it, or move it aside") from None
+        fault = wrong_format(kind, path) or f"is not {expected}; restore it, or move it aside"
+        raise CertificateError(f"{path} {fault}") from None

@@ -7,8 +7,9 @@ from contextlib import suppress
 
 import quorate
 from quorate.cluster.config import ClusterConfig, ConfigError
-from quorate.cluster.doctor import Finding, check_config, check_group_address, check_machine, check_retention
-from quorate.cluster.raft_groups import GroupView, view_groups
+from quorate.cluster.doctor import Finding, check_config, check_machine, check_retention
+from quorate.cluster.group_address import try_group_address
+from quorate.cluster.raft_groups import GroupView
 from quorate.cluster.security import read_secrets, security_warnings
 from quorate.cluster.security_status import check_security, read_security
 from quorate.cluster.status import NodeStatus
@@ -50,11 +51,13 @@ def config_findings(
 async def group_address_findings(
     env: Env, client: quorate.Client, groups: Sequence[GroupView], config: ClusterConfig
 ) -> list[Finding]:
-    """Check the address of each running Raft group that has one. Quorate's own commands never use that address."""
-    running = {group.name: group for group in groups if group.responding}
-    addresses = {each.name: [str(each.address)] for each in config.groups if each.address and each.name in running}
-    views = await view_groups(env, client, addresses)
-    return [check_group_address(running[view.name], view.nodes[0]) for view in views]
+    """Check the address of each running Raft group that has one."""
+    uuids = {group.name: [node.report.get("group_uuid") for node in group.nodes if node.report] for group in groups}
+    return [
+        await try_group_address(env, client, config, group, uuids[group.name])
+        for group in config.groups
+        if group.address and uuids.get(group.name)
+    ]
 
 
 async def retention_findings(client: quorate.Client) -> list[Finding]:

@@ -27,6 +27,7 @@ FREE_BYTES_MIN = 1 << 30
 CLOCKS_APART_S_MAX = 5.0
 """The largest clock skew between nodes that causes no warning. The measurement itself can be off by up to 2 s."""
 GROUPS_NAMED_MAX = 10
+CHECK_HOSTS = "check the nodes' services and logs on their hosts, and the network"
 HANDSHAKE_ADVICE = (
     "give all nodes the same cluster.toml, including `secret` in [cluster], and restart the node whose file differed"
 )
@@ -192,9 +193,10 @@ def check_group(group: GroupView, section: GroupSection | None, *, is_supervised
     unresponsive = [node for node in group.nodes if node.report is None]
     best = group.best
     if best is None or best.report is None:
-        yield Finding(
-            group.name, "bad", "no node responds", f"start it: {command('up')}, or quorate serve on each host"
-        )
+        text = f"no node responds: {'; '.join(str(node.reason) for node in unresponsive)}"
+        is_local = all(is_loopback(node.address.rpartition(":")[0].strip("[]")) for node in unresponsive)
+        start = f"start it: {command('up')}, or quorate serve on each host" if is_local else CHECK_HOSTS
+        yield Finding(group.name, "bad", text, start)
         return
     voters = best.report["members"]
     leader = group.leader
@@ -234,22 +236,6 @@ def check_group(group: GroupView, section: GroupSection | None, *, is_supervised
     if section is not None:
         yield from _check_settings(group, section, is_supervised)
         yield from _check_members(group, best.report, section)
-
-
-def check_group_address(group: GroupView, reached: NodeView) -> Finding:
-    """Check that a running Raft group's address leads to one of its members. `reached` is the response from there."""
-    about = f"{group.name} at its group address {reached.address}"
-    if reached.report is None:
-        return Finding(
-            about,
-            "bad",
-            f"does not respond, so stock clients cannot use the group: {reached.reason}",
-            "start its load balancer (on one machine: `quorate up --group-address`), or remove `address` from the "
-            "[[group]] and restart the nodes",
-        )
-    if reached.report.get("group_uuid") not in [_report(node).get("group_uuid") for node in group.responding]:
-        return Finding(about, "bad", "leads to another Raft group", "correct the load balancer's list of servers")
-    return Finding(about, "ok", f"leads to {reached.node_id}")
 
 
 def _report(node: NodeView) -> Mapping[str, Any]:

@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 import trio
-from attrs import frozen
+from attrs import evolve, frozen
 
 import quorate
-from quorate.cluster.config import ClusterConfig, Node
+from quorate.cluster.config import ClusterConfig, GroupSection, Node
+from quorate.cluster.group_address import try_group_address
 from quorate.runtime.env import Env
 from quorate.runtime.health import ALIVE, CHECKS, RUNNING, Verdict
 
@@ -22,6 +23,11 @@ class NodeHealth:
     node: Node
     verdicts: Mapping[str, Verdict]
     problem: str = ""
+    group_address: Verdict | None = None
+    """Whether the address of the node's Raft group leads to a member, if it was tried."""
+
+    def passes(self, check: str) -> bool:
+        return bool(self.result(check)) and (self.group_address is None or self.group_address.ok)
 
     def result(self, check: str) -> bool | None:
         return self.verdicts[check].ok if check in self.verdicts else None
@@ -37,13 +43,20 @@ class HealthReader:
     env: Env
     config: ClusterConfig
     credentials: quorate.Credentials
+    tries_group_addresses: bool = False
 
     async def read(self, nodes: Sequence[Node]) -> list[NodeHealth]:
         """Query `nodes` concurrently, over connections that are closed afterwards."""
         found: dict[str, NodeHealth] = {}
+        by_group: dict[str | None, Verdict] = {}
 
         async def query(node: Node) -> None:
             found[node.name] = await self._read_one(client, node)
+
+        async def try_address(group: GroupSection) -> None:
+            tried = await try_group_address(self.env, client, self.config, group)
+            reason = "; ".join(filter(None, [f"{tried.about} {tried.text}", tried.next_step]))
+            by_group[group.name] = Verdict(tried.level == "ok", reason)
 
         addresses = self.config.namesrv_addresses()
         async with (
@@ -52,7 +65,10 @@ class HealthReader:
         ):
             for node in nodes:
                 nursery.start_soon(query, node)
-        return [found[node.name] for node in nodes]
+            for group in self.config.present_groups:
+                if self.tries_group_addresses and group.address is not None:
+                    nursery.start_soon(try_address, group)
+        return [evolve(found[node.name], group_address=by_group.get(node.group)) for node in nodes]
 
     async def _read_one(self, client: quorate.Client, node: Node) -> NodeHealth:
         address = str(self.config.client_address(node))
@@ -73,6 +89,6 @@ class HealthReader:
         deadline = self.env.clock.monotonic() + timeout_s
         while True:
             found = await self.read(nodes)
-            if all(each.result(check) for each in found) or self.env.clock.monotonic() >= deadline:
+            if all(each.passes(check) for each in found) or self.env.clock.monotonic() >= deadline:
                 return found
             await self.env.clock.sleep(POLL_S)

@@ -57,9 +57,13 @@ def security_warnings(config: ClusterConfig, secrets: ClusterSecrets) -> Iterato
 
 def node_tls(config: ClusterConfig, node: str) -> NodeTls | None:
     """Return the TLS settings of the named node, or None if the cluster does not use TLS."""
+    return configured_tls(config, node) if config.has_tls else None
+
+
+def configured_tls(config: ClusterConfig, node: str) -> NodeTls:
+    """Return the named node's settings from the [tls] table, which must exist, even if its modes are disabled."""
     tls = config.tls
-    if tls is None or not config.has_tls:
-        return None
+    assert tls is not None
     host = config.client_address(config.find(node)).host
     return NodeTls(
         ca=path_for(tls.ca, node),
@@ -91,7 +95,7 @@ def read_secrets(files: Files, environment: Mapping[str, str], config: ClusterCo
     def read(name: str) -> str | None:
         literal, path, variable = (getattr(config.cluster, name + suffix) for suffix in ("", "_file", "_env"))
         if path is not None:
-            return _read_secret_file(files, path_for(path, node), f"{config.source}: {name}_file")
+            return read_secret_file(files, path_for(path, node), f"{config.source}: {name}_file")
         if variable is not None:
             text = environment.get(variable, "").strip()
             if not text or not text.isprintable():
@@ -120,7 +124,8 @@ def _without_padding(current: str | None, alternate: str | None) -> ClusterSecre
     return ClusterSecrets(*(None if text is None else text.encode() for text in (current, alternate)))
 
 
-def _read_secret_file(files: Files, path: str, where: str) -> str:
+def read_secret_file(files: Files, path: str, where: str) -> str:
+    """Return the secret in a file. Raises ConfigError, whose message begins with `where`."""
     try:
         text = read_private(files, path).decode().strip()
     except FileNotFoundError:

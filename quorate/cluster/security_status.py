@@ -29,6 +29,9 @@ class SecurityStatus:
     tls: str = "disabled"
     tls_between_nodes: str = "disabled"
     certificate_expires_ms: int | None = None
+    """The earliest end of validity in the certificate's chain."""
+    expiring_ca: str | None = None
+    """The CA whose certificate ends then, or None if it is the node's own certificate."""
     certificate_problem: str | None = None
     """The reason why the node does not use the certificate files that are now on its disk."""
     table_id: str | None = None
@@ -48,6 +51,7 @@ class SecurityStatus:
         parts = [f"access {self.access}", f"TLS {self.tls} ({self.tls_between_nodes} between nodes)"]
         if self.certificate_expires_ms is not None:
             parts.append(f"certificate until {datetime.fromtimestamp(self.certificate_expires_ms // 1000, UTC):%F}")
+            parts[-1] += "" if self.expiring_ca is None else f' (the end of the CA "{self.expiring_ca}")'
         if self.access != "off" and self.table_version is not None:
             parts.append(f"user table version {self.table_version}")
         return ", ".join(parts)
@@ -61,6 +65,7 @@ def _from_report(report: Mapping[str, Any]) -> SecurityStatus:
         tls=tls.get("mode", "disabled"),
         tls_between_nodes=tls.get("between_nodes", "disabled"),
         certificate_expires_ms=tls["certificate_expires_at"] * 1000 if tls else None,
+        expiring_ca=tls.get("expiring_ca"),
         certificate_problem=tls.get("reload_error"),
         table_id=report["table_id"],
         table_version=report["table_version"],
@@ -155,10 +160,14 @@ def _check_certificate(name: str, status: SecurityStatus, now_ms: int) -> Iterat
         return
     days = (status.certificate_expires_ms - now_ms) / DAY_MS
     advice = "run `quorate cert renew`, and copy the certificate to the node; no restart is needed"
+    what = "its certificate"
+    if status.expiring_ca is not None:
+        what = f'the CA "{status.expiring_ca}" in the chain of its certificate'
+        advice = "get a new chain from your CA, or replace the CA, beginning with `quorate cert rotate-ca`"
     if days <= 0:
-        yield Finding(name, "bad", "its certificate has expired, so new TLS connections fail", advice)
+        yield Finding(name, "bad", f"{what} has expired, so new TLS connections fail", advice)
     elif days < EXPIRY_WARNING_DAYS:
-        yield Finding(name, "warning", f"its certificate expires in {days:.1f} days", advice)
+        yield Finding(name, "warning", f"{what} expires in {days:.1f} days", advice)
 
 
 def _check_tables(nodes: Mapping[str, SecurityStatus]) -> Iterator[Finding]:

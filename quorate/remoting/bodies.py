@@ -765,6 +765,8 @@ class ConnectedClient(msgspec.Struct, kw_only=True):
     user: str = ""
     """The user who signed the heartbeats. It is "" if there is none, or the caller is not an administrator."""
     last_heartbeat_ms: int = 0
+    tls_connected_ms: int = 0
+    """For how long a remoting client has been registered through its TLS connection. 0 for other clients."""
     producer_groups: list[str] = []
     consumer_groups: list[str] = []
     has_more_groups: bool = False

@@ -23,6 +23,7 @@ from quorate.runtime.hosts import is_host
 BACKDATED: Final = timedelta(days=1)
 """A certificate is valid from this long before its creation, so that hosts with a slow clock accept it."""
 _COMMON_NAME_LENGTH_MAX: Final = 64
+_AUTHORITY_NAME: Final = "Quorate CA"
 
 PrivateKey = ec.EllipticCurvePrivateKey
 
@@ -54,7 +55,7 @@ class Authority:
         key = new_key()
         key_id = x509.SubjectKeyIdentifier.from_public_key(key.public_key())
         # Two authorities are trusted during a rotation, so each gets a name of its own.
-        name = _name(f"Quorate CA {key_id.digest[:4].hex()}")
+        name = _name(f"{_AUTHORITY_NAME} {key_id.digest[:4].hex()}")
         builder = (
             _builder(name, key, now_ms, days, is_ca=True)
             .issuer_name(name)
@@ -90,6 +91,13 @@ def self_signed(name: str, key: PrivateKey, now_ms: int, days: int) -> x509.Cert
     """Return a certificate that is signed by its own key and names no host, for clients that verify nothing."""
     subject = _name(name)
     return _builder(subject, key, now_ms, days, is_ca=False).issuer_name(subject).sign(key, hashes.SHA256())
+
+
+def created_ms(authority: x509.Certificate) -> int | None:
+    """Return when `Authority.create` made a certificate, or None if it is from elsewhere."""
+    if not authority.subject.rfc4514_string().startswith(f"CN={_AUTHORITY_NAME} "):
+        return None
+    return int((authority.not_valid_before_utc + BACKDATED).timestamp()) * 1000
 
 
 def hosts_in(certificate: x509.Certificate) -> list[str]:

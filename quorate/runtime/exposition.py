@@ -68,7 +68,7 @@ def contained_family(boundaries: Boundaries, labels: Labels) -> Metric:
 
 def tls_families(tls: NodeSecurity, labels: Labels) -> Iterator[Metric]:
     """Yield the metrics of a node's certificate and of its ports that can use TLS."""
-    text = "When the node's certificate expires, in seconds since the Unix epoch."
+    text = "When the first certificate in the node's chain expires, in seconds since the Unix epoch."
     yield gauge("rocketmq_tls_certificate_expiry_timestamp_seconds", text, labels, tls.contexts.expires_at)
     text = "1 if the TLS files on disk are unusable, so that the previous ones are still in use."
     yield gauge("rocketmq_tls_reload_failed", text, labels, tls.reload_error is not None)

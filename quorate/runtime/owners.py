@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import os
+import pwd
 import stat
+import subprocess
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
 from pathlib import Path
@@ -74,3 +76,30 @@ def _opened(path: str, flags: int) -> Iterator[int]:
 def _create(path: str) -> None:
     with suppress(FileExistsError), _opened(path, os.O_CREAT | os.O_EXCL) as descriptor:
         inherit_owner(descriptor, path)
+
+
+def can_read(path: str, *, if_missing: bool) -> bool:
+    """Return whether this process may read a file, or `if_missing` if the file is known not to exist."""
+    try:
+        Path(path).open("rb").close()
+    except FileNotFoundError:
+        return if_missing
+    except OSError as error:
+        return not isinstance(error, PermissionError)
+    return True
+
+
+def locked_out_owner(folder: str, path: str) -> str | None:
+    """Return the owner of `folder` if that user cannot read `path`. Only root can find out; others get None."""
+    try:
+        user = pwd.getpwuid(Path(folder).stat().st_uid)
+        if os.geteuid() != 0 or user.pw_uid == 0:
+            return None
+        groups = os.getgrouplist(user.pw_name, user.pw_gid)
+        # A process of that user also respects access control lists.
+        tried = subprocess.run(
+            ["test", "-r", path], user=user.pw_uid, group=user.pw_gid, extra_groups=groups, check=False
+        )
+    except (OSError, KeyError):
+        return None
+    return user.pw_name if tried.returncode else None

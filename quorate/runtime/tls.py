@@ -166,6 +166,9 @@ class NodeSecurity:
             "between_nodes": self.peers.mode.value,
             "client_certificates": self.config.client_certificates,
             "certificate_expires_at": self.contexts.expires_at,
+            "expiring_ca": self.contexts.expiring_ca,
+            "certificate_sha256": self.contexts.channel_binding.hex(),
+            "ca_sha256": self.contexts.ca_digest,
             "reload_error": self.reload_error,
             "connections": {net.name: net.open_connections() for net in self.nets},
         }

@@ -8,13 +8,15 @@ from __future__ import annotations
 import hashlib
 import ssl
 import stat
+from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
-from typing import Final, NoReturn
+from typing import Any, Final, NoReturn
 
-from attrs import frozen
+from attrs import evolve, frozen
 
 from quorate.runtime.tls_config import ClientTls, NodeTls, TlsMode
+from quorate.runtime.tls_formats import wrong_format, wrong_order
 from quorate.runtime.tls_stream import binding_of, reason_of
 
 HTTP2: Final = "h2"
@@ -47,7 +49,11 @@ class NodeContexts:
     channel_binding: bytes
     """The channel binding of the connections that this node accepts."""
     expires_at: int
-    """The end of the node certificate's validity, in seconds since the Unix epoch."""
+    """The earliest end of validity in the node certificate's chain, in seconds since the Unix epoch."""
+    expiring_ca: str | None
+    """The name of the CA whose certificate ends at `expires_at`, or None if the node's own ends first."""
+    ca_digest: str
+    """The `ca_digest` of the trusted certificates."""
 
 
 def file_states(tls: NodeTls | ClientTls) -> FileStates:
@@ -78,10 +84,52 @@ def load_node_contexts(tls: NodeTls) -> NodeContexts:
     for_dialling = _context(ssl.PROTOCOL_TLS_CLIENT, tls)
     # Without TLS between nodes, the certificate need not be valid for client authentication.
     client = _connect_to_self(tls, for_dialling, for_clients if tls.between_nodes is TlsMode.DISABLED else for_peers)
-    not_after = (client.getpeercert() or {})["notAfter"]
     binding = binding_of(client.getpeercert(binary_form=True) or b"")
-    expires_at = ssl.cert_time_to_seconds(str(not_after))
-    return NodeContexts(for_clients, for_metrics, for_peers, for_dialling, binding, expires_at)
+    chain = _chain(client, tls)
+    first = min(chain, key=_end_of)
+    name = None if first is chain[0] else ", ".join(value for part in first["subject"] for _, value in part)
+    return NodeContexts(
+        for_clients, for_metrics, for_peers, for_dialling, binding, _end_of(first), name, ca_digest(tls.ca)
+    )
+
+
+def unlisted_hosts(tls: NodeTls, contexts: NodeContexts, hosts: Iterable[str]) -> list[str]:
+    """Return those of `hosts` for which a client would not accept the node's certificate."""
+    unlisted = []
+    for host in hosts:
+        try:
+            _connect_to_self(evolve(tls, host=host), contexts.for_dialling, contexts.for_clients)
+        except TlsFileError:
+            unlisted.append(host)
+    return unlisted
+
+
+def ca_digest(path: str) -> str:
+    """Return a hash of the certificates in a CA file, whatever their order and comments. Raises TlsFileError."""
+    return hashlib.sha256(b"".join(sorted(_read_certificates("CA", path).get_ca_certs(binary_form=True)))).hexdigest()
+
+
+def _chain(client: ssl.SSLObject, tls: NodeTls) -> list[Any]:
+    """Return the node's certificate and its issuers up to the root, as `getpeercert` describes certificates."""
+    chain = [each.get_info() for each in client._sslobj.get_verified_chain()]  # type: ignore[attr-defined]
+    # OpenSSL stops at the first trusted certificate, but clients that trust only the root go on.
+    known: list[Any] = [each for path in (tls.ca, tls.cert) for each in _read_certificates("CA", path).get_ca_certs()]
+    while True:
+        names = [each["subject"] for each in chain]
+        issuers = [each for each in known if each["subject"] == chain[-1]["issuer"] and each["subject"] not in names]
+        if not issuers:
+            return chain
+        chain.append(max(issuers, key=_end_of))
+
+
+def _end_of(certificate: Any) -> int:
+    return ssl.cert_time_to_seconds(certificate["notAfter"])
+
+
+def _read_certificates(kind: str, path: str) -> ssl.SSLContext:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    _load_certificates(context, kind, path)
+    return context
 
 
 def _server_context(tls: NodeTls, verify_mode: ssl.VerifyMode) -> ssl.SSLContext:
@@ -109,7 +157,9 @@ def _context(protocol: ssl._SSLMethod, tls: NodeTls | ClientTls) -> ssl.SSLConte
     else:
         _load_certificates(context, "CA", tls.ca)
     if tls.cert is not None and tls.key is not None:
-        _load_identity(context, tls.cert, tls.key)
+        load_identity(context, tls.cert, tls.key)
+        if Path(tls.key).stat().st_mode & stat.S_IRWXO:
+            raise TlsFileError(f"the TLS key file {tls.key} is accessible to other users; run `chmod 600 {tls.key}`")
     elif tls.cert is not None or tls.key is not None:
         raise TlsFileError("a TLS client certificate needs both cert and key; set both or neither")
     return context
@@ -119,29 +169,31 @@ def _load_certificates(context: ssl.SSLContext, kind: str, path: str) -> None:
     try:
         context.load_verify_locations(cafile=path)
     except ssl.SSLError:
-        raise TlsFileError(
-            f"the TLS {kind} file {path} is incomplete or holds no PEM certificate; check that it is not a key file, "
-            "or copy it again"
-        ) from None
+        fault = "is incomplete or holds no PEM certificate; check that it is not a key file, or copy it again"
+        raise TlsFileError(f"the TLS {kind} file {path} {wrong_format(kind, path) or fault}") from None
     except OSError as error:
         raise _unreadable(kind, path, error) from None
 
 
-def _load_identity(context: ssl.SSLContext, cert: str, key: str) -> None:
+def load_identity(context: ssl.SSLContext, cert: str, key: str) -> None:
+    """Load a certificate chain and its key into `context`. Raises TlsFileError."""
+
     def reject_encrypted() -> NoReturn:
         raise TlsFileError(
             f"the TLS key file {key} is encrypted; write a copy without a passphrase with `openssl pkey`, and use that"
         )
 
     # `load_cert_chain` does not say which of its two files is bad, so the certificate is first loaded alone.
-    _load_certificates(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), "certificate", cert)
+    _read_certificates("certificate", cert)
     try:
-        if Path(key).stat().st_mode & stat.S_IRWXO:
-            raise TlsFileError(f"the TLS key file {key} is accessible to other users; run `chmod 600 {key}`")
         context.load_cert_chain(cert, key, password=reject_encrypted)
     except ssl.SSLError as error:
         reason = reason_of(error)
-        if "mismatch" in reason or reason == "no certificate assigned":
+        if (fault := wrong_format("key", key)) is not None:
+            text = f"the TLS key file {key} {fault}"
+        elif (fault := wrong_order(cert, key)) is not None:
+            text = f"the TLS certificate file {cert} {fault}"
+        elif "mismatch" in reason or reason == "no certificate assigned":
             text = f"the TLS key file {key} does not match the certificate {cert}; install both files of one pair"
         elif "too small" in reason or "too weak" in reason:
             text = f"the TLS certificate {cert} is too weak ({reason}); issue a new one"

@@ -11,6 +11,8 @@ from ipaddress import ip_address
 import trio
 from attrs import frozen
 
+from quorate.runtime.tls_files import load_identity
+
 _BACKLOG = 1024
 
 
@@ -48,7 +50,7 @@ def server_context(cert: str, key: str) -> ssl.SSLContext:
     """Return the TLS context of an HTTPS port. Raises OSError unless the files hold a certificate and its unencrypted
     private key."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    context.load_cert_chain(cert, key, password="")
+    load_identity(context, cert, key)
     context.set_alpn_protocols(["http/1.1"])
     context.options |= ssl.OP_NO_RENEGOTIATION
     return context

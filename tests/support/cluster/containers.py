@@ -58,11 +58,11 @@ class Container:
     prefix: list[str]
     """The command that runs a program as the container's user, with its environment."""
 
-    def run(self, *command: str) -> subprocess.CompletedProcess[str]:
+    def run(self, *command: str, within_s: float = HANG_S) -> subprocess.CompletedProcess[str]:
         """Run a command in the container, as `kubectl exec` does."""
         entering = ["nsenter", f"--target={self.process.pid}", "--net", "--mount", "--uts"]
         whole = [*entering, *self.prefix, *command]
-        return subprocess.run(whole, capture_output=True, text=True, timeout=HANG_S, check=False)
+        return subprocess.run(whole, capture_output=True, text=True, timeout=within_s, check=False)
 
     def output(self, *command: str) -> str:
         ran = self.run(*command)

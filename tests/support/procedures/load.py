@@ -72,6 +72,8 @@ class Load:
     topic: str = "orders"
     group: str = "billing"
     version: str = "5.3.3"
+    name: str = "run"
+    """The beginning of every body. Two loads on one topic need different names."""
     java_options: Sequence[str] = ()
     _applications: list[_Application] = field(factory=list)
     _readers: list[_Application] = field(factory=list)
@@ -104,7 +106,7 @@ class Load:
         """
         self._environment = {**({} if ca is None else java_tls(ca)), **({"INTEROP_PRODUCER": keys} if keys else {})}
         former = list(self._applications)
-        started = self._spawn(self.group, f"run{len(former)}")
+        started = self._spawn(self.group, f"{self.name}{len(former)}")
         self._applications.append(started)
         self._wait(started, lambda: started.sent, "the first message")
         for each in former:

@@ -1,4 +1,4 @@
-"""The `address` of a Raft group: its validation, the ports that `quorate up` chooses, and the check of `doctor`."""
+"""The `address` of a Raft group: its validation, and the ports that `quorate up` chooses."""
 
 from __future__ import annotations
 
@@ -16,8 +16,6 @@ from quorate.cluster.config import (
     with_groups,
     with_port_base,
 )
-from quorate.cluster.doctor import check_group_address
-from quorate.cluster.raft_groups import GroupView, NodeView
 from quorate.cluster.vip_room import with_vip_room
 
 PLAIN = parse(default_text(), "cluster.toml")
@@ -54,12 +52,3 @@ def test_up_chooses_ports_that_leave_room_for_the_vip_channel() -> None:
 
     assert addresses(with_group_addresses(with_groups(PLAIN, 2), None)) == ["127.0.0.1:10901", "127.0.0.1:11001"]
     assert addresses(based(3)) == ["127.0.0.1:20099", "127.0.0.1:20098", "127.0.0.1:20095"]
-
-
-def test_doctor_checks_where_the_address_leads() -> None:
-    def reached(uuid: str) -> NodeView:
-        return NodeView("lb:1", "broker-a", {"node_id": "n0", "group_uuid": uuid})
-
-    group = GroupView("broker-a", (reached("a"),))
-    views = reached("a"), reached("b"), NodeView("lb:1", "broker-a", None, "refused")
-    assert [check_group_address(group, view).level for view in views] == ["ok", "bad", "bad"]
