@@ -118,8 +118,7 @@ class AccessPoint:
         self._streams.pop(call, None)
 
     def _name_of(self, sender: Sender, resource: Any) -> str:
-        name: str = qualified_name(resource, sender.namespace) if self._has_namespaces else resource.name
-        return name
+        return qualified_name(resource, sender.namespace, self._has_namespaces)
 
     def _note_rights(self, call: Call, settings: Any) -> None:
         """Remember which rules allow what a stream's settings announce. The broker decides whether they suffice."""

@@ -71,20 +71,19 @@ class StreamRpc(WaitingRpc):
     __slots__ = ()
 
     def reject(self, code: int, text: str) -> None:
-        if self.language == NODE and not self.is_closed:
+        if self.is_closed:
+            return
+        if self.language == NODE:
             # Node's startup() fails only on a status message. After a gRPC error alone, it reconnects forever.
             self.write(status_response(code, text))
-        self.finish(stream_error(code), text)
-
-    def write(self, message: Any) -> None:
-        self.call.write(message if type(message) is bytes else message.SerializeToString())
-        self._flush_later(self.call.connection)
-
-    def finish(self, grpc_code: int = 0, text: str = "") -> None:
         self.is_closed = True
         self.on_cancel = None
         self._open_calls.pop(self, None)
-        self.call.finish(grpc_code, text)
+        self.call.finish(stream_error(code), text)
+        self._flush_later(self.call.connection)
+
+    def write(self, message: Any) -> None:
+        self.call.write(message if type(message) is bytes else message.SerializeToString())
         self._flush_later(self.call.connection)
 
 

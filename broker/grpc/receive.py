@@ -44,8 +44,8 @@ NO_MESSAGE: Final = status_response(pb.Code.MESSAGE_NOT_FOUND, "no new message")
 class ReceiveHandler:
     """Serves ReceiveMessage for simple and push consumers, on the leader."""
 
-    def __init__(self, broker: BrokerContext, routes: RouteCache | None = None) -> None:
-        self._routes = routes or RouteCache(broker)
+    def __init__(self, broker: BrokerContext, routes: RouteCache) -> None:
+        self._routes = routes
         self._state = broker.state
         self._leases = broker.leases
         self._acks = broker.acks

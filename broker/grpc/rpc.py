@@ -141,8 +141,7 @@ class Rpc(ABC):
 
     def name_of(self, resource: Any) -> str:
         """Return the stored name of a topic or group in the request, which is a `pb.Resource`."""
-        name: str = qualified_name(resource, self.sender.namespace) if self._front.has_namespaces else resource.name
-        return name
+        return qualified_name(resource, self.sender.namespace, self._front.has_namespaces)
 
     def namespace_of(self, resource: Any) -> str:
         """Return the namespace that is part of `name_of(resource)`, or ""."""
@@ -211,10 +210,6 @@ class Rpc(ABC):
 
     def write(self, message: Any) -> None:
         """Send one message without ending the call. Only a Telemetry stream supports this."""
-        raise TypeError(f"{self.method} is not a stream")
-
-    def finish(self, grpc_code: int = 0, text: str = "") -> None:
-        """End a Telemetry stream with a gRPC status. This does not call `on_cancel`."""
         raise TypeError(f"{self.method} is not a stream")
 
     @abstractmethod

@@ -6,7 +6,7 @@ No call depends on a Telemetry stream, because some clients take minutes to reop
 from __future__ import annotations
 
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from msgspec.structs import replace
 
@@ -21,7 +21,6 @@ from broker.service import Failure
 from broker.storage.records import Record
 from quorate._limits import GRPC_SESSIONS_BYTES, HEARTBEAT_SUBSCRIPTIONS
 from quorate.grpc import messages as pb
-from quorate.grpc.http2 import GrpcCode
 from quorate.grpc.namespaces import local_name
 from quorate.grpc.settings import consumer_settings, producer_settings
 from quorate.grpc.status import OK_RESPONSE
@@ -33,17 +32,23 @@ if TYPE_CHECKING:
     from broker.context import BrokerContext
 
 
+class _Settings(NamedTuple):
+    """The last settings that a client has sent on one Telemetry stream."""
+
+    report: Report
+    nbytes: int
+    namespace: str
+    """The namespace in which a producer knows the topics of its transactions."""
+
+
 class SessionHandlers:
     """Registers the gRPC clients that are connected to this node, and holds their Telemetry streams."""
 
     def __init__(self, broker: BrokerContext) -> None:
         self._broker = broker
         self._sessions = broker.sessions
-        self._streams: dict[str, dict[Rpc, Report]] = {}
-        """Maps a client id to the client's open streams, oldest first, each with the last settings sent on it."""
-        self._namespaces: dict[Rpc, str] = {}
-        """The namespace of each producer's stream, in which it knows the topics of its transactions."""
-        self._sizes: dict[Rpc, int] = {}
+        self._streams: dict[str, dict[Rpc, _Settings]] = {}
+        """Maps a client id to the client's open streams, oldest first."""
         self._nbytes = 0
         """The size of the settings in `_streams`, of which one client may have many."""
         broker.sessions.push_check_back = self._push_check_back
@@ -55,24 +60,23 @@ class SessionHandlers:
         settings = command.settings
         count = len(settings.subscription.subscriptions) + len(settings.publishing.topics)
         if (problem := validate_size("the client", count, HEARTBEAT_SUBSCRIPTIONS, "topics")) is not None:
-            self._reject(rpc, problem)
+            rpc.interrupt(pb.Code.BAD_REQUEST, problem)
             return
-        report = _report_of(rpc, settings)
-        growth = settings.ByteSize() - self._sizes.get(rpc, 0)
+        report, old = _report_of(rpc, settings), self._streams.get(rpc.client_id, {}).get(rpc)
+        growth = settings.ByteSize() - (0 if old is None else old.nbytes)
         if (problem := _validate(settings, report)) is not None:
-            self._reject(rpc, problem)
+            rpc.interrupt(pb.Code.BAD_REQUEST, problem)
         elif _is_relayed(rpc):
             rpc.reply(self._response(settings, report))
         elif self._nbytes + growth > GRPC_SESSIONS_BYTES:
             text = f"the settings of this node's clients are at the limit of {GRPC_SESSIONS_BYTES} bytes"
-            self._end(rpc, GrpcCode.RESOURCE_EXHAUSTED, text)
+            rpc.interrupt(pb.Code.TOO_MANY_REQUESTS, text)
         elif (failure := self._sessions.heartbeat(report, rpc.principal, rpc.caller)) is not None:
-            self._end(rpc, GrpcCode.RESOURCE_EXHAUSTED, failure.message)
+            rpc.interrupt(pb.Code.TOO_MANY_REQUESTS, failure.message)
         else:
-            self._streams.setdefault(rpc.client_id, {})[rpc] = report
-            self._sizes[rpc] = settings.ByteSize()
+            namespace = next(map(rpc.namespace_of, settings.publishing.topics), "")
+            self._streams.setdefault(rpc.client_id, {})[rpc] = _Settings(report, settings.ByteSize(), namespace)
             self._nbytes += growth
-            self._namespaces[rpc] = next(map(rpc.namespace_of, settings.publishing.topics), "")
             self._warn_of_old_topics(rpc, settings)
             rpc.on_cancel = partial(self._forget, rpc)
             rpc.write(self._response(settings, report))
@@ -93,22 +97,11 @@ class SessionHandlers:
         group = self._broker.state.groups.find(report.group) or SubscriptionGroupConfig(group_name=report.group)
         return consumer_settings(settings, group, report.language)
 
-    def _reject(self, rpc: Rpc, problem: str) -> None:
-        if _is_relayed(rpc):
-            rpc.reject(pb.Code.BAD_REQUEST, problem)
-        else:
-            self._end(rpc, GrpcCode.INVALID_ARGUMENT, problem)
-
-    def _end(self, rpc: Rpc, grpc_code: int, text: str) -> None:
-        rpc.finish(grpc_code, text)
-        self._forget(rpc)
-
     def _forget(self, rpc: Rpc) -> None:
         """Drop a Telemetry stream that has ended."""
-        self._nbytes -= self._sizes.pop(rpc, 0)
-        self._namespaces.pop(rpc, None)
-        streams = self._streams.get(rpc.client_id, {})
-        if streams.pop(rpc, None) is not None and not streams:
+        streams = self._streams[rpc.client_id]
+        self._nbytes -= streams.pop(rpc).nbytes
+        if not streams:
             del self._streams[rpc.client_id]
             self._sessions.leave(rpc.client_id, Event.DISCONNECTED)
 
@@ -133,7 +126,8 @@ class SessionHandlers:
     def _keep_alive(self, rpc: Rpc, group: str) -> Failure | None:
         """Register the client again, with its last known settings if they fit the caller and the consumer `group`."""
         user = _user_of(rpc)
-        known = [self._sessions.report_of(rpc.client_id), *self._streams.get(rpc.client_id, {}).values()]
+        streams = self._streams.get(rpc.client_id, {}).values()
+        known = [self._sessions.report_of(rpc.client_id), *(settings.report for settings in streams)]
         fitting = [each for each in known if each is not None and each.user == user and group in ("", each.group)]
         # A node that has just started reports the client without settings, which a stream here may still have.
         last = next((each for each in fitting if each.topics or each.subscriptions), fitting[0] if fitting else None)
@@ -148,12 +142,11 @@ class SessionHandlers:
     def _push_check_back(self, client_id: str, transaction: int, half: Record) -> bool:
         """Ask a producer for a transaction's outcome. Return False if it has no suitable stream to this node."""
         topic = real_topic(half)
-        for rpc, report in reversed(self._streams.get(client_id, {}).items()):
+        for rpc, (report, _nbytes, namespace) in reversed(self._streams.get(client_id, {}).items()):
             # The front ends a stream as soon as its user may no longer send to one of these topics.
             if rpc.is_closed or topic not in report.topics:
                 continue
             position = half.prepared_offset or half.physical_offset
-            namespace = self._namespaces[rpc]
             command = pb.RecoverOrphanedTransactionCommand(
                 message=message_of(half, local_name(topic, namespace), namespace),
                 transaction_id=transaction_id(self._broker.config.broker_name, transaction, position),

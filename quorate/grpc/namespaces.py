@@ -15,11 +15,14 @@ NameOf = Callable[[Any], str]
 """Returns the stored name of a `pb.Resource`."""
 
 
-def qualified_name(resource: Any, default_namespace: str = "") -> str:
-    """Return the stored name of a `pb.Resource`. A name that already begins with its namespace is not changed."""
+def qualified_name(resource: Any, default_namespace: str = "", has_namespaces: bool = True) -> str:
+    """Return the stored name of a `pb.Resource`. A name that already begins with its namespace is not changed.
+
+    `has_namespaces` is the cluster's setting `grpc_namespaces`.
+    """
     name: str = resource.name
     namespace = resource.resource_namespace or default_namespace
-    if not (namespace and name):
+    if not (namespace and name and has_namespaces):
         return name
     prefix, rest = _split(name)
     return f"{prefix}{namespace}%{rest.removeprefix(f'{namespace}%')}"

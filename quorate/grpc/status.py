@@ -14,6 +14,7 @@ _STREAM_ERRORS: Final[dict[int, int]] = {
     pb.Code.CLIENT_ID_REQUIRED: GrpcCode.INVALID_ARGUMENT,
     pb.Code.UNAUTHORIZED: GrpcCode.UNAUTHENTICATED,
     pb.Code.FORBIDDEN: GrpcCode.PERMISSION_DENIED,
+    pb.Code.TOO_MANY_REQUESTS: GrpcCode.RESOURCE_EXHAUSTED,
 }
 
 
