@@ -1,63 +1,108 @@
 """Lets gRPC clients use a name server as their access point, the address in their configuration.
 
-A name server knows neither a topic's type nor a consumer group's settings, so it relays each call to a broker. The
-broker also checks the call's signature and the user's rights.
+A name server relays every call to a broker, which also checks the call's signature and the user's rights. Most clients
+ask only for routes, and then connect to the brokers. Rust is *proxied*: it consumes and ends transactions through its
+access point. The name server therefore keeps such a client registered in every Raft group, and passes on check-backs.
 """
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from functools import partial
-from typing import Any, Final, TypeAlias
+from itertools import count
+from typing import Any, Final
 
 import trio
+from attrs import define, field
 from google.protobuf.message import DecodeError
+from msgspec.structs import replace
 
 from namesrv.access import NamesrvAccess
 from namesrv.config import NamesrvConfig
+from namesrv.relay import Relay
 from namesrv.route_manager import RouteManager
+from quorate._limits import (
+    GRPC_RELAYED_BYTES,
+    GRPC_RELAYED_CALLS,
+    GRPC_RELAYED_REQUEST_BYTES,
+    GRPC_RELAYED_SEND_BYTES,
+    GRPC_RELAYED_WAITS,
+)
 from quorate.access.config import AccessMode
 from quorate.access.control import Principal
 from quorate.access.model import Action, Kind
 from quorate.grpc import messages as pb
 from quorate.grpc.http2 import GrpcCode
 from quorate.grpc.namespaces import qualified_name
-from quorate.grpc.relay import RelayedCall, Sender, decode_responses, relay_request
+from quorate.grpc.relay import RENEW_S, TELEMETRY, RelayedCall, Sender, decode_call
+from quorate.grpc.routes import RUST
 from quorate.grpc.server import Call, GrpcConnection
 from quorate.grpc.signature import Signature, identify
 from quorate.grpc.status import status_response, stream_error
-from quorate.remoting.codes import ResponseCode
+from quorate.grpc.wire import exceeds_metadata_limit
+from quorate.remoting.command import Command
 from quorate.remoting.connection import Connection
-from quorate.remoting.errors import RemotingError
+from quorate.remoting.errors import BodyError
 from quorate.remoting.pool import Client
 from quorate.runtime.boundaries import Boundaries
 from quorate.runtime.env import Env
 from quorate.runtime.logs import Logger
 
-CALLS_MAX: Final = 1_000
-"""Maximum number of calls that wait for a broker. Clients without a valid signature may use half of them."""
-REQUEST_BYTES_MAX: Final = 64 * 1024
 TIMEOUT_S: Final = 5.0
 """The longest time that a call waits for brokers, even if its deadline is later."""
-ATTEMPTS: Final = 3
+POLL_TIMEOUT_S: Final = 33.0
+"""The same for a long poll. The first broker gets two thirds of it, which covers the longest wait."""
 
-_TELEMETRY: Final = "Telemetry"
-_WITH_TOPIC: Final = {
-    "QueryRoute": pb.QueryRouteRequest,
-    "QueryAssignment": pb.QueryAssignmentRequest,
-    "RecallMessage": pb.RecallMessageRequest,
-}
-_UNARY: Final = frozenset({*_WITH_TOPIC, "Heartbeat", "NotifyClientTermination"})
-"""The RPCs besides Telemetry that clients send to their access point. All of them are safe to repeat."""
+_SEND: Final = "SendMessage"
+_RECEIVE: Final = "ReceiveMessage"
+_SESSION: Final = (TELEMETRY, "Heartbeat", "NotifyClientTermination")
+_LOOKUPS: Final = ("QueryRoute", "QueryAssignment", *_SESSION)
+_MESSAGES: Final = (
+    *(_SEND, "EndTransaction", "RecallMessage"),
+    *("AckMessage", "ChangeInvisibleDuration", "ForwardMessageToDeadLetterQueue"),
+)
+_LOSSES: Final = "lost responses"
 
 
-_Admitted: TypeAlias = tuple[Principal, list[tuple[Action, Kind, str]]]
-"""The user of a Telemetry stream, and those of the user's rights that the stream's settings rely on."""
+@define
+class _Budget:
+    """Counts the calls of one kind that wait for a broker. Clients without a valid signature may use half of it."""
+
+    calls_max: int
+    calls: int = 0
+    nbytes: int = 0
+
+    def take(self, nbytes: int, *, is_authenticated: bool) -> bool:
+        share = 1 if is_authenticated else 0.5
+        if self.calls >= self.calls_max * share or self.nbytes + nbytes > GRPC_RELAYED_BYTES * share:
+            return False
+        self.calls += 1
+        self.nbytes += nbytes
+        return True
+
+    def release(self, nbytes: int) -> None:
+        self.calls -= 1
+        self.nbytes -= nbytes
+
+
+@define
+class _Stream:
+    """A client's open Telemetry stream."""
+
+    call: Call
+    principal: Principal | None
+    """The stream's user, if access control is enforced and the signature is valid."""
+    rights: list[tuple[Action, Kind, str]] = field(factory=list)
+    """Those of the user's rights that the stream's settings rely on."""
+    outdated: trio.Event = field(factory=trio.Event)
+    """Set when the client sends new settings, or the stream ends."""
 
 
 class AccessPoint:
     """The name server's implementation of `quorate.grpc.server.CallHandler`. Start `run` before use."""
 
-    streaming_methods = frozenset({_TELEMETRY})
+    streaming_methods = frozenset({TELEMETRY})
 
     def __init__(
         self,
@@ -70,15 +115,23 @@ class AccessPoint:
     ) -> None:
         self._clock = env.clock
         self._failures = failures
-        self._routes = routes
         self._has_namespaces = config.grpc_namespaces
         self._access = access
         self._is_enforcing = config.access.mode is AccessMode.ENFORCE
-        self._client = Client(env, log=log, on_connect=self._prove if config.secrets.accepted else None)
+        prove = self._prove if config.secrets.accepted else None
+        self._client = Client(env, log=log, on_connect=prove, on_request=self._pushed)
+        self._relay = Relay(env, routes, self._client)
         self._nursery: trio.Nursery
-        self._waiting = 0
-        self._streams: dict[Call, _Admitted] = {}
-        """The open Telemetry streams of users, if access control is enforced."""
+        # Separate budgets keep routes available however many clients send or wait for messages.
+        self._waits = _Budget(GRPC_RELAYED_WAITS)
+        self._budgets = {
+            _RECEIVE: self._waits,
+            **dict.fromkeys(_LOOKUPS, _Budget(GRPC_RELAYED_CALLS)),
+            **dict.fromkeys(_MESSAGES, _Budget(GRPC_RELAYED_CALLS)),
+        }
+        self._call_ids = count(1)
+        self._streams: dict[int, _Stream] = {}
+        """The open Telemetry streams, by call id."""
         access.control.on_changed.append(self._rights_changed)
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -92,117 +145,208 @@ class AccessPoint:
 
     def on_open(self, connection: GrpcConnection) -> None:
         connection.is_authenticated = not self._is_enforcing
+        connection.attributes[_LOSSES] = 0
 
     def on_calls(self, connection: GrpcConnection, calls: list[Call]) -> None:
         for call in calls:
-            if self._is_enforcing and (call.method == _TELEMETRY or not connection.is_authenticated):
+            principal = None
+            if self._is_enforcing and (call.method == TELEMETRY or not connection.is_authenticated):
                 found = identify(self._access.control, Signature.of(call.headers), connection.peer[0])
-                connection.is_authenticated |= isinstance(found, Principal)
-                if isinstance(found, Principal) and call.method == _TELEMETRY:
-                    self._streams[call] = found, []
-                    call.on_cancel = partial(self._forget, call)
-            if call.method == _TELEMETRY:
-                call.on_message = partial(self._start, call)
-            elif call.method in _UNARY:
-                self._start(call, call.body)
-            else:
-                call.finish(GrpcCode.UNIMPLEMENTED, f"a name server does not serve {call.method}")
+                if isinstance(found, Principal):
+                    principal, connection.is_authenticated = found, True
+            if call.method == TELEMETRY:
+                call_id = next(self._call_ids)
+                self._streams[call_id] = _Stream(call, principal)
+                call.on_message = partial(self._streamed, call, call_id)
+                call.on_cancel = partial(self._forget, call_id)
+            elif call.method not in self._budgets:
+                call.finish(GrpcCode.UNIMPLEMENTED, f"the RPC {call.method} is not supported")
+            elif _has_allowed_size(call, call.body):
+                self._start_call(call)
 
     def on_read_done(self) -> None:
         """Do nothing: a name server does not batch calls."""
 
     def on_close(self, connection: GrpcConnection) -> None:
-        """Do nothing: the connection's streams have been cancelled."""
+        """Do nothing: the connection's calls have been cancelled."""
 
-    def _forget(self, call: Call) -> None:
-        self._streams.pop(call, None)
+    # ---------------------------------------------------------------------------------------------------------- calls
 
-    def _name_of(self, sender: Sender, resource: Any) -> str:
-        return qualified_name(resource, sender.namespace, self._has_namespaces)
+    def _describe(self, call: Call, body: bytes, call_id: int = 0) -> RelayedCall:
+        """Return the form in which a request, or one message of a stream, is passed to a broker."""
+        sender = Sender.of(call.connection.peer, call.headers)
+        timeout_s = POLL_TIMEOUT_S if call.method == _RECEIVE else TIMEOUT_S
+        if call.deadline is not None:
+            timeout_s = min(timeout_s, call.deadline - self._clock.monotonic())
+        sender = replace(sender, is_proxied=sender.language == RUST)
+        return RelayedCall(call.method, sender, body, timeout_s, False, _via(call), call_id)
 
-    def _note_rights(self, call: Call, settings: Any) -> None:
-        """Remember which rules allow what a stream's settings announce. The broker decides whether they suffice."""
-        if call not in self._streams:
+    def _start_call(self, call: Call) -> None:
+        relayed = self._describe(call, call.body, next(self._call_ids) if call.method == _RECEIVE else 0)
+        serve = self._poll if call.method == _RECEIVE else self._ask
+        self._start(call, relayed, self._budgets[call.method], serve)
+
+    def _start(
+        self, call: Call, relayed: RelayedCall, budget: _Budget, serve: Callable[[Call, RelayedCall], Awaitable[None]]
+    ) -> None:
+        """Run `serve` in a task of its own, within `budget` and within the call's failure boundary."""
+
+        async def run() -> None:
+            try:
+                await self._contained(call, partial(serve, call, relayed))
+            finally:
+                budget.release(len(relayed.body))
+
+        if budget.take(len(relayed.body), is_authenticated=call.connection.is_authenticated):
+            self._nursery.start_soon(run)
+        else:
+            _reject(call, pb.Code.TOO_MANY_REQUESTS, "too many calls wait for a broker: try again later")
+
+    async def _contained(self, call: Call, step: Callable[[], Awaitable[None]]) -> None:
+        fail = partial(_reject, call, pb.Code.INTERNAL_SERVER_ERROR)
+        with self._failures.request(call.method, call.connection.peer_text, fail):
+            await step()
+        call.connection.flush()
+
+    async def _ask(self, call: Call, relayed: RelayedCall) -> None:
+        """Relay a call, and pass the response to the client."""
+        if relayed.sender.is_proxied and call.method in _SESSION:
+            await self._ask_all_groups(call, relayed, partial(_respond, call))
             return
-        principal, subscription = self._streams[call][0], settings.subscription
-        name_of = partial(self._name_of, Sender.of(call.connection.peer, call.headers))
+        topic, broker_name = _destination(relayed)
+        name = qualified_name(topic, relayed.sender.namespace, self._has_namespaces)
+        addresses = self._relay.brokers_for(name, broker_name)
+        _respond(call, await self._relay.ask(addresses, relayed, partial(_note_loss, call)))
+
+    async def _ask_all_groups(self, call: Call, relayed: RelayedCall, respond: Callable[[list[bytes]], None]) -> None:
+        """Relay a call to every Raft group. Pass the first success to `respond`, or else the last error."""
+        groups = self._relay.brokers_by_group() or [[]]
+        awaited = len(groups)
+
+        async def ask(addresses: list[str]) -> None:
+            nonlocal awaited
+            responses = await self._relay.ask(addresses, relayed, partial(_via, call))
+            awaited -= 1
+            # The status is field 1 of every response type.
+            is_success = all(_parse(pb.HeartbeatResponse, each).status.code == pb.Code.OK for each in responses)
+            if awaited == 0 or (is_success and awaited > 0):
+                awaited = 0
+                respond(responses)
+
+        async with trio.open_nursery() as nursery:
+            for addresses in groups:
+                nursery.start_soon(self._contained, call, partial(ask, addresses))
+
+    async def _poll(self, call: Call, relayed: RelayedCall) -> None:
+        """Relay a long poll, and end it at the broker if the client stops waiting, so that it takes no message."""
+        if call.is_done:
+            return
+        with trio.CancelScope() as scope:
+            call.on_cancel = scope.cancel
+            await self._ask(call, relayed)
+        if scope.cancelled_caught:
+            _note_loss(call)
+            self._relay.cancel(relayed)
+
+    # ---------------------------------------------------------------------------------------------- Telemetry streams
+
+    def _streamed(self, call: Call, call_id: int, body: bytes) -> None:
+        """Relay a client's settings. Its other commands are replies to requests that brokers never make."""
+        if not _has_allowed_size(call, body) or not (command := _parse(pb.TelemetryCommand, body)).HasField("settings"):
+            return
+        stream, relayed = self._streams[call_id], self._describe(call, body)
+        self._note_rights(stream, relayed.sender, command.settings)
+        if relayed.sender.is_proxied:
+            stream.outdated.set()
+            stream.outdated = trio.Event()
+            self._start(call, replace(relayed, call_id=call_id), self._waits, partial(self._renew, stream.outdated))
+        else:
+            self._start(call, relayed, self._budgets[TELEMETRY], self._ask)
+
+    async def _renew(self, outdated: trio.Event, call: Call, relayed: RelayedCall) -> None:
+        """Open a stream at the leader of every Raft group, and repeat that, which also reaches new leaders."""
+        await self._ask(call, relayed)
+        while True:
+            with self._clock.move_on_after(RENEW_S):
+                await outdated.wait()
+                break
+            await self._ask_all_groups(call, relayed, lambda _responses: None)
+        if call.is_done:
+            self._relay.cancel(relayed)
+
+    def _pushed(self, connection: Connection, request: Command) -> None:
+        """Pass a broker's message, which is a check-back, to the stream that it names."""
+        with self._failures.request(TELEMETRY, connection.peer_text), suppress(BodyError):
+            pushed = decode_call(bytes(request.body))
+            if (stream := self._streams.get(pushed.call_id)) is not None:
+                stream.call.write(pushed.body)
+                stream.call.connection.flush()
+
+    def _forget(self, call_id: int) -> None:
+        self._streams.pop(call_id).outdated.set()
+
+    def _note_rights(self, stream: _Stream, sender: Sender, settings: Any) -> None:
+        """Remember which rules allow what a stream's settings announce. The broker decides whether they suffice."""
+        if (principal := stream.principal) is None:
+            return
+        subscription = settings.subscription
+        name_of = partial(qualified_name, default_namespace=sender.namespace, has_namespaces=self._has_namespaces)
         rights = [(Action.SUB, Kind.GROUP, name_of(subscription.group))]
         rights += [(Action.SUB, Kind.TOPIC, name_of(entry.topic)) for entry in subscription.subscriptions]
         rights += [(Action.PUB, Kind.TOPIC, name_of(topic)) for topic in settings.publishing.topics]
         denial = self._access.control.denial
-        self._streams[call] = principal, [right for right in dict.fromkeys(rights) if not denial(principal, *right)]
+        stream.rights = [right for right in dict.fromkeys(rights) if not denial(principal, *right)]
 
     def _rights_changed(self) -> None:
         """End the streams whose user is gone or has a new key, or has lost a right that they rely on."""
         control = self._access.control
-        for call, (principal, rights) in list(self._streams.items()):
-            denials = (control.denial(principal, *right) for right in rights)
-            if reason := control.revocation(principal) or next(filter(None, denials), None):
-                control.reject(principal, reason, action=_TELEMETRY)
-                call.cancel(stream_error(pb.Code.FORBIDDEN), reason)
-                call.connection.flush()
-
-    def _start(self, call: Call, body: bytes) -> None:
-        """Begin to relay a request, or one message of a Telemetry stream."""
-        if len(body) > REQUEST_BYTES_MAX:
-            text = f"a request to a name server may have at most {REQUEST_BYTES_MAX} bytes"
-            _respond(call, [status_response(pb.Code.BAD_REQUEST, text)])
-        elif self._waiting >= (CALLS_MAX if call.connection.is_authenticated else CALLS_MAX // 2):
-            text = "too many calls wait for a broker: try again later"
-            _respond(call, [status_response(pb.Code.TOO_MANY_REQUESTS, text)])
-        elif call.method != _TELEMETRY or _parse(pb.TelemetryCommand, body).HasField("settings"):
-            if call.method == _TELEMETRY:
-                self._note_rights(call, _parse(pb.TelemetryCommand, body).settings)
-            self._waiting += 1
-            self._nursery.start_soon(self._relay, call, body)
-
-    async def _relay(self, call: Call, body: bytes) -> None:
-        def fail(description: str) -> None:
-            _respond(call, [status_response(pb.Code.INTERNAL_SERVER_ERROR, description)])
-
-        with self._failures.request(call.method, call.connection.peer_text, fail):
-            try:
-                responses = await self._ask_brokers(call, body)
-            finally:
-                self._waiting -= 1
-            _respond(call, responses)
-        call.connection.flush()
-
-    async def _ask_brokers(self, call: Call, body: bytes) -> list[bytes]:
-        """Return the response messages of the first broker that serves the call, or a response with an error."""
-        now = self._clock.monotonic()
-        deadline = now + TIMEOUT_S if call.deadline is None else min(call.deadline, now + TIMEOUT_S)
-        sender = Sender.of(call.connection.peer, call.headers)
-        topic = (
-            self._name_of(sender, _parse(_WITH_TOPIC[call.method], body).topic) if call.method in _WITH_TOPIC else ""
-        )
-        addresses = self._brokers_for(topic)[:ATTEMPTS]
-        problem = "no broker has registered with this name server"
-        for address in addresses:
-            left_s = deadline - self._clock.monotonic()
-            if call.is_done or left_s <= 0:
-                break
-            # A broker that has gone silent must leave time to ask another one.
-            timeout_s = left_s if address == addresses[-1] else left_s * 2 / 3
-            request = relay_request(RelayedCall(call.method, sender, body, timeout_s, is_final=False))
-            try:
-                response = await self._client.invoke(address, request, timeout_s)
-                if response.code == ResponseCode.SUCCESS:
-                    return decode_responses(bytes(response.body))
-            except RemotingError as error:
-                problem = f"the broker at {address} did not respond: {error}"
+        for stream in list(self._streams.values()):
+            if (principal := stream.principal) is None:
                 continue
-            if response.code == ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
-                problem = f"the broker at {address} does not serve gRPC clients: upgrade it to Quorate 0.3.0 or newer"
-            else:
-                problem = f"the broker at {address} rejected the call: {response.remark}"
-        return [status_response(pb.Code.HA_NOT_AVAILABLE, f"{problem}. Check the cluster with `quorate status`.")]
+            denials = (control.denial(principal, *right) for right in stream.rights)
+            if reason := control.revocation(principal) or next(filter(None, denials), None):
+                control.reject(principal, reason, action=TELEMETRY)
+                stream.call.cancel(stream_error(pb.Code.FORBIDDEN), reason)
+                stream.call.connection.flush()
 
-    def _brokers_for(self, topic: str) -> list[str]:
-        """Return the addresses of the brokers that have the topic, or else of all brokers. Leaders come first."""
-        route = self._routes.route(topic)
-        groups = route.broker_datas if route is not None else self._routes.cluster_info().broker_addr_table.values()
-        return [address for _id, address in sorted(item for group in groups for item in group.broker_addrs.items())]
+
+def _has_allowed_size(call: Call, body: bytes) -> bool:
+    """Return whether a request is small enough to be parsed and relayed. If not, reject the call."""
+    if len(body) <= GRPC_RELAYED_REQUEST_BYTES:
+        return True
+    limit = f"may have at most {GRPC_RELAYED_REQUEST_BYTES} bytes"
+    if call.method != _SEND:
+        _reject(call, pb.Code.BAD_REQUEST, f"a request to a name server {limit}")
+    elif not call.connection.is_authenticated:
+        _reject(call, pb.Code.UNAUTHORIZED, f"a send without a valid signature {limit}: check the client's keys")
+    elif len(body) > GRPC_RELAYED_SEND_BYTES or exceeds_metadata_limit(_SEND, body):
+        text = f"the send is too large for a name server, whose limit is {GRPC_RELAYED_SEND_BYTES} bytes: send less"
+        _reject(call, pb.Code.MESSAGE_BODY_TOO_LARGE, text)
+    else:
+        return True
+    return False
+
+
+def _destination(call: RelayedCall) -> tuple[Any, str]:
+    """Return the topic that a call names, as a `pb.Resource`, and its Raft group. Either may be empty."""
+    if call.method in _SESSION:
+        return pb.Resource(), ""
+    request = _parse(getattr(pb, f"{call.method}Request"), call.body)
+    if call.method == _RECEIVE:
+        return request.message_queue.topic, request.message_queue.broker.name
+    if call.method == _SEND:
+        return next((message.topic for message in request.messages), pb.Resource()), ""
+    return request.topic, ""
+
+
+def _via(call: Call) -> str:
+    return f"/ns{call.connection.attributes[_LOSSES]}"
+
+
+def _note_loss(call: Call) -> str:
+    """Keep the client's next receive from counting as the receipt of a lost response. Return the new `via`."""
+    call.connection.attributes[_LOSSES] += call.method == _RECEIVE
+    return _via(call)
 
 
 def _parse(message_class: Any, data: bytes) -> Any:
@@ -213,9 +357,13 @@ def _parse(message_class: Any, data: bytes) -> Any:
         return message_class()
 
 
+def _reject(call: Call, code: int, text: str) -> None:
+    _respond(call, [status_response(code, text)])
+
+
 def _respond(call: Call, responses: list[bytes]) -> None:
     """Pass responses to the client. A Telemetry stream stays open after settings, and ends after an error."""
-    if call.method != _TELEMETRY:
+    if call.method != TELEMETRY:
         call.respond(*responses)
         return
     for response in responses:

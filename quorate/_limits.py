@@ -110,6 +110,19 @@ GRPC_ACKS: Final = 1_024
 GRPC_HANDLE_CHARS: Final = 512
 """A receipt handle."""
 
+# gRPC calls that a name server relays
+
+GRPC_RELAYED_REQUEST_BYTES: Final = 64 * 1024
+"""A request, unless it is a send with a valid signature or without enforced access control."""
+GRPC_RELAYED_SEND_BYTES: Final = 8 * 1024 * 1024
+"""Such a send."""
+GRPC_RELAYED_CALLS: Final = 1_000
+"""The lookups and heartbeats that wait for a broker, and likewise the sends, acknowledgements and other calls."""
+GRPC_RELAYED_WAITS: Final = 10_000
+"""The receives that wait for a broker, together with the Telemetry streams of Rust clients."""
+GRPC_RELAYED_BYTES: Final = 32 * 1024 * 1024
+"""The requests of each of these three kinds. Clients without a valid signature may use half of the bytes and calls."""
+
 # Users and rules
 
 USERS: Final = 10_000

@@ -114,10 +114,10 @@ class SessionTable:
         row = self._rows.get(client_id)
         return None if row is None else row.report
 
-    def heartbeat(self, report: Report, principal: Principal | None, connection: Caller) -> Failure | None:
+    def heartbeat(self, report: Report, principal: Principal | None, connection: Caller | None) -> Failure | None:
         """Register a client that is connected to this node, and tell the other nodes. A failure changes nothing.
 
-        The caller must have claimed the client id for the principal.
+        The caller must have claimed the client id for the principal. `connection` is None if a name server has it.
         """
         payload = _encode(Event.ALIVE, report)
         if len(payload) > GRPC_SETTINGS_BYTES:

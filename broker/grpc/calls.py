@@ -101,3 +101,32 @@ class RelayedRpc(Rpc):
 
     def _respond(self, messages: Sequence[bytes]) -> None:
         self._deliver(messages)
+
+
+class RelayedStream(RelayedRpc):
+    """A Telemetry stream that a name server holds. Its first message is the response, and `push` sends later ones."""
+
+    __slots__ = ("_has_responded", "_push")
+
+    def __init__(
+        self,
+        front: Dispatcher,
+        call: RelayedCall,
+        deadline: float,
+        deliver: Callable[[Sequence[bytes]], None],
+        push: Callable[[bytes], None],
+    ) -> None:
+        super().__init__(front, call, deadline, deliver)
+        self._push = push
+        self._has_responded = False
+
+    def write(self, message: Any) -> None:
+        if self._has_responded:
+            self._push(message.SerializeToString())
+        else:
+            self._respond([message.SerializeToString()])
+
+    def _respond(self, messages: Sequence[bytes]) -> None:
+        if not self._has_responded:
+            self._has_responded = True
+            self._deliver(messages)

@@ -7,7 +7,7 @@ checks its rights. It is then served, served once this node has confirmed its le
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, cast
 
@@ -15,19 +15,20 @@ import msgspec
 import trio
 from google.protobuf.message import DecodeError
 
-from broker.grpc.calls import ClientRpc, RelayedRpc, StreamRpc, WaitingRpc
+from broker.grpc.calls import ClientRpc, StreamRpc, WaitingRpc
 from broker.grpc.forward import LeaderForwarder
 from broker.grpc.gate import Gate
-from broker.grpc.loader import FrontStatistics
+from broker.grpc.loader import FrontStatistics, RelaySource
 from broker.grpc.methods import ANY, CONFIRMED, Handlers, Method
 from broker.grpc.other_groups import OtherGroups
+from broker.grpc.relayed import RelayedCalls
 from broker.grpc.rpc import Rpc
 from broker.service import NOT_LEADER, ErrorCode, Failure, failure_of
 from dledger.errors import NotLeader, Overloaded, TooLarge
 from quorate._limits import CLIENT_ID_CHARS, GRPC_METADATA_BYTES
 from quorate.grpc import messages as pb
 from quorate.grpc.http2 import GrpcCode
-from quorate.grpc.relay import RelayedCall, Sender
+from quorate.grpc.relay import TELEMETRY, RelayedCall, Sender
 from quorate.grpc.signature import AUTHORIZATION, CLIENT_ID, DATE, LANGUAGE, NAMESPACE
 from quorate.grpc.wire import exceeds_metadata_limit
 
@@ -43,8 +44,7 @@ STOP_WAIT_S: Final = 1.0
 """How long a stopping node waits for its clients' unfinished calls."""
 _STOP_POLL_S: Final = 0.01
 _INTERNAL: Final = pb.Code.INTERNAL_SERVER_ERROR
-_TELEMETRY: Final = "Telemetry"
-_KINDS: Final[dict[str, type[ClientRpc]]] = {_TELEMETRY: StreamRpc, "ReceiveMessage": WaitingRpc}
+_KINDS: Final[dict[str, type[ClientRpc]]] = {TELEMETRY: StreamRpc, "ReceiveMessage": WaitingRpc}
 _STOPPING: Final = "this broker is stopping"
 
 
@@ -62,7 +62,7 @@ class _Client:
 class Front:
     """Implements the gRPC server's `CallHandler` for a broker node. Its background tasks run in `nursery`."""
 
-    streaming_methods: Final = frozenset({_TELEMETRY})
+    streaming_methods: Final = frozenset({TELEMETRY})
 
     def __init__(self, broker: BrokerContext, registration: Registration, nursery: trio.Nursery) -> None:
         self._broker = broker
@@ -76,6 +76,7 @@ class Front:
         self.forwarder = LeaderForwarder(state, self, methods, self._withdrawn, self._admit, self._serve_held)
         self._held = self.forwarder.backlog.held
         self._other_groups = OtherGroups(state, registration, nursery, methods, self._withdrawn)
+        self.relayed = RelayedCalls(state, self, self._admit)
         self.connections: dict[GrpcConnection, _Client] = {}
         self._waiting: dict[WaitingRpc, None] = {}
         self._counts: Counter[str] = Counter()
@@ -83,7 +84,7 @@ class Front:
         if broker.authorizer.is_enforcing:
             # First, so that a long poll is rejected before the services end it with an empty result.
             broker.access.on_changed.insert(0, self._rights_changed)
-        for task in (self.forwarder.run, *handlers.tasks):
+        for task in (self.forwarder.run, self.relayed.run, *handlers.tasks):
             broker.failures.start_soon(nursery, task)
 
     def statistics(self) -> FrontStatistics:
@@ -128,7 +129,7 @@ class Front:
     def _take(self, rpc: ClientRpc, method: Method, client: _Client) -> None:
         if client.principal is None and not self._identify(rpc, method, client):
             return
-        if rpc.method == _TELEMETRY:
+        if rpc.method == TELEMETRY:
             rpc.call.on_message = partial(self._contain, rpc, self._streamed, rpc, method)
         else:
             self._dispatch(rpc, method, rpc.call.connection)
@@ -163,10 +164,10 @@ class Front:
             rpc.call.connection.is_authenticated = True
         return True
 
-    def serve_relayed(self, call: RelayedCall, deliver: Callable[[Sequence[bytes]], None]) -> None:
-        """Handle a call from a name server or another Raft group. `deliver` gets the encoded response messages."""
+    def serve_relayed(self, call: RelayedCall, source: RelaySource) -> None:
+        """Handle a call from a name server or another Raft group."""
         timeout_s = call.timeout_s if call.timeout_s < DEFAULT_TIMEOUT_S else DEFAULT_TIMEOUT_S
-        self._admit(RelayedRpc(self, call, self._clock.monotonic() + timeout_s, deliver))
+        self.relayed.take(call, timeout_s, source)
         # The remoting front may run a driver iteration next, which must not flush sends while it applies an entry.
         self.handlers.sends.store_gathered()
 
@@ -215,7 +216,7 @@ class Front:
 
     def _rights_changed(self) -> None:
         """End the streams, long polls and held calls that the new users or rules no longer allow."""
-        for rpc in list(self._waiting):
+        for rpc in (*self._waiting, *self.relayed.open.values()):
             if not rpc.is_closed and (failure := self._withdrawn(rpc)) is not None:
                 rpc.interrupt(pb.Code.FORBIDDEN, failure.message)
         self.forwarder.backlog.reject_withdrawn()

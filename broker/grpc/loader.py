@@ -10,6 +10,7 @@ import trio
 from broker.cluster.peer_messages import GRPC_KINDS
 
 if TYPE_CHECKING:
+    from broker.service import Caller
     from broker.state.machine import BrokerState
     from quorate.grpc.relay import RelayedCall
 
@@ -28,10 +29,23 @@ class FrontStatistics(NamedTuple):
     """For each RPC, the number of calls from this node's own clients."""
 
 
+class RelaySource(Protocol):
+    """The node that has relayed one call."""
+
+    @property
+    def connection(self) -> Caller: ...
+
+    def respond(self, messages: Sequence[bytes]) -> None:
+        """Send the call's encoded response messages."""
+
+    def push(self, message: bytes) -> None:
+        """Send a further message of a Telemetry stream."""
+
+
 class LoadedFront(Protocol):
     """The parts of `broker.grpc.front.Front` that the rest of the broker uses, without importing that module."""
 
-    def serve_relayed(self, call: RelayedCall, deliver: Callable[[Sequence[bytes]], None]) -> None: ...
+    def serve_relayed(self, call: RelayedCall, source: RelaySource) -> None: ...
 
     def statistics(self) -> FrontStatistics: ...
 

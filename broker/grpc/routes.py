@@ -35,6 +35,8 @@ WAITING_MAX: Final = 10_000
 RESOLVED_S: Final = 30.0
 """How long the IP address of a broker's host name is cached."""
 RESOLVED_MAX: Final = 1_000
+ACCESS_POINT_BYTES_MAX: Final = 512
+"""The largest list of a client's own endpoints that a route repeats for each queue."""
 NEW_TOPIC_QUEUES: Final = 4
 """The number of queues per Raft group that a send asks for when it creates a topic, as remoting clients do."""
 
@@ -222,7 +224,7 @@ class RouteHandlers:
         """Respond with all queues of the topic. Clients keep a route for 30 s, so it is not taken from the cache."""
 
         def respond(route: Route, types: tuple[str, ...]) -> None:
-            queues = route_queues(request.topic, route.groups, types, Viewer(rpc.language, self._needs_tls))
+            queues = route_queues(request.topic, route.groups, types, self._viewer(rpc, request))
             rpc.reply(pb.QueryRouteResponse(status=_OK, message_queues=queues))
 
         topic = rpc.name_of(request.topic)
@@ -238,7 +240,7 @@ class RouteHandlers:
             if group is None:
                 rpc.fail(group_not_found(name))
                 return
-            viewer = Viewer(rpc.language, self._needs_tls)
+            viewer = self._viewer(rpc, request)
             queues = assigned_queues(
                 request.topic, route.groups, types, viewer, is_ordered=group.consume_message_orderly
             )
@@ -256,6 +258,12 @@ class RouteHandlers:
                 found(route)
             else:
                 self._routes.fetch(topic, found)
+
+    def _viewer(self, rpc: Rpc, request: Any) -> Viewer:
+        """Describe the client. Only its request tells under which address it reaches the name server."""
+        endpoints = request.endpoints
+        is_usable = rpc.sender.is_proxied and endpoints.addresses and endpoints.ByteSize() <= ACCESS_POINT_BYTES_MAX
+        return Viewer(rpc.language, self._needs_tls, endpoints if is_usable else None)
 
     def _found(
         self, rpc: Rpc, topic: str, respond: Callable[[Route, tuple[str, ...]], None], route: Route | Failure

@@ -66,12 +66,12 @@ class SessionHandlers:
         growth = settings.ByteSize() - (0 if old is None else old.nbytes)
         if (problem := _validate(settings, report)) is not None:
             rpc.interrupt(pb.Code.BAD_REQUEST, problem)
-        elif _is_relayed(rpc):
+        elif not _is_served_here(rpc):
             rpc.reply(self._response(settings, report))
         elif self._nbytes + growth > GRPC_SESSIONS_BYTES:
             text = f"the settings of this node's clients are at the limit of {GRPC_SESSIONS_BYTES} bytes"
             rpc.interrupt(pb.Code.TOO_MANY_REQUESTS, text)
-        elif (failure := self._sessions.heartbeat(report, rpc.principal, rpc.caller)) is not None:
+        elif (failure := self._register(rpc, report)) is not None:
             rpc.interrupt(pb.Code.TOO_MANY_REQUESTS, failure.message)
         else:
             namespace = next(map(rpc.namespace_of, settings.publishing.topics), "")
@@ -112,15 +112,14 @@ class SessionHandlers:
             rpc.reject(pb.Code.ILLEGAL_CONSUMER_GROUP, problem)
         elif group and self._broker.state.groups.find(group) is None:
             rpc.fail(group_not_found(group))
-        # A client that sends heartbeats to a name server sends them to the brokers too.
-        elif not _is_relayed(rpc) and (failure := self._keep_alive(rpc, group)) is not None:
+        elif _is_served_here(rpc) and (failure := self._keep_alive(rpc, group)) is not None:
             rpc.fail(failure)
         else:
             rpc.reply(OK_RESPONSE)
 
     def note_call(self, rpc: Rpc) -> None:
         """Count a receive as a sign of life of a consumer that has not sent a heartbeat yet."""
-        if rpc.method == "ReceiveMessage" and not _is_relayed(rpc) and not self._sessions.is_alive(rpc.client_id):
+        if rpc.method == "ReceiveMessage" and not self._sessions.is_alive(rpc.client_id):
             self._keep_alive(rpc, "")
 
     def _keep_alive(self, rpc: Rpc, group: str) -> Failure | None:
@@ -132,7 +131,11 @@ class SessionHandlers:
         # A node that has just started reports the client without settings, which a stream here may still have.
         last = next((each for each in fitting if each.topics or each.subscriptions), fitting[0] if fitting else None)
         report = replace(last, peer=rpc.peer) if last else Report(rpc.client_id, rpc.language, rpc.peer, user, group)
-        return self._sessions.heartbeat(report, rpc.principal, rpc.caller)
+        return self._register(rpc, report)
+
+    def _register(self, rpc: Rpc, report: Report) -> Failure | None:
+        # The end of a relayed call says nothing about the client's connection.
+        return self._sessions.heartbeat(report, rpc.principal, None if rpc.sender.is_proxied else rpc.caller)
 
     def terminate(self, rpc: Rpc, _request: Any) -> None:
         """Remove a client that is shutting down from its groups."""
@@ -157,9 +160,9 @@ class SessionHandlers:
         return False
 
 
-def _is_relayed(rpc: Rpc) -> bool:
-    """Return whether a name server has relayed the call. It relays each message of a stream as a call of its own."""
-    return rpc.caller is rpc
+def _is_served_here(rpc: Rpc) -> bool:
+    """Return False for the relayed settings and heartbeats of a client that also sends them to the brokers itself."""
+    return rpc.caller is not rpc or rpc.sender.is_proxied
 
 
 def _user_of(rpc: Rpc) -> str:

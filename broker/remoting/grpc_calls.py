@@ -5,13 +5,36 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
+from attrs import frozen
+from msgspec.structs import replace
+
 from broker.remoting.responses import Client, respond_later
-from quorate.grpc.relay import decode_call, encode_responses
+from quorate.grpc.relay import RelayedCall, decode_call, encode_responses, relay_request
 from quorate.remoting.codes import ResponseCode
-from quorate.remoting.command import Command, encode_response
+from quorate.remoting.command import Command, encode_request, encode_response
 
 if TYPE_CHECKING:
     from broker.context import BrokerContext
+    from broker.state.machine import BrokerState
+
+
+@frozen
+class _Source:
+    """Implements `broker.grpc.loader.RelaySource` for one request."""
+
+    state: BrokerState
+    request: Command
+    connection: Client
+    call: RelayedCall
+
+    def respond(self, messages: Sequence[bytes]) -> None:
+        response = encode_response(self.request, ResponseCode.SUCCESS, body=encode_responses(messages))
+        respond_later(self.state, self.request, self.connection, response)
+
+    def push(self, message: bytes) -> None:
+        pushed = relay_request(replace(self.call, body=message))
+        self.connection.write(encode_request(pushed.code, 0, body=bytes(pushed.body), oneway=True))
+        self.state.flush_later(self.connection)
 
 
 def serve_grpc_call(broker: BrokerContext, request: Command, conn: Client) -> bytes | None:
@@ -19,11 +42,7 @@ def serve_grpc_call(broker: BrokerContext, request: Command, conn: Client) -> by
     if not broker.config.grpc:
         return encode_response(request, ResponseCode.REQUEST_CODE_NOT_SUPPORTED, remark="gRPC is turned off")
     call = decode_call(bytes(request.body))
-
-    def deliver(messages: Sequence[bytes]) -> None:
-        response = encode_response(request, ResponseCode.SUCCESS, body=encode_responses(messages))
-        respond_later(broker.state, request, conn, response)
-
-    if broker.grpc.when_loaded(lambda front: front.serve_relayed(call, deliver), len(request.body)):
+    source = _Source(broker.state, request, conn, call)
+    if broker.grpc.when_loaded(lambda front: front.serve_relayed(call, source), len(request.body)):
         return None
     return encode_response(request, ResponseCode.SYSTEM_BUSY, remark="too many calls wait for the gRPC front to load")

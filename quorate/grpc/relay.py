@@ -2,6 +2,9 @@
 
 A name server, or a broker of another Raft group, sends the call in the remoting request GRPC_CALL, which only nodes of
 the cluster may use. The response's body holds the call's encoded response messages.
+
+A name server gives a long poll or a Telemetry stream an id. The broker ends that call when it gets `CANCEL` with the
+same id, or loses the connection. It sends a stream's later messages back in one-way GRPC_CALL requests with that id.
 """
 
 from __future__ import annotations
@@ -17,6 +20,11 @@ from quorate.remoting.command import Command
 from quorate.remoting.errors import BodyError
 from quorate.remoting.fastjson import DECODE_ERRORS
 
+TELEMETRY: Final = "Telemetry"
+CANCEL: Final = "Cancel"
+"""In place of a method's name: the client no longer waits for the call with this id."""
+RENEW_S: Final = 10.0
+"""The interval at which a name server repeats a stream's settings. A broker ends the stream if two renewals fail."""
 _NAMESPACE_BYTES: Final = 256
 """Every name in a namespace of this length is too long, so the rest of the header need not be kept."""
 
@@ -35,6 +43,8 @@ class Sender(msgspec.Struct, frozen=True, array_like=True, gc=False):
     date: bytes = b""
     namespace: str = ""
     """Applies to topics and groups that name no namespace. Node's consumers send theirs only in this header."""
+    is_proxied: bool = False
+    """Whether the client relies on the name server that has relayed the call, instead of connecting to brokers."""
 
     @classmethod
     def of(cls, peer: tuple[str, int], headers: Mapping[bytes, bytes], user: str = "") -> Sender:
@@ -56,6 +66,8 @@ class RelayedCall(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Whether a broker has chosen the Raft group. If so, the call is not passed to yet another group."""
     via: str = ""
     """Changes for a client's later calls if a node on the way may have lost a response."""
+    call_id: int = 0
+    """Identifies a long poll or a stream among those of one name server. It is 0 for any other call."""
 
 
 _CALL: Final = msgspec.msgpack.Decoder(RelayedCall)

@@ -1,7 +1,8 @@
 """Encodes a topic's route for gRPC clients, in the form that each client language can use.
 
 Every queue lists the members of its Raft group as one set of endpoints. A client connects to any member that is up, so
-a failover needs no new route. If the Raft group has a group address, that is the only endpoint.
+a failover needs no new route. If the Raft group has a group address, that is the only endpoint. Rust and C# cannot
+pass over a member that is down, and get other routes.
 """
 
 from __future__ import annotations
@@ -22,6 +23,8 @@ JAVA: Final = "JAVA"
 GO: Final = "GO"
 PYTHON: Final = "PYTHON"
 NODE: Final = "HTTP"
+RUST: Final = "RUST"
+DOTNET: Final = "DOTNET"
 
 ALL_QUEUES: Final = -1
 """The queue id that stands for all of a topic's queues in one Raft group."""
@@ -64,6 +67,8 @@ class Viewer(NamedTuple):
     language: str
     needs_tls: bool
     """Whether the cluster accepts only TLS connections."""
+    access_point: Any = None
+    """The `pb.Endpoints` of the name server, if the client is to send its calls there instead of to the members."""
 
 
 def ip_version(host: str) -> int | None:
@@ -124,6 +129,10 @@ def _addresses(group: GroupRoute, viewer: Viewer) -> Sequence[Address]:
 
 def _members(group: GroupRoute, viewer: Viewer) -> Sequence[Address]:
     """Return the addresses of those members of the Raft group that the client can use as one set of endpoints."""
+    if viewer.language in (RUST, DOTNET):
+        # Rust spreads its calls over all addresses, even if they refuse connections. C# dials only the first.
+        versions = {ip_version(host) for host, _port in group.addresses}
+        return group.addresses if versions in ({4}, {6}) else group.addresses[:1]
     # Python and Node compare the certificate with the target's name, which a list of addresses does not have.
     is_verifying = viewer.needs_tls and viewer.language in (PYTHON, NODE)
     return group.addresses[:1] if is_verifying or len(group.members) < 2 else group.members
@@ -131,6 +140,9 @@ def _members(group: GroupRoute, viewer: Viewer) -> Sequence[Address]:
 
 def _broker(group: GroupRoute, addresses: Sequence[Address], viewer: Viewer) -> Any:
     """Return the `pb.Broker` with these addresses, which are either one host name or IP addresses of one version."""
+    if viewer.access_point is not None and group.group_address is None:
+        # The published Rust client never refreshes a route, so it needs an address that outlives every member.
+        return pb.Broker(name=group.broker_name, id=0, endpoints=viewer.access_point)
     version = ip_version(addresses[0][0])
     scheme = {4: pb.AddressScheme.IPv4, 6: pb.AddressScheme.IPv6, None: pb.AddressScheme.DOMAIN_NAME}[version]
     # The other clients join host and port with a colon, without adding brackets.

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, Generic, TypeVar
 from unittest.mock import ANY, Mock, patch
 
@@ -172,7 +173,8 @@ def grpc_calls(data: bytes) -> None:
     """The first byte chooses the method, and the rest is its request."""
     rig, front = _grpc_node.get()
     method = _METHODS[int.from_bytes(data[:1]) % len(_METHODS)]
-    front.serve_relayed(RelayedCall(method, Sender("10.0.0.1", 1, "c", "JAVA"), data[1:], 10.0, True), b"".join)
+    call = RelayedCall(method, Sender("10.0.0.1", 1, "c", "JAVA"), data[1:], 10.0, True)
+    front.serve_relayed(call, SimpleNamespace(respond=b"".join))
     front.on_read_done()
     rig.group.commit()
 

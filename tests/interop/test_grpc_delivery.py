@@ -15,7 +15,7 @@ from attrs import evolve
 from tests.support.cluster.harness import BROKERS, cluster, wait_for
 from tests.support.env import HANG_S
 from tests.support.interop.grpc_drivers import GO, JAVA, NODE, PYTHON
-from tests.support.interop.grpc_features import bodies, open_session, run_features, take
+from tests.support.interop.grpc_features import bodies, open_session, run_features, take, wait_for_count
 from tests.support.interop.grpc_streams import Stream, wait_for_progress
 from tests.support.interop.target import Target
 
@@ -52,6 +52,33 @@ def test_a_simple_consumer_polls_all_raft_groups_of_a_quiet_topic(two_groups, tm
                 polls[-1] += 1
             consumer.ack(*messages)
         assert max(polls) <= 2
+
+
+@pytest.mark.parametrize("client", [JAVA, GO, PYTHON, NODE])
+def test_clean_shutdowns_of_a_push_consumer_cost_no_attempt(target, tmp_path, client):
+    """The listener is slow, so that each consumer shuts down with messages that it has fetched but not consumed."""
+    delivered = []
+
+    def listen(message):
+        delivered.append(message)
+        time.sleep(0.5)
+        return "SUCCESS"
+
+    with open_session(target, client, tmp_path) as session:
+        session.create(retry_max_times=2)
+        sent = []
+        for _ in range(3):
+            for _ in range(100):
+                sent.append(str(len(sent)))
+                session.mq.send(session.topic, sent[-1])
+            count = len(delivered)
+            consumer = session.consumer("push", listen)
+            wait_for_count(delivered, count + 1)
+            consumer.call("close")
+        last = session.push()
+        session.wait_for_no_lag()
+        assert f"%DLQ%{session.group}" not in session.mq.admin.topics()
+        assert {(one["body"], one["attempt"]) for one in delivered + last} == {(body, 1) for body in sent}
 
 
 def test_push_consumers_catch_up_after_each_node_was_frozen(tmp_path):

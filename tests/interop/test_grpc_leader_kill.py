@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 import json
 import signal
 import threading
@@ -17,7 +16,7 @@ from tests.support.cluster.harness import cluster, config_with, wait_for
 from tests.support.env import HANG_S
 from tests.support.interop.grpc_drivers import CLIENTS
 from tests.support.interop.grpc_features import bodies, open_session, start_slow_listener, take
-from tests.support.interop.grpc_streams import Stream, wait_for_progress
+from tests.support.interop.grpc_streams import Stream, longest_gap, make_leader, wait_for_progress
 from tests.support.interop.target import Target
 
 pytestmark = [pytest.mark.interop, pytest.mark.timeout(600)]
@@ -26,15 +25,6 @@ FIRST = "n0"
 """Routes list this node first, so its death also breaks the clients' connections."""
 SEND_GAP_S = 2
 RECEIVE_GAP_S = 3
-
-
-def longest_gap(times, since):
-    return round(max(after - before for before, after in itertools.pairwise(times) if after > since), 2)
-
-
-def make_leader(running, name):
-    running.verb("raft", "transfer-leadership", "--to", name)
-    wait_for(lambda: running.leader() == name, HANG_S, f"{name} leads")
 
 
 @pytest.mark.parametrize("client", CLIENTS)

@@ -17,9 +17,19 @@ from typing import Any
 from attrs import define, field, frozen
 
 from tests.support.env import HANG_S
-from tests.support.interop.programs import SOURCES, build_lock, go_program, java_command, node_program, python_package
+from tests.support.interop.programs import (
+    SOURCES,
+    build_lock,
+    go_program,
+    java_command,
+    node_program,
+    python_package,
+    rust_program,
+)
 
 JAVA, OLD_JAVA, GO, PYTHON, NODE = CLIENTS = ("java-5.2.2", "java-5.0.7", "go-5.1.4", "python-5.1.2", "node-1.0.8")
+RUST = "rust-5.0.0"
+"""Not among `CLIENTS`, because it has no push consumer and takes minutes to build."""
 
 Message = dict[str, Any]
 """A delivered message, with the fields that tests/interop/README.md lists."""
@@ -45,6 +55,8 @@ def driver_command(client: str, home: Path) -> list[str]:
             return java_command(version, "Driver", home, "grpc_java")
         if language == "go":
             return [str(go_program(SOURCES / "grpc_go"))]
+        if language == "rust":
+            return [str(rust_program("grpc_rust", "grpc-driver"))]
         if language == "node":
             return ["node", str(node_program(SOURCES / "grpc_node"))]
         return python_command(SOURCES / "grpc_python" / "main.py")

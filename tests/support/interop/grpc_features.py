@@ -29,6 +29,7 @@ from tests.support.env import HANG_S
 from tests.support.interop.grpc_drivers import (
     CLIENTS,
     OLD_JAVA,
+    RUST,
     Callback,
     ClientError,
     Driver,
@@ -82,7 +83,7 @@ class Session:
         return self.driver.start("producer", keys, checker, **fields)
 
     def simple(self, **fields: Any) -> StockClient:
-        return self._consumer("simple", None, seconds=AWAIT_S, **fields)
+        return self.consumer("simple", None, seconds=AWAIT_S, **fields)
 
     def push(self, listener: Callback = lambda message: "SUCCESS", **fields: Any) -> list[Message]:
         """Start a push consumer. Return the list to which each delivery is appended before `listener` runs."""
@@ -92,7 +93,7 @@ class Session:
             delivered.append(message | {"at": time.monotonic()})
             return listener(message)
 
-        self._consumer("push", record, **fields)
+        self.consumer("push", record, **fields)
         return delivered
 
     def stored(self) -> int:
@@ -103,7 +104,7 @@ class Session:
     def wait_for_no_lag(self) -> None:
         wait_for(lambda: self.mq.admin.describe_group(self.qualified(self.group)).lag == 0, HANG_S, "no lag", 0.5)
 
-    def _consumer(self, kind: str, listener: Callback | None, **fields: Any) -> StockClient:
+    def consumer(self, kind: str, listener: Callback | None, **fields: Any) -> StockClient:
         defaults = {"endpoint": self.endpoint, "topic": self.topic, "group": self.group, "filter": "*", "sql": False}
         fields = defaults | fields
         return self.driver.start(kind, self.keys.get("INTEROP_CONSUMER"), listener, namespace=self.namespace, **fields)
@@ -409,6 +410,11 @@ FEATURES: Mapping[str, Callable[[Session], None]] = {
 
 def features_of(client: str) -> list[str]:
     """Return the features that a client has."""
+    if client == RUST:
+        return [
+            *("check_back", "invisible_time", "delay", "normal", "large", "fifo_simple", "transaction"),
+            *("wrong_type", "remoting", "shutdown"),
+        ]
     return [name for name in FEATURES if client != OLD_JAVA or name not in ("recall", "priority")]
 
 
@@ -430,7 +436,7 @@ def run_features(session: Session, names: Sequence[str]) -> dict[str, Outcome]:
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("client", choices=CLIENTS)
+    parser.add_argument("client", choices=(*CLIENTS, RUST))
     parser.add_argument("namesrv", help="the name server, through which topics and groups are created")
     parser.add_argument("features", nargs="*", help=f"default: all of {', '.join(FEATURES)}")
     parser.add_argument("--endpoint", help="the gRPC access point, if it is not the name server")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import time
 
 from tests.support.cluster.harness import wait_for
@@ -26,8 +27,8 @@ class Stream:
         self.delivered = [] if self.simple else session.push()
         self.producer = session.producer()
 
-    def send(self, stop):
-        while not stop.wait(SEND_EVERY_S):
+    def send(self, stop, every_s=SEND_EVERY_S):
+        while not stop.wait(every_s):
             try:
                 self.producer.send(str(len(self.acknowledged)), **self.fields)
                 self.acknowledged.append(time.monotonic())
@@ -46,6 +47,15 @@ class Stream:
     def is_complete(self, count=None):
         """Return whether the first `count` acknowledged messages have arrived, by default all."""
         return set(bodies(self.delivered)) >= set(map(str, range(len(self.acknowledged) if count is None else count)))
+
+
+def longest_gap(times, since):
+    return round(max(after - before for before, after in itertools.pairwise(times) if after > since), 2)
+
+
+def make_leader(running, name):
+    running.verb("raft", "transfer-leadership", "--to", name)
+    wait_for(lambda: running.leader() == name, HANG_S, f"{name} leads")
 
 
 def wait_for_progress(streams):

@@ -147,12 +147,12 @@ def python_package(requirement: str) -> Path:
     return folder
 
 
-def rust_program() -> Path:
-    """The Rust program. Cargo itself knows what it has already built."""
+def rust_program(folder: str = "rust", name: str = "interop") -> Path:
+    """The Rust program `name` in `folder`. Cargo itself knows what it has already built."""
     _need("cargo", "the Rust client")
     target = _MACHINE_CACHE / "rust"
-    _build(["cargo", "build", "--quiet", "--locked", "--target-dir", str(target)], SOURCES / "rust")
-    return target / "debug" / "interop"
+    _build(["cargo", "build", "--quiet", "--locked", "--target-dir", str(target)], SOURCES / folder)
+    return target / "debug" / name
 
 
 def run_program(command: Sequence[str], **environment: str) -> dict[str, Outcome]:

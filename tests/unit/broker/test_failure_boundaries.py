@@ -136,7 +136,7 @@ async def test_an_exception_in_a_relayed_call_ends_only_that_call(tmp_path, monk
         request = pb.QueryRouteRequest(topic=pb.Resource(name=T))
         await rig.ok("QueryRoute", request, NAME_SERVER)
         with monkeypatch.context() as patch:
-            patch.setattr("namesrv.access_point.relay_request", fail)
+            patch.setattr("namesrv.relay.relay_request", fail)
             assert status_in(await rig.call("QueryRoute", request, NAME_SERVER)).code == pb.Code.INTERNAL_SERVER_ERROR
             with pytest.raises(GrpcError, match="Injected"):
                 await open_telemetry(await rig.client(NAME_SERVER)).receive()

@@ -115,27 +115,26 @@ class Example(NamedTuple):
     method: str
     allowed: str
     build: Callable[[GrpcRig], Awaitable[Any]]
-    is_for_name_servers: bool = False
 
 
 PUBLISHERS = "producer topic-owner"
 MEMBERS = "consumer group-owner"
 BY_REFERENCE = (
     Example("EndTransaction", PUBLISHERS, to_commit),
-    Example("RecallMessage", PUBLISHERS, to_recall, True),
+    Example("RecallMessage", PUBLISHERS, to_recall),
     Example("AckMessage", "consumer", to_ack),
     Example("ChangeInvisibleDuration", "consumer", to_postpone),
     Example("ForwardMessageToDeadLetterQueue", "consumer", to_give_up),
 )
 """The RPCs that refer to a stored message by a handle or an id."""
 EXAMPLES = (
-    Example("QueryRoute", " ".join(USERS), fixed(lambda: pb.QueryRouteRequest(topic=TOPIC)), True),
-    Example("QueryAssignment", "consumer", fixed(lambda: pb.QueryAssignmentRequest(topic=TOPIC, group=GROUP)), True),
-    Example("Telemetry", PUBLISHERS, fixed(producer_settings), True),
-    Example("Telemetry", "consumer", fixed(consumer_settings), True),
-    Example("Heartbeat", " ".join(USERS), fixed(pb.HeartbeatRequest), True),
-    Example("Heartbeat", MEMBERS, fixed(lambda: pb.HeartbeatRequest(group=GROUP)), True),
-    Example("NotifyClientTermination", MEMBERS, fixed(lambda: pb.NotifyClientTerminationRequest(group=GROUP)), True),
+    Example("QueryRoute", " ".join(USERS), fixed(lambda: pb.QueryRouteRequest(topic=TOPIC))),
+    Example("QueryAssignment", "consumer", fixed(lambda: pb.QueryAssignmentRequest(topic=TOPIC, group=GROUP))),
+    Example("Telemetry", PUBLISHERS, fixed(producer_settings)),
+    Example("Telemetry", "consumer", fixed(consumer_settings)),
+    Example("Heartbeat", " ".join(USERS), fixed(pb.HeartbeatRequest)),
+    Example("Heartbeat", MEMBERS, fixed(lambda: pb.HeartbeatRequest(group=GROUP))),
+    Example("NotifyClientTermination", MEMBERS, fixed(lambda: pb.NotifyClientTerminationRequest(group=GROUP))),
     Example("SendMessage", PUBLISHERS, fixed(send_request)),
     Example("ReceiveMessage", "consumer", to_receive),
     *BY_REFERENCE,
@@ -148,12 +147,8 @@ async def test_only_users_with_the_right_are_served(tmp_path: Path, place: str) 
     async with grpc_rig(tmp_path, 3 if place == "follower" else 1, mode=ENFORCE, access=access) as rig:
         at = NAME_SERVER if place == "name server" else rig.follower
         assert {example.method for example in EXAMPLES} == set((await rig.front()).handlers.methods)
-        for method, allowed, build, is_for_name_servers in EXAMPLES:
+        for method, allowed, build in EXAMPLES:
             request = await build(rig)
-            if at == NAME_SERVER and not is_for_name_servers:
-                with pytest.raises(GrpcError, match="does not serve"):
-                    await rig.call(method, request, at, "root")
-                continue
             before = await effects(rig)
             for who in (NO_KEY, WRONG_KEY, "unknown"):
                 assert await code_of(rig, method, request, at, who) == UNAUTHORIZED, (method, who)
@@ -171,7 +166,7 @@ async def test_a_handle_works_only_with_its_own_topic_and_group(tmp_path: Path) 
         await rig.create_topic(U)
         await rig.create_group(H)
         rig.set_users(user("neighbour", f"All Topic:{T}", f"All Group:{H}"))
-        for method, allowed, build, _ in BY_REFERENCE:
+        for method, allowed, build in BY_REFERENCE:
             request = await build(rig)
             for who, topic in (("other", U), ("neighbour", T)):
                 stolen = type(request).FromString(request.SerializeToString())

@@ -189,7 +189,7 @@ async def test_errors_name_the_next_step(tmp_path: Path) -> None:
         (malformed,) = await rig.call("QueryRoute", b"\xff", NAME_SERVER)
         assert pb.QueryRouteResponse.FromString(malformed).status.code == pb.Code.BAD_REQUEST
         with pytest.raises(GrpcError) as error:
-            await rig.call("SendMessage", send_request(), NAME_SERVER)
+            await rig.call("PullMessage", b"", NAME_SERVER)
         assert error.value.code == GrpcCode.UNIMPLEMENTED
         await rig.cluster.kill(rig.leader)
         assert "quorate status" in (await route(rig)).status.message

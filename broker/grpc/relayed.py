@@ -1,0 +1,72 @@
+"""Keeps the long polls and Telemetry streams that name servers relay, so that they end when their client has gone."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Final
+
+import trio
+
+from broker.grpc.calls import RelayedRpc, RelayedStream
+from broker.grpc.rpc import Dispatcher, Rpc
+from quorate._limits import GRPC_RELAYED_WAITS
+from quorate.grpc import messages as pb
+from quorate.grpc.relay import CANCEL, RENEW_S, TELEMETRY, RelayedCall
+
+if TYPE_CHECKING:
+    from broker.grpc.loader import RelaySource
+    from broker.service import Caller
+    from broker.state.machine import BrokerState
+
+OPEN_MAX: Final = 5 * GRPC_RELAYED_WAITS
+"""Enough for five name servers that are all at their limit."""
+STREAM_S: Final = 2.5 * RENEW_S
+WATCH_INTERVAL_S: Final = 0.25
+
+
+class RelayedCalls:
+    """Turns relayed calls into `Rpc`s, and passes them to `admit`."""
+
+    def __init__(self, state: BrokerState, front: Dispatcher, admit: Callable[[Rpc], None]) -> None:
+        self._state = state
+        self._clock = state.env.clock
+        self._front = front
+        self._admit = admit
+        self.open: dict[tuple[Caller, int], Rpc] = {}
+        """The calls that have an id, by the name server's connection and that id. Some may have just ended."""
+        self._work = trio.Event()
+
+    def take(self, call: RelayedCall, timeout_s: float, source: RelaySource) -> None:
+        """Serve or cancel a call. It replaces an earlier call with the same id, which is how a stream is renewed."""
+        now = self._clock.monotonic()
+        if call.method == TELEMETRY and call.sender.is_proxied:
+            rpc: Rpc = RelayedStream(self._front, call, now + STREAM_S, source.respond, source.push)
+        else:
+            rpc = RelayedRpc(self._front, call, now + timeout_s, source.respond)
+        if not call.call_id:
+            self._admit(rpc)
+            return
+        key = source.connection, call.call_id
+        old = self.open.pop(key, None)
+        if len(self.open) >= OPEN_MAX:
+            rpc.reject(pb.Code.TOO_MANY_REQUESTS, f"{OPEN_MAX} relayed calls wait at this broker: try again later")
+        elif call.method != CANCEL:
+            self.open[key] = rpc
+            self._work.set()
+            self._admit(rpc)
+        if old is not None:
+            old.cancel()  # last, so that a client whose stream is renewed never counts as disconnected
+
+    async def run(self) -> None:
+        """End the calls that have expired or lost their name server, until cancelled."""
+        while True:
+            if not self.open:
+                self._work = trio.Event()
+                await self._work.wait()
+            await self._clock.sleep(WATCH_INTERVAL_S)
+            now = self._clock.monotonic()
+            for key, rpc in list(self.open.items()):
+                if rpc.is_closed or rpc.deadline <= now or key[0].is_closed:
+                    del self.open[key]
+                    rpc.cancel()
+            self._state.flush_responses()

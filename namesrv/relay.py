@@ -1,0 +1,93 @@
+"""Passes the gRPC calls of a name server's clients to brokers, and tries another broker if one fails."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from typing import Final
+
+from msgspec.structs import replace
+
+from namesrv.route_manager import RouteManager
+from quorate.grpc import messages as pb
+from quorate.grpc.relay import CANCEL, RelayedCall, decode_responses, relay_request
+from quorate.grpc.status import status_response
+from quorate.remoting.bodies import BrokerData
+from quorate.remoting.codes import ResponseCode
+from quorate.remoting.errors import ConnectFailed, ConnectionLost, RemotingError
+from quorate.remoting.pool import Client
+from quorate.runtime.env import Env
+
+ATTEMPTS: Final = 3
+
+
+class Relay:
+    """Sends calls to the brokers in `routes`, over the connections of `client`."""
+
+    def __init__(self, env: Env, routes: RouteManager, client: Client) -> None:
+        self._clock = env.clock
+        self._routes = routes
+        self._client = client
+
+    def brokers_for(self, topic: str, broker_name: str = "") -> list[str]:
+        """Return the addresses of the Raft group `broker_name`, or else of the brokers that have the topic, or of all.
+
+        Any of them can serve a call, but the others would pass it on once more.
+        """
+        route = self._routes.route(topic)
+        groups = route.broker_datas if route is not None else self._all_groups()
+        return _leaders_first([group for group in groups if group.broker_name == broker_name] or groups)
+
+    def brokers_by_group(self) -> list[list[str]]:
+        """Return the addresses of each Raft group."""
+        return [_leaders_first([group]) for group in self._all_groups()]
+
+    def _all_groups(self) -> list[BrokerData]:
+        return list(self._routes.cluster_info().broker_addr_table.values())
+
+    async def ask(self, addresses: list[str], call: RelayedCall, lost: Callable[[], str]) -> list[bytes]:
+        """Return the response messages of the first broker that serves the call, or a response with an error.
+
+        `lost` is called when a response may have been lost, and returns the `via` for further attempts.
+        """
+        deadline = self._clock.monotonic() + call.timeout_s
+        # Only the broker knows whether it would recognise a repeated send.
+        is_repeatable = call.method != "SendMessage"
+        addresses = addresses[:ATTEMPTS]
+        problem = "no broker has registered with this name server"
+        for address in addresses:
+            left_s = deadline - self._clock.monotonic()
+            if left_s <= 0:
+                break
+            # A broker that has gone silent must leave time to ask another one.
+            share_s = left_s if address == addresses[-1] else left_s * 2 / 3
+            try:
+                await self._client.connect(address, timeout=share_s)
+                timeout_s = min(share_s if is_repeatable else left_s, deadline - self._clock.monotonic())
+                request = relay_request(replace(call, timeout_s=timeout_s))
+                response = await self._client.invoke(address, request, timeout_s)
+                if response.code == ResponseCode.SUCCESS:
+                    return decode_responses(bytes(response.body))
+            except RemotingError as error:
+                problem = f"the broker at {address} did not respond: {error}"
+                if not isinstance(error, ConnectFailed):
+                    if not is_repeatable:
+                        return [status_response(pb.Code.PROXY_TIMEOUT, f"outcome unknown: {problem}")]
+                    call = replace(call, via=lost())
+                continue
+            if response.code == ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
+                problem = f"the broker at {address} does not serve gRPC clients: upgrade it to Quorate 0.3.0 or newer"
+            else:
+                problem = f"the broker at {address} rejected the call: {response.remark}"
+        return [status_response(pb.Code.HA_NOT_AVAILABLE, f"{problem}. Check the cluster with `quorate status`.")]
+
+    def cancel(self, call: RelayedCall) -> None:
+        """End a long poll or a stream at whichever brokers have it."""
+        for address in self._client.connected_addresses():
+            if (connection := self._client.connection(address)) is not None:
+                with suppress(ConnectionLost):
+                    connection.send_oneway(relay_request(replace(call, method=CANCEL, body=b"")))
+
+
+def _leaders_first(groups: Iterable[BrokerData]) -> list[str]:
+    return [address for _id, address in sorted(item for group in groups for item in group.broker_addrs.items())]
