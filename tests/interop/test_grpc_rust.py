@@ -27,8 +27,9 @@ RECOVERY_S = 35
 STEADY_S = 10
 
 
-def failures(session, names):
-    return {name: outcome.detail for name, outcome in run_features(session, names).items() if not outcome.ok}
+def check(session, names):
+    failures = "\n".join(outcome.detail for outcome in run_features(session, names).values() if not outcome.ok)
+    assert not failures, failures
 
 
 @pytest.mark.parametrize("secure", [False, True], ids=["open", "secured"])
@@ -36,13 +37,13 @@ def test_every_feature(tmp_path, secure):
     with contextmanager(asking_cluster)(tmp_path, secure=secure) as target:
         keys = create_users(target, secrets.token_hex(3), "grpc") if secure else {}
         with open_session(target, RUST, tmp_path) as session:
-            assert failures(evolve(session, keys=keys), features_of(RUST)) == {}
+            check(evolve(session, keys=keys), features_of(RUST))
         assert not secure or rejections(target) == set()
 
 
 def test_two_groups(two_groups, tmp_path):
     with open_session(two_groups, RUST, tmp_path) as session:
-        assert failures(session, ["normal", "fifo_simple", "transaction", "shutdown"]) == {}
+        check(session, ["normal", "fifo_simple", "transaction", "shutdown"])
 
 
 @pytest.mark.parametrize("role", ["leader", "follower"])

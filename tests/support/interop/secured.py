@@ -14,7 +14,7 @@ from tests.support.env import HANG_S
 from tests.support.interop.target import Target
 
 CLUSTER = "DefaultCluster"
-_LANGUAGES = ("Java", "Go", "Node", "Python")
+_LANGUAGES = ("Java", "Go", "Node", "Python", "Rust")
 _TOPICS = [f"Topic:{language}_*" for language in _LANGUAGES]
 _GROUPS = [f"C_{language.lower()}_*" for language in _LANGUAGES]
 
