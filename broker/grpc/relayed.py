@@ -39,11 +39,12 @@ class RelayedCalls:
     def take(self, call: RelayedCall, timeout_s: float, source: RelaySource) -> None:
         """Serve or cancel a call. It replaces an earlier call with the same id, which is how a stream is renewed."""
         now = self._clock.monotonic()
-        if call.method == TELEMETRY and call.sender.is_proxied:
+        is_stream = call.method == TELEMETRY and call.sender.is_proxied
+        if is_stream:
             rpc: Rpc = RelayedStream(self._front, call, now + STREAM_S, source.respond, source.push)
         else:
             rpc = RelayedRpc(self._front, call, now + timeout_s, source.respond)
-        if not call.call_id:
+        if not (call.call_id or is_stream):
             self._admit(rpc)
             return
         key = source.connection, call.call_id
