@@ -36,10 +36,13 @@ def newest_state(files: Files, folders: Iterable[str]) -> ControlState:
     return max(states, key=lambda state: state.version, default=ControlState())
 
 
-def seed(files: Files, folders: Sequence[str], state: ControlState, *, is_replicated: bool) -> None:
+def seed(
+    files: Files, folders: Sequence[str], state: ControlState, *, is_replicated: bool, is_recovering: bool = False
+) -> None:
     """Replace the state and the Raft log in the data directories of stopped name servers. Raises OSError.
 
-    All name servers of a cluster must get the same state before any of them starts.
+    All name servers of a cluster must get the same state before any of them starts, unless they are `is_recovering`
+    (see `namesrv.empty_start`).
     """
     snapshot = state.snapshot()
     for folder in folders:
@@ -47,6 +50,8 @@ def seed(files: Files, folders: Sequence[str], state: ControlState, *, is_replic
         Mirror(files, f"{folder}/{_MIRROR_FILE}").save(snapshot)
         for path in filter(files.exists, (f"{folder}/{name}" for name in _RAFT_FILES)):
             files.unlink(path)
+        if is_replicated and is_recovering:
+            files.write_atomic(f"{folder}/{MARK_FILE}", b"")
         if is_replicated:
             Mirror(files, f"{folder}/{_DUMP_FILE}").save(cbor2.dumps([snapshot, *_DUMPED_ENTRIES]))
         files.sync_dir(folder)

@@ -3,33 +3,36 @@
 A backup is a directory with `backup.json` (its description), `manifest` (the list of segments), `log/` (the segments,
 without trailing zeros) and `checkpoint` (the state machine's tables). `backup.json` is written last, so it marks the
 backup as complete. A restore verifies the checkpoint and the checksums of all log entries before it installs anything.
+Segments are read whole, so one at a time is in memory.
 """
 
 from __future__ import annotations
 
 import json
 from collections.abc import Iterator
-from typing import Any, cast
+from itertools import groupby
+from operator import itemgetter
+from typing import Any, Protocol
 from zlib import crc32
 
 from attrs import asdict, evolve, frozen
 
 from dledger.core.membership import Members, decode_members
-from dledger.core.types import Entry, EntryType
+from dledger.core.types import HEADER_BYTES, BadFrame, Entry, EntryType, parse_entry
 from dledger.errors import FormatError, LedgerError, LogDamaged
-from dledger.store.checkpoint import unpack_checkpoint
+from dledger.store.base import BASE_FILES
+from dledger.store.checkpoint import CHECKPOINT_FILES, unpack_checkpoint
 from dledger.store.format import CHECKPOINT_FILE, LOG_FOLDER, Format
 from dledger.store.incoming import IncomingLog, complete_install, decode_manifest, encode_manifest
 from dledger.store.log_store import format_folder
 from dledger.store.manifest import Manifest, SegmentInfo
-from dledger.store.segments import Segment, segment_name
-from quorate.runtime.env import Env, File, Files
+from dledger.store.segments import segment_bases, segment_name
+from quorate.runtime.env import Buffer, Env, Files
 from quorate.runtime.system.read_only import open_read_only
 
 BACKUP_FILE = "backup.json"
 BACKUP_FORMAT = 1
 _MANIFEST_FILE = "manifest"
-_READ_BYTES = 1 << 20
 
 
 class BackupUnusable(LedgerError):
@@ -54,28 +57,56 @@ class Backup:
     format: int = BACKUP_FORMAT
 
 
-def describe_tail(files: Files, folder: str, base: int, used_bytes: int, before: SegmentInfo | None) -> SegmentInfo:
-    """Verify the last segment of a backup, and return its index range, end position and last checksum.
+class BackupSource(Protocol):
+    """Reads the files of a backup. `Files` is one, and needs no permission to write."""
 
-    The segment starts at log position `base`, and the backup holds the first `used_bytes` bytes of it. `before` is the
-    preceding segment, if any. Raises LogDamaged unless the bytes are complete, consecutive entries. Blocks on disk I/O.
+    def exists(self, path: str) -> bool: ...
+
+    def read_bytes(self, path: str) -> bytes: ...
+
+
+class BackupSink(Protocol):
+    def write_atomic(self, path: str, data: bytes) -> None: ...
+
+
+def segment_path(folder: str, base: int) -> str:
+    return f"{folder}/{LOG_FOLDER}/{segment_name(base)}"
+
+
+def describe_segment(data: Buffer, base: int, before: SegmentInfo | None) -> SegmentInfo:
+    """Verify the bytes of the segment at log position `base`, and return its index range, end and last checksum.
+
+    `before` is the preceding segment, if any. Raises LogDamaged unless the bytes are complete, consecutive entries.
     """
-    file = files.open(f"{folder}/{LOG_FOLDER}/{segment_name(base)}")
-    try:
-        segment = Segment(base, used_bytes, file, file)
-        position, end = base, base + used_bytes
-        first = last = crc = 0
-        while position < end:
-            for entry in segment.read_frames(position, end, _READ_BYTES):
-                first, last, crc, position = first or entry.index, entry.index, entry.head_crc, entry.end
-    finally:
-        file.close()
-    if before is not None and first != before.last_index + 1:
-        raise LogDamaged(f"entry {first} at {base} does not follow entry {before.last_index}")
-    return SegmentInfo(base, first, last, end, crc)
+    first, last = 0, None if before is None else (before.last_index, before.last_crc)
+    for entry in _entries_in(data, base):
+        if last is not None and (entry.index - 1, entry.prev_crc) != last:
+            raise LogDamaged(f"entry {entry.index} at position {entry.position} does not follow entry {last[0]}")
+        first, last = first or entry.index, (entry.index, entry.head_crc)
+    if last is None or not first:
+        raise LogDamaged(f"no entry at position {base}")
+    return SegmentInfo(base, first, last[0], base + len(data), last[1])
 
 
-def finish_backup(files: Files, folder: str, backup: Backup, manifest: Manifest) -> None:
+def describe_tail(files: Files, folder: str, base: int, used_bytes: int, before: SegmentInfo | None) -> SegmentInfo:
+    """Like `describe_segment`, for the first `used_bytes` of a segment of the backup in `folder`."""
+    return describe_segment(memoryview(files.read_bytes(segment_path(folder, base)))[:used_bytes], base, before)
+
+
+def _entries_in(data: Buffer, base: int) -> Iterator[Entry]:
+    offset = 0
+    while offset < len(data):
+        try:
+            entry = parse_entry(data, offset, is_copied=False)
+        except BadFrame as error:
+            raise LogDamaged(f"the entry at position {base + offset} is damaged: {error}") from error
+        if entry.position != base + offset:
+            raise LogDamaged(f"no entry at position {base + offset}")
+        offset = entry.end - base
+        yield entry
+
+
+def finish_backup(files: BackupSink, folder: str, backup: Backup, manifest: Manifest) -> None:
     """Complete a backup by writing its manifest and `backup.json`. Blocks on disk I/O, and raises OSError.
 
     `folder` must already contain the segments and the checkpoint.
@@ -84,7 +115,7 @@ def finish_backup(files: Files, folder: str, backup: Backup, manifest: Manifest)
     files.write_atomic(f"{folder}/{BACKUP_FILE}", (json.dumps(asdict(backup), indent=2) + "\n").encode())
 
 
-def read_backup(files: Files, folder: str) -> tuple[Backup, Manifest]:
+def read_backup(files: BackupSource, folder: str) -> tuple[Backup, Manifest]:
     path = f"{folder}/{BACKUP_FILE}"
     if not files.exists(path):
         raise BackupUnusable(f"{folder} is not a backup, or an unfinished one: there is no {BACKUP_FILE}")
@@ -97,7 +128,7 @@ def read_backup(files: Files, folder: str) -> tuple[Backup, Manifest]:
         raise BackupUnusable(f"{path} is damaged: {error}") from error
 
 
-def verify_backup(files: Files, folder: str) -> Backup:
+def verify_backup(files: BackupSource, folder: str) -> Backup:
     """Check the description, the checkpoint, and the checksum chain of all entries, and return the description.
 
     Blocks while it reads the whole log. Raises BackupUnusable or OSError.
@@ -113,73 +144,79 @@ def verify_backup(files: Files, folder: str) -> Backup:
         unpacked = unpack_checkpoint(checkpoint)
         if unpacked is None or unpacked.index != backup.checkpoint_index:
             raise BackupUnusable(f"{folder}/{CHECKPOINT_FILE} is damaged")
-    index, crc = manifest.base.index, manifest.base.head_crc
+    before = SegmentInfo(0, 0, manifest.base.index, 0, manifest.base.head_crc)
     for info in manifest.segments:
-        for entry in _entries(files, folder, info):
-            if (entry.index, entry.prev_crc) != (index + 1, crc):
-                raise BackupUnusable(
-                    f"{_segment_path(folder, info)}: entry {entry.index} does not follow entry {index}"
-                )
-            index, crc = entry.index, entry.head_crc
-        if (index, crc) != (info.last_index, info.last_crc):
-            raise BackupUnusable(f"{_segment_path(folder, info)} does not end with the entry that the manifest names")
+        path = segment_path(folder, info.base)
+        try:
+            before = describe_segment(_segment_of(files, folder, info), info.base, before)
+        except LogDamaged as error:
+            raise BackupUnusable(f"{path}: {error}") from error
+        if before != info:
+            raise BackupUnusable(f"{path} does not end with the entry that the manifest names")
     return backup
 
 
-def _segment_path(folder: str, info: SegmentInfo) -> str:
-    return f"{folder}/{LOG_FOLDER}/{segment_name(info.base)}"
-
-
-def _entries(files: Files, folder: str, info: SegmentInfo) -> Iterator[Entry]:
-    """Yield the entries of one segment of a backup, after verifying their checksums. Raises BackupUnusable."""
-    path = _segment_path(folder, info)
+def _segment_of(files: BackupSource, folder: str, info: SegmentInfo) -> memoryview:
+    """Read one segment of a backup into memory. Raises BackupUnusable."""
+    path = segment_path(folder, info.base)
     if not files.exists(path):
         raise BackupUnusable(f"{path} is missing")
-    with open_read_only(path) as opened:  # a backup may be on a read-only medium
-        if opened.size() < info.used_bytes:
-            raise BackupUnusable(f"{path} has {opened.size():,} bytes instead of {info.used_bytes:,}")
-        file = cast("File", opened)  # `read_frames` only reads
-        segment, position = Segment(info.base, info.used_bytes, file, file), info.base
-        try:
-            while position < info.end_position:
-                for entry in segment.read_frames(position, info.end_position, _READ_BYTES):
-                    position = entry.end
-                    yield entry
-        except LogDamaged as error:
-            raise BackupUnusable(str(error)) from error
+    data = files.read_bytes(path)
+    if len(data) < info.used_bytes:
+        raise BackupUnusable(f"{path} has {len(data):,} bytes instead of {info.used_bytes:,}")
+    return memoryview(data)[: info.used_bytes]
 
 
-def members_in(files: Files, folder: str, manifest: Manifest) -> Members | None:
+def members_in(files: BackupSource, folder: str, manifest: Manifest) -> Members | None:
     """Return the latest group membership recorded in a backup, or None if the membership never changed. Blocks while it
-    reads the whole log. Raises BackupUnusable."""
+    reads the log after the checkpoint. Raises BackupUnusable."""
     checkpoint = _checkpoint_of(files, folder)
-    found = None
+    found, known_index = None, 0
     if checkpoint is not None:
         unpacked = unpack_checkpoint(checkpoint)
         if unpacked is None:
             raise BackupUnusable(f"{folder}/{CHECKPOINT_FILE} is damaged")
+        known_index = unpacked.index
         if unpacked.config:
             found = decode_members(unpacked.config)
     try:
-        for info in manifest.segments:
-            for entry in _entries(files, folder, info):
+        for info in (info for info in manifest.segments if info.last_index > known_index):
+            for entry in _entries_in(_segment_of(files, folder, info), info.base):
                 if entry.type == EntryType.CONFIG:
-                    found = decode_members(entry.body)
-    except ValueError as error:
+                    found = decode_members(bytes(entry.body))
+    except (ValueError, LogDamaged) as error:
         raise BackupUnusable(f"{folder}: {error}") from error
     return found
 
 
-def restore_folder(env: Env, source: str, folder: str, identity: Format) -> None:
+def has_entries(files: Files, folder: str) -> bool:
+    """Return whether a node's Raft directory holds any part of a log, as opposed to being only formatted."""
+    for base in segment_bases(files, folder):
+        with open_read_only(segment_path(folder, base)) as file:
+            if any(file.pread(HEADER_BYTES, 0)):
+                return True
+    return any(files.exists(f"{folder}/{name}") for name in (*BASE_FILES, *CHECKPOINT_FILES))
+
+
+def restore_folder(
+    env: Env,
+    source: str,
+    folder: str,
+    identity: Format,
+    *,
+    stored: BackupSource | None = None,
+    recovering: bool = False,
+) -> None:
     """Restore the backup in `source` into the empty data directory `folder`. Blocks for a long time, and may be retried
     after a failure.
 
     `identity` names the cluster, group and node that will own the directory. The segment size comes from the backup.
+    `stored` reads the backup if it is not in the file system. For `recovering`, see `format_folder`.
     Raises BackupUnusable if the backup is damaged, FormatError if the directory has a log, and OSError if the disk is
     full.
     """
-    files = env.files
-    backup, manifest = read_backup(files, source)
+    files, stored = env.files, stored or env.files
+    backup, manifest = read_backup(stored, source)
     if files.exists(f"{folder}/{LOG_FOLDER}") and files.listdir(f"{folder}/{LOG_FOLDER}"):
         raise FormatError(f"{folder} holds a log already; restore into an empty directory")
     if not manifest.segments or backup.last_index != manifest.segments[-1].last_index:
@@ -187,21 +224,21 @@ def restore_folder(env: Env, source: str, folder: str, identity: Format) -> None
     files.make_dirs(folder)
     incoming = IncomingLog.open(files, folder, manifest)
     try:
-        for base, offset, nbytes in incoming.missing():
-            with open_read_only(f"{source}/{LOG_FOLDER}/{segment_name(base)}") as file:
-                data = file.pread(nbytes, offset)
-            if len(data) != nbytes:
-                raise BackupUnusable(f"{source}/{LOG_FOLDER}/{segment_name(base)} ends early at {offset + len(data)}")
-            incoming.put(base, offset, data, crc32(data))
-        incoming.finish(_checkpoint_of(files, source))
+        missing = {base: list(chunks) for base, chunks in groupby(incoming.missing(), key=itemgetter(0))}
+        for info in (info for info in manifest.segments if info.base in missing):
+            with _segment_of(stored, source, info) as segment:
+                for base, offset, nbytes in missing[info.base]:
+                    data = bytes(segment[offset : offset + nbytes])
+                    incoming.put(base, offset, data, crc32(data))
+        incoming.finish(_checkpoint_of(stored, source))
     except LogDamaged as error:
         raise BackupUnusable(f"{source} is damaged: {error}") from error
     finally:
         incoming.close()
     complete_install(files, folder)
-    format_folder(env, folder, evolve(identity, segment_bytes=manifest.segment_bytes))
+    format_folder(env, folder, evolve(identity, segment_bytes=manifest.segment_bytes), recovering=recovering)
 
 
-def _checkpoint_of(files: Files, folder: str) -> bytes | None:
+def _checkpoint_of(files: BackupSource, folder: str) -> bytes | None:
     path = f"{folder}/{CHECKPOINT_FILE}"
     return files.read_bytes(path) if files.exists(path) else None

@@ -12,13 +12,24 @@ from __future__ import annotations
 import hashlib
 import json
 from collections.abc import Iterator, Sequence
+from contextlib import closing
 from typing import Final
 
 import msgspec
 from attrs import frozen
 
 from dledger.store.format import LOG_FOLDER
-from dledger.tools.backup import BACKUP_FILE, BACKUP_FORMAT, Backup, BackupUnusable, verify_backup
+from dledger.store.manifest import SegmentInfo
+from dledger.tools.backup import (
+    BACKUP_FILE,
+    BACKUP_FORMAT,
+    Backup,
+    BackupSource,
+    BackupUnusable,
+    read_backup,
+    segment_path,
+    verify_backup,
+)
 from namesrv.registry import ControlState
 from quorate.runtime.env import Files
 from quorate.runtime.system.read_only import open_read_only
@@ -28,7 +39,7 @@ CONTROL_FILE: Final = "control-plane"
 _READ_BYTES: Final = 1 << 20
 
 
-class _Index(msgspec.Struct, kw_only=True):
+class Index(msgspec.Struct, kw_only=True):
     """The content of DIR/backup.json."""
 
     format: int = FORMAT
@@ -43,10 +54,13 @@ class _Index(msgspec.Struct, kw_only=True):
     def checksum(self) -> str:
         return hashlib.sha256(msgspec.json.encode(msgspec.structs.replace(self, sha256=""), order="sorted")).hexdigest()
 
+    def encode(self) -> bytes:
+        return msgspec.json.format(msgspec.json.encode(msgspec.structs.replace(self, sha256=self.checksum()))) + b"\n"
+
 
 @frozen
 class Contents:
-    """The parts of a backup that has passed verification."""
+    """The parts of a backup."""
 
     format: int
     groups: dict[str, tuple[str, Backup]]
@@ -67,9 +81,31 @@ def finish(files: Files, folder: str, groups: Sequence[str], control: bytes | No
         files.sync_dir(f"{group_folder(folder, name)}/{LOG_FOLDER}")
     files.sync_dir(f"{folder}/groups")
     digests = {path: _digest(f"{folder}/{path}") for path in _paths(files, folder, groups)}
-    index = _Index(groups=list(groups), files=digests, warnings=list(warnings))
-    index.sha256 = index.checksum()
-    files.write_atomic(f"{folder}/{BACKUP_FILE}", msgspec.json.format(msgspec.json.encode(index)) + b"\n")
+    index = Index(groups=list(groups), files=digests, warnings=list(warnings))
+    files.write_atomic(f"{folder}/{BACKUP_FILE}", index.encode())
+
+
+@frozen
+class DirectoryWriter:
+    """Writes one backup to the directory `folder`."""
+
+    _files: Files
+    folder: str
+
+    def keeps_segment(self, folder: str, info: SegmentInfo) -> bool:
+        return False
+
+    def write_segment(self, folder: str, info: SegmentInfo, data: bytearray) -> None:
+        self._files.make_dirs(f"{folder}/{LOG_FOLDER}")
+        with closing(self._files.open(segment_path(folder, info.base), create=True)) as file:
+            file.pwrite(data, 0)
+            file.sync_now()
+
+    def write_atomic(self, path: str, data: bytes) -> None:
+        self._files.write_atomic(path, data)
+
+    def finish(self, groups: Sequence[str], control: bytes | None, warnings: Sequence[str]) -> None:
+        finish(self._files, self.folder, groups, control, warnings)
 
 
 def verify(files: Files, folder: str) -> Contents:
@@ -89,8 +125,15 @@ def verify(files: Files, folder: str) -> Contents:
             raise BackupUnusable(f"{folder}/{path} has {found_size:,} bytes instead of {size:,}")
         if found_sha256 != sha256:
             raise BackupUnusable(f"{folder}/{path} was altered: its SHA-256 differs from the one in {BACKUP_FILE}")
+    for name in index.groups:
+        verify_backup(files, group_folder(folder, name))
+    return contents_of(files, folder, index)
+
+
+def contents_of(files: BackupSource, folder: str, index: Index) -> Contents:
+    """Return the parts of a backup, without reading its logs. Raises BackupUnusable."""
     folders = {name: group_folder(folder, name) for name in index.groups}
-    groups = {name: (path, verify_backup(files, path)) for name, path in folders.items()}
+    groups = {name: (path, read_backup(files, path)[0]) for name, path in folders.items()}
     control = None
     if CONTROL_FILE in index.files:
         try:
@@ -101,7 +144,7 @@ def verify(files: Files, folder: str) -> Contents:
     return Contents(index.format, groups, control, index.warnings)
 
 
-def _read_index(files: Files, folder: str) -> _Index | None:
+def _read_index(files: Files, folder: str) -> Index | None:
     """Read DIR/backup.json, or return None if it describes a backup of format 1. Raises BackupUnusable or OSError."""
     path = f"{folder}/{BACKUP_FILE}"
     try:
@@ -112,8 +155,13 @@ def _read_index(files: Files, folder: str) -> _Index | None:
         raise BackupUnusable(f"{folder} does not exist; give the directory of a backup")
     if not files.exists(path):
         raise BackupUnusable(f"{folder} is not a backup, or an unfinished one: there is no {BACKUP_FILE}")
+    return decode_index(files.read_bytes(path), path)
+
+
+def decode_index(data: bytes, path: str) -> Index | None:
+    """Decode the index from `path`, or return None if it describes a backup of format 1. Raises BackupUnusable."""
     try:
-        document = json.loads(files.read_bytes(path))
+        document = json.loads(data)
         version = document.get("format") if isinstance(document, dict) else None
         if not isinstance(version, int):
             raise BackupUnusable(f"{path} is damaged: it has no format number")
@@ -121,7 +169,7 @@ def _read_index(files: Files, folder: str) -> _Index | None:
             return None
         if version > FORMAT:
             raise BackupUnusable(f"{path} has format {version}; this program knows {FORMAT}")
-        index = msgspec.convert(document, _Index)
+        index = msgspec.convert(document, Index)
     except (ValueError, RecursionError) as error:
         raise BackupUnusable(f"{path} is damaged: {error}") from error
     if index.sha256 != index.checksum():

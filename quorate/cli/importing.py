@@ -149,7 +149,7 @@ def import_store(
     from broker.importing import convert
     from broker.importing.apache_store import ImportRefused, StoreDamaged
 
-    env = real_env()
+    env = real_env(keeps_owners=True)
     destination = _destination(env.files, absolute_path(target), group_name, config_path)
     stopwatch = Stopwatch()
     stream, is_hidden = unescaped(sys.stderr), as_json or not sys.stderr.isatty()

@@ -31,7 +31,7 @@ VERBS = {
     "user": ("quorate.cli.user:user", "Create, list, change and delete users."),
     "acl": ("quorate.cli.acl:acl", "Grant, check, audit, export and import permissions."),
     "raft": ("quorate.cli.raft:raft", "Manage Raft groups: membership, leadership, recovery."),
-    "backup": ("quorate.cli.backup:backup", "Back up a running cluster to a directory, or verify a backup."),
+    "backup": ("quorate.cli.backup:backup", "Back up a running cluster to a directory or bucket, or verify a backup."),
     "restore": ("quorate.cli.backup:restore", "Create a new cluster from a backup."),
     "import": ("quorate.cli.importing:import_group", "Import an Apache RocketMQ broker's configuration or store."),
     "cert": ("quorate.cli.cert:cert", "Create, renew and inspect TLS certificates."),

@@ -14,7 +14,7 @@ from click.testing import CliRunner
 
 import quorate
 from quorate.cli import raft
-from quorate.cli.backup import _Copy
+from quorate.cli.backup_copy import _Copy
 from quorate.cli.exits import Failure
 from quorate.cli.main import cli
 from quorate.cluster.config import default_text
@@ -163,14 +163,14 @@ def test_a_voter_elsewhere_is_refused_and_a_stranger_is_not_removed(monkeypatch:
     assert administration.asked == []
 
 
-async def test_a_backup_that_a_trim_overtakes_says_so(tmp_path: Path) -> None:
+async def test_a_backup_that_a_trim_overtakes_says_so() -> None:
     class Trimmed:
         async def backup_chunk(self, address: str, **where: int) -> tuple[bytes, int]:
             raise quorate.RequestRefused(ResponseCode.SYSTEM_ERROR, "not committed in one segment of the log", address)
 
     report = {"committed_position": 4096, "first_position": 0}
     client: Any = SimpleNamespace(admin=SimpleNamespace(raft=Trimmed()))
-    copy = _Copy(real_env().files, client, "127.0.0.1:1", str(tmp_path), report, is_shown=False)
+    copy = _Copy(real_env(), client, "127.0.0.1:1", report, is_shown=False)
     with pytest.raises(Failure, match="no longer has the data to copy"):
         await copy._chunk(4096, position=0)
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from dledger.core.membership import Members
-from quorate.cli.backup import _nodes_to_restore
 from quorate.cli.exits import Failure
+from quorate.cli.restoring import _nodes_to_restore
 from quorate.cluster.config import default_text, parse
 
 FIVE = ("n0", "n1", "n2", "n3", "n4")

@@ -1,0 +1,236 @@
+"""Backups in an S3 bucket. They have the files of a backup directory, and share the files that have not changed.
+
+PREFIX/backups/NAME        the index of one backup, as in DIR/backup.json; written last, and NAME is its UTC time
+PREFIX/data/LABEL.SHA256   one file. A log segment's label has its Raft group, position and last entry's checksum.
+PREFIX/running/NAME.KIND   marks a backup or a pruning in progress
+
+No file of a backup is ever overwritten, so a failed run cannot damage an earlier backup. Everything here blocks, and
+raises BucketError.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from datetime import UTC, datetime
+from typing import Final
+
+from dledger.store.manifest import SegmentInfo
+from dledger.tools.backup import BackupUnusable, segment_path
+from quorate.cli.backup_files import CONTROL_FILE, Contents, Index, contents_of, decode_index, group_folder
+from quorate.runtime.system.bucket import Bucket, BucketError, BucketUnusable
+
+STALE_AFTER_S: Final = 1800.0
+"""The age at which a mark under `running/` counts as that of a killed run. A backup renews its mark with each file."""
+_INDEXES: Final = "backups"
+_DATA: Final = "data"
+_MARKS: Final = "running"
+_NAME: Final = r"\d{4}-\d\d-\d\dT\d{6}\.\d{3}Z-[0-9a-f]{4}"
+_DATA_KEY: Final = re.compile(rf"{_DATA}/(.+)\.([0-9a-f]{{64}})")
+
+
+def _names(bucket: Bucket) -> list[str]:
+    """Return the keys of the indexes, oldest first."""
+    return sorted(key for key in bucket.objects(_INDEXES) if re.fullmatch(f"{_INDEXES}/{_NAME}", key))
+
+
+def _index(bucket: Bucket, key: str) -> Index:
+    index = decode_index(bytes(bucket.get(key)), f"{bucket.url}/{key}")
+    if index is None:
+        raise BackupUnusable(f"{bucket.url}/{key} is not the index of a backup")
+    return index
+
+
+def _files(bucket: Bucket) -> Iterator[tuple[str, str, int, str]]:
+    """Yield (key, label, size, SHA-256) of each stored file. Other objects are not ours, and are never touched."""
+    for key, stored in bucket.objects(_DATA).items():
+        if found := _DATA_KEY.fullmatch(key):
+            yield key, found[1], stored.nbytes, found[2]
+
+
+def _split(url: str) -> tuple[str, str | None]:
+    """Return the prefix of a URL, and the key of the index that it names, if any."""
+    found = re.fullmatch(f"(.*)/({_INDEXES}/{_NAME})/*", url)
+    return (url, None) if found is None else (found[1], found[2])
+
+
+class StoredBackup:
+    """Reads the files of one backup, by their paths below `folder`. Each is checked against the index."""
+
+    def __init__(self, url: str, environment: Mapping[str, str]) -> None:
+        """`url` names one backup, or a prefix whose newest backup is meant. Raises BackupUnusable."""
+        prefix, key = _split(url)
+        self._bucket = bucket = Bucket(prefix, environment)
+        names = _names(bucket)
+        if not names:
+            raise BackupUnusable(f"{bucket.url} has no finished backup; check the prefix")
+        if key is not None and key not in names:
+            raise BackupUnusable(f"{url} does not exist; the newest backup is {bucket.url}/{names[-1]}")
+        self.folder = f"{bucket.url}/{key or names[-1]}"
+        self._index = _index(bucket, key or names[-1])
+        self._keys = {(nbytes, sha256): key for key, _label, nbytes, sha256 in _files(bucket)}
+        self._advice = f"use another backup under {bucket.url}/{_INDEXES}/, or take a new one"
+        for path, digest in self._index.files.items():
+            if digest not in self._keys:
+                raise BackupUnusable(
+                    f"{self.folder} needs the object {_DATA}/*.{digest[1]} of {digest[0]:,} bytes for {path}, which is "
+                    f"missing or truncated; {self._advice}"
+                )
+
+    def contents(self) -> Contents:
+        """Return the backup's parts, without reading its logs. Raises BackupUnusable."""
+        return contents_of(self, self.folder, self._index)
+
+    def exists(self, path: str) -> bool:
+        return path.removeprefix(f"{self.folder}/") in self._index.files
+
+    def read_bytes(self, path: str) -> bytes:
+        if not self.exists(path):
+            raise BackupUnusable(f"{path} is missing")
+        digest = self._index.files[path.removeprefix(f"{self.folder}/")]
+        data = bytes(self._bucket.get(self._keys[digest]))
+        if hashlib.sha256(data).hexdigest() != digest[1]:
+            url = f"{self._bucket.url}/{self._keys[digest]}"
+            raise BackupUnusable(f"{url} was altered: its SHA-256 differs from its name; delete it, and {self._advice}")
+        return data
+
+
+class BucketWriter:
+    """Adds one backup to a prefix. Create it with `writing`."""
+
+    def __init__(self, bucket: Bucket, name: str) -> None:
+        self._bucket = bucket
+        self._name = name
+        self.folder = f"{bucket.url}/{_INDEXES}/{name}"
+        self.uploaded_segments = 0
+        self._files: dict[str, tuple[int, str]] = {}
+        self._stored = {(label, nbytes): sha256 for _key, label, nbytes, sha256 in _files(bucket)}
+        names = _names(bucket)
+        if names and names[-1] > f"{_INDEXES}/{name}":
+            raise BucketUnusable(f"{bucket.url}/{names[-1]} is from the future; check the clock of this host")
+        self._last = _index(bucket, names[-1]) if names else Index(groups=[], files={}, warnings=[])
+
+    def require_parts(self, groups: Sequence[str]) -> None:
+        """Keep a backup of only these Raft groups from becoming the newest one among backups that have more."""
+        if CONTROL_FILE in self._last.files or set(self._last.groups) - set(groups):
+            raise BucketUnusable(f"{self._bucket.url} has backups of more than this Raft group; use another prefix")
+
+    def keeps_segment(self, folder: str, info: SegmentInfo) -> bool:
+        sha256 = self._stored.get((_label(folder, info), info.used_bytes))
+        if sha256 is not None:
+            self._files[self._relative(segment_path(folder, info.base))] = info.used_bytes, sha256
+        return sha256 is not None
+
+    def write_segment(self, folder: str, info: SegmentInfo, data: bytearray) -> None:
+        path = self._relative(segment_path(folder, info.base))
+        if path in self._last.files:
+            nbytes, sha256 = self._last.files[path]
+            if hashlib.sha256(memoryview(data)[:nbytes]).hexdigest() != sha256:
+                raise self._other_log(folder)
+        self.uploaded_segments += self._store(path, _label(folder, info), data)
+
+    def write_atomic(self, path: str, data: bytes) -> None:
+        self._store(self._relative(path), self._relative(path).removeprefix("groups/"), data)
+
+    def _relative(self, path: str) -> str:
+        return path.removeprefix(f"{self.folder}/")
+
+    def _store(self, path: str, label: str, data: bytes | bytearray) -> bool:
+        """Upload a file unless the bucket has it, and return whether it was uploaded."""
+        sha256 = hashlib.sha256(data).hexdigest()
+        self._files[path] = len(data), sha256
+        if self._stored.get((label, len(data))) == sha256:
+            return False
+        self._bucket.put(f"{_MARKS}/{self._name}.backup", b"")
+        self._bucket.put(f"{_DATA}/{label}.{sha256}", data)
+        return True
+
+    def _other_log(self, folder: str) -> BucketUnusable:
+        return BucketUnusable(
+            f"the log of {folder.rpartition('/')[2]} does not continue the newest backup in {self._bucket.url}, as "
+            "with another cluster or after restoring an older backup; use a new prefix, which keeps those backups"
+        )
+
+    def finish(self, groups: Sequence[str], control: bytes | None, warnings: Sequence[str]) -> None:
+        if control is not None:
+            self.write_atomic(f"{self.folder}/{CONTROL_FILE}", control)
+        for folder in (group_folder(self.folder, name) for name in groups):
+            log = self._relative(segment_path(folder, 0)).rstrip("0")
+            if _end_of(log, self._files) < _end_of(log, self._last.files):
+                raise self._other_log(folder)
+        if not set(self._files.values()) <= {(nbytes, sha256) for _key, _label, nbytes, sha256 in _files(self._bucket)}:
+            raise BucketError(f"objects in {self._bucket.url}/{_DATA} were deleted during the backup; try again")
+        index = Index(groups=list(groups), files=self._files, warnings=list(warnings))
+        self._bucket.put(f"{_INDEXES}/{self._name}", index.encode())
+
+    def prune(self, keep: int, warnings: Sequence[str]) -> int | None:
+        """Delete all but the newest `keep` backups, and then the files that none lists. Return how many were deleted,
+        or None if another backup is running, which may rely on those files. `warnings` are those of the new backup.
+        """
+        bucket = self._bucket
+        with _marked(bucket, self._name, "prune") as others:
+            if others:
+                return None
+            names, needed, deleted = _names(bucket), set[str](), 0
+            for number, key in enumerate(names):
+                index = _index(bucket, key)
+                # A backup that lacks something must not displace the complete ones.
+                if number < len(names) - keep and (index.warnings or not warnings):
+                    bucket.delete(key)
+                    deleted += 1
+                else:
+                    needed.update(sha256 for _nbytes, sha256 in index.files.values())
+            for key, _label, _nbytes, sha256 in _files(bucket):
+                if sha256 not in needed:
+                    bucket.delete(key)
+            return deleted
+
+
+def _label(folder: str, info: SegmentInfo) -> str:
+    """Two logs with the same checksum at one entry are identical up to it, so a segment is known without reading it."""
+    return f"{folder.rpartition('/')[2]}/{info.base:020d}-{info.last_crc:08x}"
+
+
+def _end_of(log: str, files: Mapping[str, tuple[int, str]]) -> int:
+    """Return the position at which the segments whose paths begin with `log` end."""
+    ends = (int(path.removeprefix(log)) + nbytes for path, (nbytes, _sha256) in files.items() if path.startswith(log))
+    return max(ends, default=0)
+
+
+@contextmanager
+def _marked(bucket: Bucket, name: str, kind: str) -> Iterator[list[str]]:
+    """Mark a run of `kind` as in progress, and yield the marks of other runs.
+
+    Each run writes its mark before it looks for others, so of two overlapping runs at least one sees the other.
+    """
+    own = f"{_MARKS}/{name}.{kind}"
+    bucket.put(own, b"")
+    try:
+        marks = {key: mark for key, mark in bucket.objects(_MARKS).items() if re.match(f"{_MARKS}/{_NAME}", key)}
+        now_s = max((mark.modified_s for mark in marks.values()), default=0.0)
+        stale = [key for key, mark in marks.items() if mark.modified_s < now_s - STALE_AFTER_S]
+        for key in stale:
+            bucket.delete(key)
+        yield [key for key in marks if key not in stale and not key.startswith(f"{_MARKS}/{name}.")]
+    finally:
+        with suppress(BucketError):  # the mark then becomes stale
+            bucket.delete(own)
+
+
+@contextmanager
+def writing(url: str, environment: Mapping[str, str], now_ms: int, suffix: int) -> Iterator[BucketWriter]:
+    """Begin a backup under the prefix `url`. `suffix` is a random number of 16 bits, which makes its name unique."""
+    prefix, key = _split(url)
+    if key is not None:
+        raise BucketUnusable(f"{url} names one backup; give its prefix, {prefix}")
+    bucket = Bucket(url, environment)
+    name = f"{datetime.fromtimestamp(now_ms // 1000, UTC):%Y-%m-%dT%H%M%S}.{now_ms % 1000:03d}Z-{suffix:04x}"
+    with _marked(bucket, name, "backup") as others:
+        for mark in others:
+            if mark.endswith(".prune"):
+                raise BucketError(
+                    f"another run is deleting old backups; try again, or delete {bucket.url}/{mark} if it was killed"
+                )
+        yield BucketWriter(bucket, name)

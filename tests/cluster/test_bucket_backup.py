@@ -1,0 +1,117 @@
+"""Backups to an S3 bucket, and restores from it."""
+
+from __future__ import annotations
+
+import json
+import signal
+import subprocess
+from functools import partial
+
+import pytest
+
+from quorate.cli.backup_bucket import writing
+from quorate.runtime.real import real_env
+from quorate.runtime.system.bucket import Bucket
+from tests.support.cluster.harness import QUORATE, cluster, config_with, quorate, wait_for
+from tests.support.object_store import BUCKET, object_store
+
+pytestmark = [pytest.mark.cluster, pytest.mark.timeout(900)]
+
+SMALL = config_with(segment_bytes=5 << 20)
+
+
+@pytest.fixture(scope="module")
+def variables(tmp_path_factory):
+    with object_store(tmp_path_factory.mktemp("s3")) as environment:
+        yield environment
+
+
+@pytest.fixture
+def s3(variables):
+    """Runs a command with the bucket's variables, each followed by a newline as in a secret made from a file."""
+    return partial(quorate, environment={name: f"{value}\n" for name, value in variables.items()})
+
+
+def fill(running, mebibytes):
+    body = running.data.with_name("body")
+    body.write_text("x" * (1 << 20))
+    for _ in range(mebibytes // 4):
+        running.verb("produce", "bulk", *["--file", str(body)] * 4)
+
+
+def test_a_cluster_is_restored_from_its_newest_backup_and_old_ones_are_pruned(tmp_path, s3, variables):
+    url, restored = f"{BUCKET}/shop/eu", tmp_path / "restored"
+    bucket = Bucket(url, variables)
+    with cluster(tmp_path / "data", config=SMALL, secure=True) as running:
+
+        def back_up(*flags):
+            return json.loads(s3("backup", url, "--data", str(running.data), "--json", *flags).stdout)
+
+        running.verb("user", "create", "shop")
+        running.verb("produce", "orders", "first")
+        running.verb("consume", "orders", "--group", "billing", "--count", "1")
+        fill(running, 12)
+        first = back_up()
+        assert first["uploaded_segments"] >= 3
+        running.verb("produce", "orders", "second")
+        now_ms = real_env().clock.wall_ms()
+        with writing(url, variables, now_ms, 0):
+            second = back_up("--keep", "1")
+        assert (second["uploaded_segments"], second["deleted_backups"]) == (1, 0)
+        assert "another backup is running" in second["warnings"][0]
+        assert second["bytes"] < 5 << 20
+        s3("backup", "verify", first["folder"])
+        remote = ("--namesrv", running.namesrv, "--credentials", running.credentials, "--keep", "1")
+        assert s3("backup", url, *remote, "--strict", check=False).returncode == 5
+        assert "deleted backups: 0" in s3("backup", url, *remote).stdout  # it has no users
+        assert "another prefix" in s3("backup", url, *remote, "--group", "broker-a", check=False).stderr
+        assert back_up("--keep", "1")["deleted_backups"] == 3
+    (index,) = bucket.objects("backups")
+    assert len(bucket.objects("data")) == len(json.loads(bytes(bucket.get(index)))["files"])
+    assert bucket.objects("running") == {}
+    assert "does not exist" in s3("backup", "verify", first["folder"], check=False).stderr
+    s3("restore", url, "--config", str(tmp_path / "data.toml"), "--data", str(restored))
+    with cluster(restored, config=SMALL, secure=True) as running:
+        assert running.verb("consume", "orders", "--group", "billing", "--count", "1")["body"] == "second"
+        assert "shop" in {each["user"] for each in running.verb("user", "list")}
+        assert json.loads(s3("backup", url, "--data", str(restored), "--json").stdout)["uploaded_segments"] == 1
+    with cluster(tmp_path / "other", config=SMALL) as running:
+        refused = s3("backup", url, "--data", str(running.data), "--keep", "1", check=False)
+        assert (refused.returncode, "does not continue" in refused.stderr) == (2, True)
+    s3("backup", "verify", f"{url}/{index}")
+
+
+def test_failures_are_explained_and_damage_no_earlier_backup(tmp_path, s3, variables):
+    url = f"{BUCKET}/failures"
+    bucket = Bucket(url, variables)
+    with cluster(tmp_path / "data", config=SMALL) as running:
+        backup = ("backup", url, "--data", str(running.data))
+        running.verb("produce", "orders", "first")
+        earlier = json.loads(s3(*backup, "--json").stdout)["folder"]
+        fill(running, 24)
+        stored = len(bucket.objects("data"))
+        with subprocess.Popen([*QUORATE, *backup], env=variables) as killed:
+            wait_for(lambda: len(bucket.objects("data")) > stored, 120, "an uploaded segment", 0.005)
+            killed.kill()
+        assert killed.returncode == -signal.SIGKILL
+        assert json.loads(s3("backup", "verify", url, "--json").stdout)["folder"] == earlier
+        for change, says in [
+            ({"AWS_SECRET_ACCESS_KEY": "wrong"}, "SignatureDoesNotMatch; check AWS_ACCESS_KEY_ID"),
+            ({"AWS_ENDPOINT_URL": "127.0.0.1"}, "AWS_ENDPOINT_URL must be a URL"),
+        ]:
+            failed = quorate(*backup, environment={**variables, **change}, check=False)
+            assert failed.returncode and says in failed.stderr and failed.stderr.count("\n") == 1
+        s3(*backup)
+    key = max(key for key in bucket.objects("data") if "/0000" in key)
+    restore = ("restore", url, "--node", "n1", "--auto", "--data", str(tmp_path / "restored"))
+    intact = bytes(bucket.get(key))
+    for damage, says in [(partial(bucket.put, key, intact[:-1] + b"?"), key), (partial(bucket.delete, key), "missing")]:
+        damage()
+        for command in (("backup", "verify", url), restore):
+            failed = s3(*command, check=False)
+            assert (failed.returncode, says in failed.stderr) == (5, True), failed.stderr
+    s3("backup", "verify", earlier)
+    bucket.put(key, intact)
+    assert "entries up to" in s3(*restore).stdout
+    unreachable = {**variables, "AWS_SECRET_ACCESS_KEY": "wrong"}
+    assert "has data, so nothing was restored" in quorate(*restore, environment=unreachable).stdout
