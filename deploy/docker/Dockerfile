@@ -4,10 +4,15 @@
 # The full image has the C compiler that Quorate's extension needs.
 FROM python:3.13-bookworm AS build
 WORKDIR /src
-COPY . .
 RUN python -m venv /opt/uv && /opt/uv/bin/pip install --no-cache-dir uv==0.13.15
-RUN UV_PROJECT_ENVIRONMENT=/opt/quorate /opt/uv/bin/uv sync --frozen --no-dev --no-editable --no-cache \
-    --extra compression --compile-bytecode --python python --no-python-downloads
+ENV UV_PROJECT_ENVIRONMENT=/opt/quorate \
+    SYNC="/opt/uv/bin/uv sync --frozen --no-dev --no-editable --no-cache --extra compression \
+    --compile-bytecode --python python --no-python-downloads"
+# The dependencies have their own layer, which a change of the source does not rebuild.
+COPY pyproject.toml uv.lock ./
+RUN $SYNC --no-install-project
+COPY . .
+RUN $SYNC
 # The installation succeeds without the extension too, but such an image would be slow.
 RUN /opt/quorate/bin/python -I -c "import quorate._native as native; assert native.hot is not None"
 

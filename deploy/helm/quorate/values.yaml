@@ -64,10 +64,32 @@ tls:
   # The validity of the generated node certificate. Every `helm upgrade` renews it.
   days: 825
 
+objectStorage:
+  # A Secret whose keys become environment variables of backups and restores: AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY,
+  # AWS_REGION and, for a store other than Amazon's, AWS_ENDPOINT_URL.
+  existingSecret: ""
+
+backup:
+  # With s3://BUCKET/PREFIX here, a CronJob backs up all Raft groups and the users.
+  to: ""
+  schedule: "0 * * * *"
+  # The number of backups to keep.
+  keep: 24
+  # A backup needs memory for two log segments, and 100Mi more.
+  resources:
+    requests: {cpu: 100m, memory: 384Mi}
+
+restore:
+  # With s3://BUCKET/PREFIX here, a pod whose volume is empty fills it from the backup before it starts.
+  from: ""
+
+# RollingUpdate: an upgrade restarts the pods of each StatefulSet one at a time. OnDelete: it restarts none, and a pod
+# gets the change when you delete it.
+updateStrategy: RollingUpdate
 # required: no two members of a group share a machine. preferred: they may, as in a test cluster with one machine.
 antiAffinity: required
 nodeSelector: {}
 tolerations: []
 podAnnotations: {}
-# Further environment variables of brokers and name servers, in the form of a container's `env`.
+# Further environment variables of brokers, name servers and backups, in the form of a container's `env`.
 env: []

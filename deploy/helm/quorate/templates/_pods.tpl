@@ -46,6 +46,146 @@ spec:
       {{- last . | nindent 6 }}
 {{- end }}
 
+{{/* The fields that all containers of Quorate's image share, except `env`. Takes (root, whether it has the data volume). */}}
+{{- define "quorate.container" -}}
+{{- $root := first . -}}
+image: {{ printf "%s:%s" $root.Values.image.repository ($root.Values.image.tag | default $root.Chart.AppVersion) | quote }}
+imagePullPolicy: {{ $root.Values.image.pullPolicy }}
+{{ include "quorate.containerSecurity" $root }}
+volumeMounts:
+  {{- if last . }}
+  - {name: data, mountPath: /var/lib/quorate}
+  {{- end }}
+  - {name: config, mountPath: /etc/quorate/config, readOnly: true}
+  - {name: access, mountPath: /etc/quorate/access, readOnly: true}
+  - {name: tls, mountPath: /etc/quorate/tls, readOnly: true}
+  - {name: tmp, mountPath: /tmp}
+{{- end }}
+
+{{- define "quorate.accessSecret" -}}
+{{ .Values.access.existingSecret | default (include "quorate.name" (list . "access")) | quote }}
+{{- end }}
+
+{{/* The environment variables of every container of Quorate's image. */}}
+{{- define "quorate.env" -}}
+- {name: QUORATE_CONFIG, value: /etc/quorate/config/cluster.toml}
+# This key exists only while the cluster secret is being rotated.
+- name: QUORATE__CLUSTER__ALTERNATE_SECRET
+  valueFrom:
+    secretKeyRef: {name: {{ include "quorate.accessSecret" . }}, key: alternate.secret, optional: true}
+{{- range .Values.env }}
+- {{ toJson . }}
+{{- end }}
+{{- end }}
+
+{{/* The `envFrom` of a container that uses object storage. */}}
+{{- define "quorate.objectStorage" -}}
+{{- with (.Values.objectStorage).existingSecret }}[{secretRef: {name: {{ quote . }}}}]{{ else }}[]{{ end }}
+{{- end }}
+
+{{/*
+The volumes that "quorate.container" mounts, except the data volume. Takes (root, suffix of the ConfigMap).
+A node rejects secrets that all users can read. The mode 288 is 0440.
+*/}}
+{{- define "quorate.volumes" -}}
+{{- $root := first . -}}
+- {name: config, configMap: {name: {{ include "quorate.name" . }}}}
+- {name: access, secret: {secretName: {{ include "quorate.accessSecret" $root }}, defaultMode: 288}}
+- name: tls
+  secret:
+    secretName: {{ $root.Values.tls.existingSecret | default (include "quorate.name" (list $root "tls")) | quote }}
+    defaultMode: 288
+- {name: tmp, emptyDir: {sizeLimit: 64Mi}}
+{{- end }}
+
+{{/* The pod template of a name server or broker. Takes the dictionary of "quorate.nodes". */}}
+{{- define "quorate.nodePod" -}}
+{{- $root := .root }}
+{{- $values := $root.Values }}
+{{- $index := dict "name" "POD_INDEX" "valueFrom" (dict "fieldRef" (dict "fieldPath" "metadata.labels['apps.kubernetes.io/pod-index']")) -}}
+metadata:
+  labels:
+    {{- .selector | nindent 4 }}
+    quorate/node: "true"
+  annotations:
+    {{- merge (dict "quorate/config" (sha256sum .restarts)) $values.podAnnotations | toYaml | nindent 4 }}
+spec:
+  {{- include "quorate.podBasics" (list $root .selector 10001 (eq $values.antiAffinity "required")) | nindent 2 }}
+  terminationGracePeriodSeconds: {{ .values.terminationGracePeriodSeconds | default 90 | int }}
+  {{- if ($values.restore).from }}
+  initContainers:
+    - name: restore
+      args: [restore, {{ quote $values.restore.from }}, --node, "{{ .node }}$(POD_INDEX)", --auto]
+      env:
+        - {{ toJson $index }}
+        {{- include "quorate.env" $root | nindent 8 }}
+      envFrom: {{ include "quorate.objectStorage" $root }}
+      resources: {{ toJson .values.resources }}
+      {{- include "quorate.container" (list $root true) | nindent 6 }}
+  {{- end }}
+  containers:
+    - name: quorate
+      args: [serve, "{{ .node }}$(POD_INDEX)", --auto]
+      env:
+        - {{ toJson $index }}
+        {{- include "quorate.env" $root | nindent 8 }}
+      ports:
+        {{- range $port, $number := .ports }}
+        - {name: {{ $port }}, containerPort: {{ $number }}}
+        {{- end }}
+        - {name: metrics, containerPort: 9464}
+      # The HTTP port opens once the log has been replayed, which may take up to an hour here.
+      startupProbe:
+        httpGet: {path: /health/alive, port: metrics}
+        periodSeconds: 2
+        timeoutSeconds: 2
+        failureThreshold: 1800
+      livenessProbe:
+        httpGet: {path: /health/alive, port: metrics}
+        periodSeconds: 10
+        timeoutSeconds: 5
+        failureThreshold: 6
+      readinessProbe:
+        httpGet: {path: /health/ready, port: metrics}
+        periodSeconds: 2
+        timeoutSeconds: 2
+        failureThreshold: 3
+      resources: {{ toJson .values.resources }}
+      {{- include "quorate.container" (list $root true) | nindent 6 }}
+  volumes:
+    {{- include "quorate.volumes" (list $root .suffix) | nindent 4 }}
+{{- end }}
+
+{{/*
+Fails if a rolling update of a StatefulSet would leave it without a majority. Takes (root, name, replicas).
+
+Kubernetes replaces the pods from the highest number down. It waits for those that it has replaced, but not for pods with
+lower numbers that are down.
+*/}}
+{{- define "quorate.checkQuorum" -}}
+{{- $replicas := last . }}
+{{- $down := list }}
+{{- $ignored := list }}
+{{- range $index := until $replicas }}
+{{- $name := printf "%s-%d" (index $ 1) $index }}
+{{- $pod := lookup "v1" "Pod" (first $).Release.Namespace $name }}
+{{- $isReady := false }}
+{{- range dig "status" "conditions" list $pod }}
+{{- if and (eq .type "Ready") (eq .status "True") (not $pod.metadata.deletionTimestamp) }}
+{{- $isReady = true }}
+{{- end }}
+{{- end }}
+{{- if $isReady }}
+{{- $ignored = $down }}
+{{- else }}
+{{- $down = append $down $name }}
+{{- end }}
+{{- end }}
+{{- if and $ignored (ge (len $ignored) (div $replicas 2)) }}
+{{- fail (printf "this upgrade restarts the pods of %s, which would lose its quorum, because these are not ready: %s. Repair them first. If they need this upgrade, add --set updateStrategy=OnDelete, delete them, and upgrade again once they are ready" (index . 1) (join ", " $ignored)) }}
+{{- end }}
+{{- end }}
+
 {{/*
 The ConfigMap, StatefulSet and budget of the name servers or of one Raft group. Takes a dictionary:
   root, suffix, selector, replicas
@@ -61,11 +201,18 @@ The ConfigMap, StatefulSet and budget of the name servers or of one Raft group. 
 {{- $named := list $root .suffix }}
 {{- $name := include "quorate.name" $named }}
 {{- $members := printf "%d of cluster %s in %s" (int .replicas) $values.clusterName $values.clusterDomain }}
-{{- $installed := dig "metadata" "annotations" "quorate/members" $members (lookup "apps/v1" "StatefulSet" $root.Release.Namespace $name) }}
+{{- $existing := lookup "apps/v1" "StatefulSet" $root.Release.Namespace $name }}
+{{- $installed := dig "metadata" "annotations" "quorate/members" $members $existing }}
 {{- if ne $installed $members }}
 {{- fail (printf "%s was created with the members \"%s\", and cannot become \"%s\" without risking its data; restore replicas, clusterName and clusterDomain, and add a Raft group to grow" $name $installed $members) }}
 {{- end }}
-{{- $access := $values.access.existingSecret | default (include "quorate.name" (list $root "access")) -}}
+{{- $pod := include "quorate.nodePod" . }}
+{{- /* `helm upgrade --reuse-values` leaves out the values that the previous chart lacked. */}}
+{{- $strategy := $values.updateStrategy | default "RollingUpdate" }}
+{{- $revision := sha256sum (print $strategy $pod) }}
+{{- if and $existing (eq $strategy "RollingUpdate") (ne $revision (dig "metadata" "annotations" "quorate/revision" "" $existing)) }}
+{{- include "quorate.checkQuorum" (list $root $name (int .replicas)) }}
+{{- end -}}
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -80,80 +227,23 @@ metadata:
   {{- include "quorate.metadata" $named | nindent 2 }}
   annotations:
     quorate/members: {{ quote $members }}
+    quorate/revision: {{ quote $revision }}
 spec:
   serviceName: {{ include "quorate.name" (list $root "nodes") }}
   replicas: {{ int .replicas }}
   # No member becomes ready without the others, so they must start together. Updates still replace one at a time.
   podManagementPolicy: Parallel
   minReadySeconds: 10
+  updateStrategy:
+    type: {{ $strategy }}
+    {{- if eq $strategy "OnDelete" }}
+    rollingUpdate: null
+    {{- end }}
   selector:
     matchLabels:
       {{- .selector | nindent 6 }}
   template:
-    metadata:
-      labels:
-        {{- .selector | nindent 8 }}
-        quorate/node: "true"
-      annotations:
-        {{- merge (dict "quorate/config" (sha256sum .restarts)) $values.podAnnotations | toYaml | nindent 8 }}
-    spec:
-      {{- include "quorate.podBasics" (list $root .selector 10001 (eq $values.antiAffinity "required")) | nindent 6 }}
-      terminationGracePeriodSeconds: {{ .values.terminationGracePeriodSeconds | default 90 | int }}
-      containers:
-        - name: quorate
-          image: {{ printf "%s:%s" $values.image.repository ($values.image.tag | default $root.Chart.AppVersion) | quote }}
-          imagePullPolicy: {{ $values.image.pullPolicy }}
-          args: [serve, "{{ .node }}$(POD_INDEX)", --auto]
-          env:
-            - name: POD_INDEX
-              valueFrom:
-                fieldRef: {fieldPath: "metadata.labels['apps.kubernetes.io/pod-index']"}
-            - {name: QUORATE_CONFIG, value: /etc/quorate/config/cluster.toml}
-            # This key exists only while the cluster secret is being rotated.
-            - name: QUORATE__CLUSTER__ALTERNATE_SECRET
-              valueFrom:
-                secretKeyRef: {name: {{ quote $access }}, key: alternate.secret, optional: true}
-            {{- range $values.env }}
-            - {{ toJson . }}
-            {{- end }}
-          ports:
-            {{- range $port, $number := .ports }}
-            - {name: {{ $port }}, containerPort: {{ $number }}}
-            {{- end }}
-            - {name: metrics, containerPort: 9464}
-          # The HTTP port opens once the log has been replayed, which may take up to an hour here.
-          startupProbe:
-            httpGet: {path: /health/alive, port: metrics}
-            periodSeconds: 2
-            timeoutSeconds: 2
-            failureThreshold: 1800
-          livenessProbe:
-            httpGet: {path: /health/alive, port: metrics}
-            periodSeconds: 10
-            timeoutSeconds: 5
-            failureThreshold: 6
-          readinessProbe:
-            httpGet: {path: /health/ready, port: metrics}
-            periodSeconds: 2
-            timeoutSeconds: 2
-            failureThreshold: 3
-          resources: {{ toJson .values.resources }}
-          {{- include "quorate.containerSecurity" . | nindent 10 }}
-          volumeMounts:
-            - {name: data, mountPath: /var/lib/quorate}
-            - {name: config, mountPath: /etc/quorate/config, readOnly: true}
-            - {name: access, mountPath: /etc/quorate/access, readOnly: true}
-            - {name: tls, mountPath: /etc/quorate/tls, readOnly: true}
-            - {name: tmp, mountPath: /tmp}
-      # A node rejects secrets that all users can read. The mode 288 is 0440.
-      volumes:
-        - {name: config, configMap: {name: {{ $name }}}}
-        - {name: access, secret: {secretName: {{ quote $access }}, defaultMode: 288}}
-        - name: tls
-          secret:
-            secretName: {{ $values.tls.existingSecret | default (include "quorate.name" (list $root "tls")) | quote }}
-            defaultMode: 288
-        - {name: tmp, emptyDir: {sizeLimit: 64Mi}}
+    {{- $pod | nindent 4 }}
   volumeClaimTemplates:
     - metadata: {name: data}
       spec:

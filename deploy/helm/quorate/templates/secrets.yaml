@@ -60,7 +60,8 @@ metadata:
   {{- include "quorate.metadata" (list . "tls") | nindent 2 }}
 type: kubernetes.io/tls
 data:
-  ca.crt: {{ b64enc $ca.Cert }}
+  # The key alternate.crt exists only while the authority is being replaced.
+  ca.crt: {{ printf "%s\n%s" (trim $ca.Cert) (get (default dict $kept) "alternate.crt" | b64dec) | b64enc }}
   tls.crt: {{ b64enc $node.Cert }}
   tls.key: {{ b64enc $node.Key }}
 {{- end }}
