@@ -71,6 +71,9 @@ async def compare(
         addresses = {name: nodes[name].listen for name in cluster.remaining_brokers()}
         try:
             statuses = {name: await client.admin.raft.describe(address) for name, address in addresses.items()}
+            # A periodic entry may have been committed meanwhile, which a broker reports before it has written it.
+            if (behind := await _wait_for_catch_up(cluster)) is not None:
+                return [broken(REPLICAS, f"after the load, {behind}", {})]
             return [
                 await _compare_logs(cluster, statuses),
                 await _look_up(client, addresses, messages),

@@ -18,6 +18,7 @@ from chaos.workloads.workload import WorkloadContext, number_in
 from quorate.grpc import messages as pb
 from quorate.remoting.codes import RETRY_TOPIC_PREFIX
 from quorate.remoting.pool import parse_address
+from quorate.remoting.pop_info import NORMAL, PopInfo
 
 BATCH_SIZE: Final = 32
 POLL_S: Final = 5
@@ -124,8 +125,9 @@ class GrpcConsumer:
         """Return the event for a received message, which is certain to stay invisible for `hidden_s` more seconds."""
         system = message.system_properties
         times = system.delivery_attempt - 1
-        # An unordered redelivery has the queue and offset of its copy in the retry topic.
-        topic = RETRY_TOPIC_PREFIX + self._group if times and not self._is_push else message.topic.name
+        # An unordered redelivery has the queue and offset of its copy in the retry topic, also if it cost no attempt.
+        is_copy = PopInfo.parse(system.receipt_handle).kind != NORMAL
+        topic = RETRY_TOPIC_PREFIX + self._group if is_copy else message.topic.name
         place = topic, system.queue_id, system.queue_offset
         return Received(at, self._name, number_in(message.body), self._group, *place, times, hidden_s)
 
