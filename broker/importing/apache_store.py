@@ -194,12 +194,17 @@ class ApacheStore:
         self.is_dledger = int.from_bytes(_read_at(parts, parts[0].base, 4)) == _DLEDGER_ENTRY or bool(dledger)
         self.has_crashed = self.has("abort")
         """True if the broker did not shut down cleanly."""
+        self.replaced_tables: set[str] = set()
+        """The damaged files in `config/` whose previous version `table` has read instead."""
 
     def has(self, name: str) -> bool:
         return self._files.exists(f"{self.folder}/{name}")
 
     def has_files_in(self, name: str) -> bool:
         return bool(self._files.listdir(f"{self.folder}/{name}"))
+
+    def topics_with_queues(self) -> list[str]:
+        return self._files.listdir(f"{self.folder}/consumequeue")
 
     def queues_of(self, topic: str) -> dict[int, ConsumeQueue]:
         """Return a topic's ConsumeQueues by queue id. A queue that never had a message has none."""
@@ -211,17 +216,24 @@ class ApacheStore:
     def table(self, name: str, key: str, kind: type[T], row_kind: type = str) -> dict[Any, T]:
         """Return the JSON object `key` of the file `config/<name>`, with values of type `kind`. Raises StoreDamaged.
 
-        `row_kind` is the type of the object's keys. As in Apache's broker, a missing or empty file is replaced by its
-        `.bak` copy, or else counts as an empty table.
+        `row_kind` is the type of the object's keys. As in Apache's broker, a missing, empty or damaged file is
+        replaced by its `.bak` copy. If both are missing or empty, so is the table.
         """
+        damage = None
         for path in (f"{self.folder}/config/{name}", f"{self.folder}/config/{name}.bak"):
             data = self._files.read_bytes(path) if self._files.exists(path) else b""
             if data:
                 try:
                     rows = loads(data).get(key) or {}
-                    return {from_plain(row, row_kind): from_plain(value, kind) for row, value in rows.items()}
+                    table = {from_plain(row, row_kind): from_plain(value, kind) for row, value in rows.items()}
                 except (BodyError, AttributeError) as error:
-                    raise StoreDamaged(f"{path} cannot be parsed ({error}); copy the store again") from None
+                    damage = damage or f"{path} cannot be parsed ({error})"
+                    continue
+                if damage is not None:
+                    self.replaced_tables.add(name)
+                return table
+        if damage is not None:
+            raise StoreDamaged(f"{damage}, and has no intact .bak copy; import another replica or copy of the store")
         return {}
 
     def timer_progress(self) -> tuple[int, int]:

@@ -50,7 +50,6 @@ _MEMBER_PREFIX: Final = "rmq_sys_SYNC_BROKER_MEMBER_"
 _PROGRESS_EVERY: Final = 4_096
 _COPY_SHARE: Final = 0.75
 """The part of an import's time that the copy takes. Verification takes the rest."""
-_PROGRESS_FILES: Final = {SCHEDULE_TOPIC: "delayOffset.json", TIMER_TOPIC: "timercheck"}
 
 
 @frozen(kw_only=True)
@@ -180,6 +179,8 @@ class _Conversion:
         manifest = self._writer.finish()
         self._verify()
         self._finish(manifest)
+        for name in sorted(self._store.replaced_tables):
+            self._warn(f"config/{name} is damaged, so its previous version {name}.bak was used, as Apache does")
         for what, count in self._left_out.items():
             self._warn(f"not imported: {what}: {count:,}")
         return self._report
@@ -219,7 +220,8 @@ class _Conversion:
                 self._left_out[what] = len(rows)
 
     def _find_queues(self) -> None:
-        for topic in {*self._topics, SCHEDULE_TOPIC, TIMER_TOPIC}:
+        # Apache omits some of its own topics from topics.json, and which ones depends on its version.
+        for topic in {*self._topics, *filter(is_internal, self._store.topics_with_queues())}:
             for queue_id, source in self._store.queues_of(topic).items():
                 first = source.offset_from(self._store.log.first_position)
                 position = source.position_of(first) if first < source.end_offset else 0
@@ -227,7 +229,6 @@ class _Conversion:
 
     def _copy_messages(self) -> None:
         log, queues, append = self._store.log, self._queues, self._writer.append
-        internal = {topic.encode() for topic in (*self._topics, SCHEDULE_TOPIC, TIMER_TOPIC) if is_internal(topic)}
         sources = [queue.source for queue in queues.values() if queue.source is not None and queue.source.end_offset]
         last = max((source.position_of(source.end_offset - 1) for source in sources), default=0)
         oldest_ms = 0
@@ -245,10 +246,11 @@ class _Conversion:
                 self._leave_out(record)
                 continue
             queue.end += 1
-            if record.topic in internal:
+            if is_internal(queue.topic):
                 self._pending.see(queue.topic, position, record)
             else:
                 append(record, record.queue_offset)
+                self._pending.see_delivery(record)
                 oldest_ms = oldest_ms or record.store_timestamp
             if record.sys_flag & SYS_TRANSACTION_MASK:
                 self._pending.see_commit(record)
@@ -270,7 +272,7 @@ class _Conversion:
         A ConsumeQueue may lag behind the log after a crash, and with DLedger, which indexes only committed entries.
         """
         store, topic = self._store, record.topic.decode(errors="replace")
-        if topic not in self._topics:
+        if topic not in self._topics and not is_internal(topic):
             return None
         if not self._queues and not store.has_files_in("consumequeue"):
             raise ImportRefused(
@@ -303,9 +305,8 @@ class _Conversion:
             self._warn(damage)
         elif log.is_torn:
             self._warn(f"not imported: the incomplete message at the end of the commit log, at {log.place}")
-        for topic, name in _PROGRESS_FILES.items():
-            if not store.has(f"config/{name}") and any(queue.topic == topic for queue in self._queues.values()):
-                self._warn(f"config/{name} is missing, so delayed messages that were delivered may be delivered again")
+        if not store.has("config/delayOffset.json") and any(key[0] == SCHEDULE_TOPIC.encode() for key in self._queues):
+            self._warn("config/delayOffset.json is missing, so delayed messages that were delivered may come again")
 
     # ----------------------------------------------------------------------------------------------- unfinished work
 

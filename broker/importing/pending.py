@@ -23,6 +23,7 @@ REVIVE_PREFIX: Final = "rmq_sys_REVIVE_LOG_"
 """The prefix of the system topic in which Apache records pops and acknowledgements. The cluster's name follows."""
 _REVIVE_GROUP: Final = "CID_RMQ_SYS_REVIVE_GROUP"
 _CHECK_BACK_GROUP: Final = "CID_RMQ_SYS_TRANS"
+_TIMER_PRECISION_MS_MAX: Final = 1000
 
 Offsets = Mapping[str, Mapping[int, int]]
 """Apache's consumer offsets, by "topic@group" and queue id."""
@@ -31,6 +32,18 @@ Offsets = Mapping[str, Mapping[int, int]]
 def is_internal(topic: str) -> bool:
     """Return whether Apache keeps its own state in this topic, so that its messages must not be copied as they are."""
     return topic in (SCHEDULE_TOPIC, TIMER_TOPIC, HALF_TOPIC, OP_HALF_TOPIC) or topic.startswith(REVIVE_PREFIX)
+
+
+def _unrounded(rounded_ms: int, pairs: Mapping[bytes, bytes], stored_ms: int) -> int:
+    """Return the due time that a producer asked for. Apache rounds it down to its timer's precision."""
+    if b"TIMER_DELAY_SEC" in pairs:
+        wanted_ms = stored_ms + int_or_zero(pairs[b"TIMER_DELAY_SEC"]) * 1000
+    elif b"TIMER_DELAY_MS" in pairs:
+        wanted_ms = stored_ms + int_or_zero(pairs[b"TIMER_DELAY_MS"])
+    else:
+        wanted_ms = time_of(pairs.get(b"TIMER_DELIVER_MS"))
+    # The copy of a long timer is stored much later than the message was sent.
+    return min(max(rounded_ms, wanted_ms), rounded_ms + _TIMER_PRECISION_MS_MAX)
 
 
 class Popped(NamedTuple):
@@ -69,8 +82,8 @@ class PendingWork:
         self._schedule = store.queues_of(SCHEDULE_TOPIC)
         self._next_of_level = store.table("delayOffset.json", "offsetTable", int, row_kind=int)
         self._timers_read_ms, self._timers_read_offset = store.timer_progress()
-        self._timers: dict[tuple[bytes, int], list[int]] = {}
-        """The positions of pending timer messages, by ("topic+message id", due time)."""
+        self._timers: dict[tuple[bytes, int], list[tuple[int, int]]] = {}
+        """(position, due time) of the pending timer messages, by ("topic+message id", Apache's rounded due time)."""
         self._recalled: set[tuple[bytes, int]] = set()
         self._levels: list[tuple[int, int]] = []
         self._halves: dict[bytes, int] = {}
@@ -99,6 +112,16 @@ class PendingWork:
         """Close the transaction that produced `record`. Apache logs the outcome only seconds later, or never."""
         self._halves.pop(find_property(record.properties, b"UNIQ_KEY\x01") or b"", None)
 
+    def see_delivery(self, record: Record) -> None:
+        """Finish the timer that produced `record`, if any. Timers in RocksDB leave no other sign of their delivery."""
+        if self._timers and (due := find_property(record.properties, b"TIMER_OUT_MS\x01")) is not None:
+            unique = find_property(record.properties, b"UNIQ_KEY\x01") or b""
+            key = record.topic + b"+" + unique, time_of(due)
+            if len(self._timers.get(key, ())) > 1:
+                self._timers[key].pop(0)
+            else:
+                self._timers.pop(key, None)
+
     def _see_level(self, position: int, record: Record) -> None:
         level = record.queue_id + 1
         if record.queue_offset >= self._next_of_level.get(level, 0):
@@ -122,7 +145,7 @@ class PendingWork:
             copies = self._timers.setdefault((topic + b"+" + pairs.get(b"UNIQ_KEY", b""), due), [])
             # Apache "rolls" a long timer by appending it again, and such a copy is not another message.
             if not (copies and int_or_zero(pairs.get(b"TIMER_ROLL_TIMES"))):
-                copies.append(position)
+                copies.append((position, _unrounded(due, pairs, record.store_timestamp)))
 
     def _see_half(self, position: int, record: Record) -> None:
         # Each check-back appends the half message again, and moves this offset past the previous copy.
@@ -146,9 +169,9 @@ class PendingWork:
     def delayed(self) -> Iterator[tuple[int, int]]:
         """Yield (log position, due time in ms) of each undelivered message with a delay level or a timer."""
         yield from self._levels
-        for key, positions in self._timers.items():
+        for key, copies in self._timers.items():
             if key not in self._recalled:
-                yield from ((position, key[1]) for position in positions)
+                yield from copies
 
     def open_transactions(self) -> list[int]:
         """Return the log positions of the half messages whose transactions have no outcome."""

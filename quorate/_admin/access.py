@@ -70,11 +70,13 @@ class ImportResult:
     """The result of `AccessAdmin.import_users`: the names of the created and replaced users.
 
     `white_lists` holds the file's IP allowlists. They are not imported, because they would bypass authentication.
+    `restricted_admins` names the `admin` accounts that did not become superusers, because they have lists of rights.
     """
 
     created: list[str]
     replaced: list[str]
     white_lists: list[WhiteList]
+    restricted_admins: tuple[str, ...] = ()
 
 
 class AccessAdmin:
@@ -361,7 +363,8 @@ class AccessAdmin:
             await self._change(RequestCode.ACCESS_IMPORT, None, body, has_secret=any(user.secret for user in users))
         names = sorted(user.name for user in users)
         created = [name for name in names if name not in existing]
-        return ImportResult(created, [name for name in names if name in existing], list(parsed.white_lists))
+        replaced = [name for name in names if name in existing]
+        return ImportResult(created, replaced, list(parsed.white_lists), parsed.restricted_admins)
 
     # --------------------------------------------------------------------------------------------------------- requests
 

@@ -18,7 +18,7 @@ from quorate.access.bodies import Export, UserInfo, decode_export
 from quorate.access.model import RULES_PER_USER_MAX, USERS_MAX, User, validate_user_name
 from quorate.access.plain_acl import rules_of_account
 from quorate.access.table import TABLE_BYTES_MAX
-from quorate.runtime.system.stdio import decode_text
+from quorate.runtime.system.stdio import decode_text, encoding_of
 
 FILE_BYTES_MAX: Final = 15 * 1024 * 1024
 """A larger import would not fit into one request."""
@@ -35,6 +35,7 @@ _ACCOUNT_KEYS: Final = (
     *("accessKey", "secretKey", "admin", "whiteRemoteAddress"),
     *("defaultTopicPerm", "defaultGroupPerm", "topicPerms", "groupPerms"),
 )
+_PERMISSIONS: Final = ("PUB", "SUB", "PUB|SUB", "SUB|PUB", "DENY")
 _BOOLEANS: Final = {"true": True, "yes": True, "on": True, "false": False, "no": False, "off": False}
 
 
@@ -68,13 +69,16 @@ class ImportFile:
 
     export: Export
     white_lists: tuple[WhiteList, ...] = ()
+    restricted_admins: tuple[str, ...] = ()
+    """The `admin` accounts that become ordinary users. RocketMQ enforces their lists, and a superuser has no limits."""
 
 
 def parse_import(data: bytes) -> ImportFile:
     """Parse and validate the output of `quorate acl export`, or RocketMQ's `plain_acl.yml`. Raises ValueError."""
     if len(data) > FILE_BYTES_MAX:
         raise ValueError(f"the file is larger than {FILE_BYTES_MAX >> 20} MiB; split it")
-    text = decode_text(data)
+    is_exact = encoding_of(data) != "utf-8" or data.lstrip().startswith(b"{")
+    text = decode_text(data) if is_exact else data.decode(errors="replace")  # comments are often in GBK
     is_export = text.lstrip().startswith("{") and '"users"' in text
     parsed = ImportFile(decode_export(text.encode())) if is_export else _parse_plain_acl(text)
     for name, count in Counter(user.name for user in parsed.export.users).items():
@@ -101,13 +105,15 @@ def _parse_plain_acl(text: str) -> ImportFile:
     _check_expanded_size(root)
     fields = _mapping(root, _FILE_KEYS)
     white_lists = [WhiteList(None, each) for each in _texts(fields, "globalWhiteRemoteAddresses") if each]
-    users = []
+    users, restricted = [], []
     for node in _items(fields, "accounts", USERS_MAX):
         account = _mapping(node, _ACCOUNT_KEYS)
         users.append(_user(node, account))
+        if _is_admin(account) and not users[-1].is_super:
+            restricted.append(users[-1].name)
         if addresses := _text(account.get("whiteRemoteAddress"), "whiteRemoteAddress"):
             white_lists.append(WhiteList(users[-1].name, addresses))
-    return ImportFile(Export(tuple(users)), tuple(white_lists))
+    return ImportFile(Export(tuple(users)), tuple(white_lists), tuple(restricted))
 
 
 def _check_expanded_size(root: Node) -> None:
@@ -129,9 +135,8 @@ def _check_expanded_size(root: Node) -> None:
 
 
 def _user(node: Node, account: dict[str, Node]) -> UserInfo:
-    name, secret, admin, topic_default, group_default = (
-        _text(account.get(key), key)
-        for key in ("accessKey", "secretKey", "admin", "defaultTopicPerm", "defaultGroupPerm")
+    name, secret, topic_default, group_default = (
+        _text(account.get(key), key) for key in ("accessKey", "secretKey", "defaultTopicPerm", "defaultGroupPerm")
     )
     try:
         validate_user_name(name or "")
@@ -139,15 +144,24 @@ def _user(node: Node, account: dict[str, Node]) -> UserInfo:
         raise _error(node, "the account needs an accessKey of letters, digits and the characters _.@-") from None
     if secret is None:
         raise _error(node, f"account {name} has no secretKey")
-    is_super = _BOOLEANS.get((admin or "false").lower())
-    if is_super is None:
-        raise _error(account["admin"], "admin must be true or false")
     topics, groups = _texts(account, "topicPerms"), _texts(account, "groupPerms")
+    for permission in (topic_default, group_default, *(entry.partition("=")[2] for entry in (*topics, *groups))):
+        if permission and permission.strip() not in _PERMISSIONS:
+            advice = f"RocketMQ takes it for DENY, so write DENY to keep that, or one of {', '.join(_PERMISSIONS[:3])}"
+            raise _error(node, f"account {name}: invalid permission {permission[:200]!r}; {advice}")
+    is_super = _is_admin(account) and not (topics or groups)
     try:
         rules = rules_of_account(topic_default, group_default, topics, groups)
         return UserInfo.of(User(name or "", secret, is_super, rules=rules), with_secret=True)
     except ValueError as error:
         raise _error(node, f"account {name}: {error}") from None
+
+
+def _is_admin(account: dict[str, Node]) -> bool:
+    is_admin = _BOOLEANS.get((_text(account.get("admin"), "admin") or "false").lower())
+    if is_admin is None:
+        raise _error(account["admin"], "admin must be true or false")
+    return is_admin
 
 
 def _error(node: Node, text: str) -> ValueError:
@@ -187,8 +201,8 @@ def _items(fields: dict[str, Node], key: str, limit: int) -> list[Node]:
 def _text(node: Node | None, key: str) -> str | None:
     if node is None or _is_null(node):
         return None
-    if not isinstance(node, ScalarNode) or re.search("[\ud800-\udfff]", node.value):
-        raise _error(node, f"{key} must be text")
+    if not isinstance(node, ScalarNode) or re.search("[\ud800-\udfff\ufffd]", node.value):
+        raise _error(node, f"{key} must be text in UTF-8")
     return str(node.value)
 
 

@@ -286,7 +286,13 @@ def import_users(path: str, dry_run: bool, as_json: bool, **options: Any) -> Non
         "white_lists": [
             {"user": one.user, "addresses": one.addresses, "source": one.source} for one in result.white_lists
         ],
+        "restricted_admins": result.restricted_admins,
     }
+    lines += (
+        f"{name} is not a superuser, because RocketMQ limits an admin to its topicPerms and groupPerms; give it "
+        f"further rights with `{command('acl', 'grant', name, 'RESOURCE', 'ACTION')}`"
+        for name in result.restricted_admins
+    )
     report(
         document, "\n".join([*(lines or [f"{path} has no users"]), *map(_white_list_text, result.white_lists)]), as_json
     )

@@ -255,11 +255,11 @@ class _Translator:
             self._outcomes["dLegerPeers"] = Outcome(
                 "dLegerPeers", "dropped", "a Raft group starts with 1, 3 or 5 nodes"
             )
-        self._mapped("brokerIP1", "[[group.node]] listen")
+        self._mapped("brokerIP1", "[[group.node]] listen or advertise")
         for number in range(3):
-            listen = Address(host or "127.0.0.1", port + number * _PORT_STEP)
-            peer = listen.at(listen.port + _PEER_PORT_ABOVE)
-            self._nodes.append({"name": f"n{number}", "listen": str(listen), "peer": str(peer)})
+            address = Address(host or "127.0.0.1", port + number * _PORT_STEP)
+            peer = Address("127.0.0.1", address.port + _PEER_PORT_ABOVE)
+            self._nodes.append({"name": f"n{number}", **_reached_at(address), "peer": str(peer)})
         self._notes.append(
             f"All three nodes are on {host or '127.0.0.1'}. To survive the loss of a host, give each node its own."
         )
@@ -273,9 +273,8 @@ class _Translator:
             listen = peer.at(port + neighbours.index(name) * _PORT_STEP)
             node: dict[str, Any] = {"name": name if keeps_names else f"n{number}", "listen": str(listen)}
             node["peer"] = str(peer)
-            if name == own and host is not None and host != peer.host:
-                node["listen"] = f"0.0.0.0:{listen.port}"  # brokerIP1 may be another interface, or a translated address
-                node["advertise"] = str(Address(host, listen.port))
+            if name == own and host is not None:
+                node.update(_reached_at(Address(host, listen.port)))
             if name == self._properties.get("preferredLeaderId"):
                 node["priority"] = 1
                 self._mapped("preferredLeaderId", "[[group.node]] priority = 1")
@@ -297,6 +296,13 @@ class _Translator:
             heading + "\n" + "".join(f"{name} = {_toml(value)}\n" for name, value in table.items())
             for heading, table in tables
         )
+
+
+def _reached_at(address: Address) -> dict[str, str]:
+    """Return a node's client addresses. As in Apache, brokerIP1 is only advertised, because it may be a NAT address."""
+    if is_loopback(address.host):
+        return {"listen": str(address)}
+    return {"listen": str(Address("::" if ":" in address.host else "0.0.0.0", address.port)), "advertise": str(address)}
 
 
 def _toml(value: Any) -> str:

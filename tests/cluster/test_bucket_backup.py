@@ -33,10 +33,7 @@ def s3(variables):
 
 
 def fill(running, mebibytes):
-    body = running.data.with_name("body")
-    body.write_text("x" * (1 << 20))
-    for _ in range(mebibytes // 4):
-        running.verb("produce", "bulk", *["--file", str(body)] * 4)
+    quorate("produce", "bulk", "--count", str(mebibytes), "--size", str(1 << 20), "--data", str(running.data))
 
 
 def test_a_cluster_is_restored_from_its_newest_backup_and_old_ones_are_pruned(tmp_path, s3, variables):

@@ -14,8 +14,8 @@ from attrs import evolve
 
 from broker.importing.convert import Destination, import_store
 from broker.state.machine import BrokerState
-from broker.state.topics import HALF_TOPIC
-from broker.storage.records import UNIT, Record, decode_record, find_property
+from broker.state.topics import HALF_TOPIC, TIMER_TOPIC
+from broker.storage.records import UNIT, Record, decode_record, find_property, properties_dict
 from dledger.store.format import Format
 from dledger.tools.backup import restore_folder
 from quorate.remoting.codes import RequestCode
@@ -166,3 +166,44 @@ async def test_a_store_whose_messages_have_all_expired_keeps_its_offsets(tmp_pat
         answer = await client.call(cluster.address("n0"), RequestCode.SEND_MESSAGE_V2, send_ext(topic="orders"), b"x")
         assert answer.ext["queueOffset"] == "34"
         assert [record.body for record in records_in(cluster.nodes["n0"].state, "orders")] == [b"x"]
+
+
+def report_of(store):
+    destination = Destination(
+        folder=f"{store.parent}/imported",
+        cluster="DefaultCluster",
+        group="broker-a",
+        segment_bytes=SEGMENT_BYTES,
+        retention_hours=72,
+        store_host=host_to_bytes("127.0.0.1", 10911),
+    )
+    return import_store(test_env(store), str(store), destination)
+
+
+async def test_outcomes_count_also_if_the_tables_do_not_record_them(tmp_path):
+    """Apache 4.9 omits the topic of transaction outcomes from topics.json. Timers in RocksDB leave no timercheck."""
+    whole, store = report_of(sample_store("plain", tmp_path / "whole")), sample_store("plain", tmp_path)
+    (store / "config" / "timercheck").unlink()
+    topics = store / "config" / "topics.json"
+    topics.write_text(topics.read_text().replace("RMQ_SYS_TRANS_OP_HALF_TOPIC", "another"))
+    (store / "config" / "consumerOffset.json").write_text("{}")
+    report = report_of(store)
+    assert (report.open_transactions, report.delayed_messages) == (whole.open_transactions, whole.delayed_messages)
+
+
+async def test_a_damaged_table_is_replaced_by_its_previous_version(tmp_path):
+    whole, store = report_of(sample_store("plain", tmp_path / "whole")), sample_store("plain", tmp_path)
+    offsets = store / "config" / "consumerOffset.json"
+    offsets.with_suffix(".json.bak").write_bytes(offsets.read_bytes())
+    offsets.write_bytes(bytes(offsets.stat().st_size))
+    report = report_of(store)
+    assert report.consumer_offsets == whole.consumer_offsets > 0
+    assert any("consumerOffset.json.bak was used" in warning for warning in report.warnings)
+
+
+async def test_a_timer_is_not_due_before_the_time_that_its_producer_chose(tmp_path):
+    async with imported(sample_store("plain", tmp_path)) as (cluster, _):
+        timers = records_in(cluster.nodes["n0"].state, TIMER_TOPIC)
+        (timer,) = (each for each in timers if b"timer-pending" in each.properties)
+        due_ms = int(properties_dict(timer.properties)[b"TIMER_OUT_MS"])
+        assert 0 <= due_ms - timer.born_timestamp - 60 * HOUR_MS < 1000

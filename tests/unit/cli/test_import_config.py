@@ -129,3 +129,13 @@ def test_a_comment_after_a_text_value_does_not_select_the_default(tmp_path: Path
     (tmp_path / "broker.conf").write_text(f"{line}  # the second one\n")
     result = invoke("import", "config", str(tmp_path / "broker.conf"))
     assert result.exit_code == USAGE and "a comment needs a line of its own" in result.stderr
+
+
+def test_the_broker_address_is_advertised_and_not_bound():
+    config = parse(translated(b"brokerName=a\nbrokerIP1=203.0.113.7")["toml"], "imported")
+    node = config.groups[0].nodes[0]
+    assert (str(node.listen), str(node.advertise), node.peer.host) == (
+        "0.0.0.0:10911",
+        "203.0.113.7:10911",
+        "127.0.0.1",
+    )

@@ -34,7 +34,7 @@ dataVersion:
 """
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "gbk"])
 def test_plain_acl(encoding: str) -> None:
     parsed = parse_import(PLAIN_ACL.replace("\n", "\r\n").encode(encoding))
     assert [(user.name, user.secret, user.is_super, list(map(str, user.rules))) for user in parsed.export.users] == [
@@ -58,6 +58,7 @@ def test_plain_acl(encoding: str) -> None:
         ("0123456", "0123456: x", "line 8: invalid YAML"),
         ("0123456", "123", "6 to 256 characters"),
         ("PUB|SUB", "WRITE", "line 7: account RocketMQ: invalid permission"),
+        *(("PUB|SUB", word, "RocketMQ takes it for DENY") for word in ("ALLOW", "ANY", "PUB | SUB")),
         ("admin: true", "admin: ture", "true or false"),
         (PLAIN_ACL, "", "neither an export"),
     ],
@@ -67,6 +68,13 @@ def test_mistakes_are_named(old: str, new: str, error: str) -> None:
     with pytest.raises(ValueError, match=error) as raised:
         parse_import(PLAIN_ACL.replace(old, new).encode())
     assert "0123456" not in str(raised.value)
+
+
+def test_an_admin_with_a_list_gets_only_the_rights_of_that_list():
+    parsed = parse_import(PLAIN_ACL.replace("topicPerms: null", "topicPerms: [payroll=DENY]").encode())
+    user = parsed.export.users[1]
+    assert (user.is_super, list(map(str, user.rules))) == (False, ["Deny All on Topic:payroll"])
+    assert parsed.restricted_admins == (user.name,)
 
 
 def test_mutated_files_give_a_one_line_error() -> None:
