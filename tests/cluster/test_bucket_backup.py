@@ -46,7 +46,7 @@ def test_a_cluster_is_restored_from_its_newest_backup_and_old_ones_are_pruned(tm
 
         running.verb("user", "create", "shop")
         running.verb("produce", "orders", "first")
-        running.verb("consume", "orders", "--group", "billing", "--count", "1")
+        running.verb("consume", "orders", "--group", "billing", "--count", "1", "--from-start")
         fill(running, 12)
         first = back_up()
         assert first["uploaded_segments"] >= 3

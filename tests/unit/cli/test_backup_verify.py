@@ -7,6 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from dledger.store.format import Format
+from dledger.store.log_store import format_folder
 from namesrv.registry import ControlState
 from namesrv.seed import newest_state
 from quorate.cli.backup_files import finish
@@ -78,3 +80,27 @@ def test_a_name_server_is_restored_only_into_an_empty_directory(tmp_path: Path) 
 def test_verify_is_never_taken_for_a_directory() -> None:
     result = invoke("backup", "verify", "--json")
     assert (result.exit_code, "Missing argument 'DIR'" in result.stderr) == (USAGE, True)
+
+
+def test_auto_restores_a_node_only_while_it_has_no_entries(tmp_path: Path) -> None:
+    current(tmp_path / "saved")
+    restore = ("restore", str(tmp_path / "saved"), "--node", "n1", "--data", str(tmp_path / "data"))
+    waiting = Format(
+        cluster="c", cluster_uuid="c", group="broker-a", group_uuid="g", node_id="n1", segment_bytes=1 << 23
+    )
+    format_folder(real_env(), f"{tmp_path}/data/n1/raft", waiting)
+    (tmp_path / "data" / "n1" / "restoring" / "new").mkdir(parents=True)  # what a killed restore leaves
+    with real_env().files.lock(f"{tmp_path}/data/n1/lock"):
+        assert "stop it first" in invoke(*restore, "--auto").stderr
+    assert "entries up to" in invoke(*restore, "--auto").stdout
+    assert not (tmp_path / "data" / "n1" / "restoring").exists()
+    assert "has data, so nothing was restored" in invoke(*restore, "--auto").stdout
+    assert invoke(*restore).exit_code == USAGE
+
+
+@pytest.mark.parametrize("key", ["", "only one"])
+def test_a_bucket_is_not_contacted_without_keys(monkeypatch: pytest.MonkeyPatch, key: str) -> None:
+    monkeypatch.setattr("obstore.store.S3Store", None)  # it would ask a cloud's metadata address
+    monkeypatch.setattr("os.environ", {"AWS_ACCESS_KEY_ID": key})
+    result = invoke("backup", "verify", "s3://backups/orders")
+    assert (result.exit_code, "AWS_SECRET_ACCESS_KEY" in result.stderr) == (USAGE, True)
