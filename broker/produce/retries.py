@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from bisect import bisect_left
 from collections.abc import Callable
 from functools import partial
@@ -59,12 +60,17 @@ The fields are (group, log position of the message, delay level, whether the mes
 @define(eq=False)
 class _Attempt:
     since: float
+    due_at: float
+    """The earliest time at which the copy can be delivered."""
     waiting: list[Done] = Factory(list)
     is_done: bool = False
 
 
 class RecentSendBacks:
     """Detects duplicate redelivery requests (send-backs), which consumers send if a response is late or lost.
+
+    A message that is delivered again, for example after a reset, and fails again causes an equal request. A request
+    therefore counts as a duplicate only while the first one's copy is still to come.
 
     This state is only in the leader's memory, so after a leader change a message may be redelivered twice.
     """
@@ -74,16 +80,18 @@ class RecentSendBacks:
         self._attempts: dict[Key, _Attempt] = {}
         """The send-backs of the last few seconds, oldest first."""
 
-    def begin(self, key: Key, done: Done) -> Done | None:
+    def begin(self, key: Key, delay_s: float, done: Done) -> Done | None:
         """Register a consumer's redelivery request. Return a callback, which the caller must call with the outcome.
 
         If the request is a duplicate, return None instead. `done` then receives the outcome of the first request.
+        `delay_s` is the time for which its copy will wait.
         """
         now = self._monotonic()
         self._forget_old(now)
         found = self._attempts.get(key)
-        if found is None:
-            found = self._attempts[key] = _Attempt(now, [done])
+        if found is None or (found.is_done and found.due_at <= now):
+            self._attempts.pop(key, None)  # keeps the oldest first
+            found = self._attempts[key] = _Attempt(now, now + delay_s, [done])
             return partial(self._end, key, found)
         if found.is_done:
             done(None)
@@ -236,7 +244,9 @@ class SendBackService:
         dead = record.reconsume_times >= limit or request.delay_level < 0
         topic = one_queue_topic(dlq_topic(name)) if dead else retry_topic_config(group, unit_mode=request.unit_mode)
         preferred = 0 if dead else self._rng.randrange(group.retry_queue_nums)
-        finish = self._recent.begin((name, request.position, request.delay_level, dead), done)
+        level = request.delay_level if request.delay_level > 0 else 3 + record.reconsume_times
+        delay_s = math.inf if dead else self._delay_ms(level, request.delay_ms) / 1000
+        finish = self._recent.begin((name, request.position, request.delay_level, dead), delay_s, done)
         if finish is None:
             return
 
@@ -248,7 +258,7 @@ class SendBackService:
             if queue_id is None:
                 state.proposer.ensure_topic(topic, ready)  # it is being deleted
             else:
-                target = self._target(record, name, queue_id, request.delay_level, request.delay_ms, dead=dead)
+                target = self._target(record, name, queue_id, level, request.delay_ms, dead=dead)
                 self._store(partial(count, target) if dead else finish, record, target)
 
         def count(target: Target, failure: Failure | None) -> None:
@@ -276,13 +286,18 @@ class SendBackService:
             f"use a name of up to {limit} characters, or newer clients"
         )
 
+    def _delay_ms(self, level: int, delay_ms: int | None) -> int:
+        """Return how long a retry waits in the delay queue that `_target` chooses."""
+        levels = self._state.due_times.levels
+        return levels[min(level, len(levels)) - 1] if delay_ms is None else DELAYS_MS[bisect_left(DELAYS_MS, delay_ms)]
+
     def _target(
-        self, record: Record, group: str, queue_id: int, delay_level: int, delay_ms: int | None, *, dead: bool
+        self, record: Record, group: str, queue_id: int, level: int, delay_ms: int | None, *, dead: bool
     ) -> Target:
         """Return where to store a failed message: the dead-letter topic if `dead` is set, else a delay queue.
 
         From the delay queue, the message goes to the group's retry topic when it is due. `delay_ms` takes precedence
-        over `delay_level`.
+        over `level`.
         """
         topic = (dlq_topic(group) if dead else retry_topic(group)).encode()
         pairs = pairs_of_retry(record)
@@ -296,7 +311,6 @@ class SendBackService:
         if delay_ms is not None:
             # The queues of the schedule topic always have the default delays, whatever `delay_levels` says.
             return delayed(topic, queue_id, 1 + bisect_left(DELAYS_MS, delay_ms), pairs)
-        level = delay_level if delay_level > 0 else 3 + record.reconsume_times
         return self._state.due_times.at_level(topic, queue_id, level, pairs)
 
     def _store(self, done: Done, record: Record, target: Target) -> None:

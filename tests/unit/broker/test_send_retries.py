@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
+import trio
 
 from broker.remoting.send_back import SendBackProcessor
 from broker.service import ignore_result
@@ -93,6 +94,21 @@ async def test_a_consumer_that_asks_again_gets_its_message_back_once(tmp_path: P
     assert rig.state.queues.max_offset("SCHEDULE_TOPIC_XXXX", 0) == 1
     assert rig.ask(RequestCode.CONSUMER_SEND_MSG_BACK, {**ext, "offset": second}).code == ResponseCode.SUCCESS
     assert rig.state.queues.max_offset("SCHEDULE_TOPIC_XXXX", 0) == 2
+
+
+@pytest.mark.parametrize("delay", [{"delayLevel": 1}, {"delayLevel": 0, "delayMs": 1_000}], ids=["level", "exact"])
+async def test_a_message_that_fails_again_after_its_retry_is_due_gets_another(
+    tmp_path: Path, delay: dict[str, int]
+) -> None:
+    """A reset delivers the same stored message again, so the second request equals the first."""
+    rig = ProcessorRig(tmp_path)
+    rig.create_topic("T")
+    rig.send("T", b"m")
+    ext = {"offset": int.from_bytes(rig.state.queues.units("T", 0, 0, 1)[:8]), "group": "CG", **delay}
+    for retries in (1, 1, 2, 2):
+        assert rig.ask(RequestCode.CONSUMER_SEND_MSG_BACK, ext).code == ResponseCode.SUCCESS
+        assert rig.state.queues.max_offset("SCHEDULE_TOPIC_XXXX", 0) == retries
+        await trio.sleep(0.6)
 
 
 async def test_what_could_not_be_sent_back_can_be_tried_again(tmp_path: Path) -> None:
