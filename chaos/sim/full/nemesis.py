@@ -306,6 +306,8 @@ class Nemesis:
         if not written or not self._system.may_damage_victim(with_power_cut=is_power_cut):
             return
         world.kill_process(name, power=is_power_cut, down_seconds=fault.seconds)
+        if path not in disk.paths():
+            return  # the segment's name was not durable yet
         offset, bit = rng.randrange(written[path]), rng.randrange(8)
         self._note(f"bit {bit} of byte {offset} of {path} is flipped")
         world.counts["flips"] += 1
