@@ -196,9 +196,12 @@ class SessionTable:
         except DECODE_ERRORS as error:
             self._state.log.warning("a report about a client cannot be read", peer=peer, reason=str(error))
             return
-        if event is Event.ALIVE:
+        row = self._rows.get(report.client_id)
+        if event is Event.ALIVE or (event is Event.TERMINATED and row is None):
+            # A client whose heartbeats this node has missed may still hold leases, which its termination must end.
             principal = Principal(report.user, report.peer[0]) if self._access.is_on else None
             if self._access.claim_client_id(principal, report.client_id) is None:
                 self._register(report, principal, len(payload), None)
-        elif (row := self._rows.get(report.client_id)) is not None and row.report.user == report.user:
+                row = self._rows.get(report.client_id)
+        if event is not Event.ALIVE and row is not None and row.report.user == report.user:
             self._leave(row, event)

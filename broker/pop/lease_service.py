@@ -138,6 +138,10 @@ class LeaseService:
             done(failure)
         elif not self._is_untouched(lease):
             self._pops.receive(caller, request, done)
+        elif lease.is_ordered != request.is_ordered:
+            # The group's setting has changed. The response would have receipts of the wrong kind, which finish nothing.
+            self._give_back(lease)
+            self._pops.receive(caller, request, done)
         elif lease.resends >= RESENDS_MAX or sum(len(batch.messages) for batch in batches) < lease.count:
             self._release(lease, self._clock.monotonic())  # redelivery copes with messages that cannot be read
             self._pops.receive(caller, request, done)

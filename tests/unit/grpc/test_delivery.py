@@ -88,6 +88,20 @@ async def test_a_receive_that_a_frozen_node_has_delayed_confirms_no_response(tmp
 
 
 @both_orders
+async def test_a_lost_response_is_made_up_for_after_the_group_has_changed_its_order(tmp_path, is_ordered):
+    async with grpc_rig(tmp_path) as rig:
+        await rig.create_group(consumeMessageOrderly=is_ordered)
+        client = await consumer(rig, "c")
+        await send_bodies(rig, b"1")
+        await push_receive(client, attempt_id="lost")
+        await rig.create_group(consumeMessageOrderly=not is_ordered)
+        (again,) = await push_receive(client, 3, attempt_id="lost")
+        assert (again.body, again.system_properties.delivery_attempt) == (b"1", 1)
+        await rig.ok("AckMessage", ack_request(again))
+        assert lag_of(rig) == 0
+
+
+@both_orders
 async def test_a_lease_ends_without_evidence_that_its_response_arrived(tmp_path, is_ordered):
     async with grpc_rig(tmp_path) as rig:
         await rig.create_group(consumeMessageOrderly=is_ordered)
@@ -127,6 +141,22 @@ async def test_a_clean_shutdown_costs_no_attempt(tmp_path, is_ordered):
             await rig.ok("AckMessage", ack_request(messages[0]))
             await client.call("NotifyClientTermination", TERMINATE)
         assert len(await drain(rig)) == 15
+
+
+@both_orders
+async def test_a_clean_shutdown_costs_no_attempt_if_the_leader_has_missed_the_heartbeats(
+    tmp_path, monkeypatch, is_ordered
+):
+    async with grpc_rig(tmp_path, 3) as rig:
+        await rig.create_group(consumeMessageOrderly=is_ordered)
+        await send_bodies(rig, b"1")
+        client = await consumer(rig, "c", rig.follower)
+        with monkeypatch.context() as patch:
+            patch.setattr(rig.broker(rig.follower).sessions, "_broadcast", lambda _payload: None)
+            assert bodies(await push_receive(client)) == [b"1"]
+        assert not rig.broker().sessions.is_alive("c")
+        await client.call("NotifyClientTermination", TERMINATE)
+        assert [message.system_properties.delivery_attempt for message in await drain(rig)] == [1]
 
 
 @both_orders
