@@ -220,6 +220,7 @@ class ApacheStore:
         replaced by its `.bak` copy. If both are missing or empty, so is the table.
         """
         damage = None
+        table: dict[Any, T]
         for path in (f"{self.folder}/config/{name}", f"{self.folder}/config/{name}.bak"):
             data = self._files.read_bytes(path) if self._files.exists(path) else b""
             if data:
