@@ -69,7 +69,9 @@ def test_a_cluster_is_restored_from_its_newest_backup_and_old_ones_are_pruned(tm
     assert "does not exist" in s3("backup", "verify", first["folder"], check=False).stderr
     s3("restore", url, "--config", str(tmp_path / "data.toml"), "--data", str(restored))
     with cluster(restored, config=SMALL, secure=True) as running:
-        assert running.verb("consume", "orders", "--group", "billing", "--count", "1")["body"] == "second"
+        assert (
+            running.verb("consume", "orders", "--group", "billing", "--count", "1", "--from-start")["body"] == "second"
+        )
         assert "shop" in {each["user"] for each in running.verb("user", "list")}
         assert json.loads(s3("backup", url, "--data", str(restored), "--json").stdout)["uploaded_segments"] == 1
     with cluster(tmp_path / "other", config=SMALL) as running:
