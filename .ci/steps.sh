@@ -57,17 +57,18 @@ need_client_toolchains() {
     need_programs javac:default-jdk-headless mvn:maven go:golang-go node:nodejs npm:npm
 }
 
-# Helm and Kubernetes, which Debian lacks. Without them, the tests of the Helm chart are skipped.
+# Helm, Kubernetes and SeaweedFS, which Debian lacks. Without them, the tests of the chart and of buckets are skipped.
 need_kubernetes_programs() {
     local prefix="$PWD/.cache/kubernetes"
     export PATH="$PATH:$prefix/bin"
-    command -v helm >/dev/null && command -v kubelet >/dev/null && command -v coredns >/dev/null && return 0
+    command -v helm >/dev/null && command -v kubelet >/dev/null && command -v coredns >/dev/null &&
+        command -v weed >/dev/null && return 0
     if ! command -v micromamba >/dev/null; then
-        echo "Install micromamba, or helm, Kubernetes, etcd and CoreDNS, to test the Helm chart." >&2
+        echo "Install micromamba, or helm, Kubernetes, etcd, CoreDNS and SeaweedFS, to test the chart and buckets." >&2
         return 0
     fi
     micromamba create --quiet --yes --prefix "$prefix" --channel conda-forge \
-        kubernetes-helm kubernetes-{client,server,node}=1.34 etcd coredns
+        kubernetes-helm kubernetes-{client,server,node}=1.34 etcd coredns seaweedfs
 }
 
 # Print the path of a step's files, without the extension.

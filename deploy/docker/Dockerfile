@@ -6,7 +6,7 @@ FROM python:3.13-bookworm AS build
 WORKDIR /src
 RUN python -m venv /opt/uv && /opt/uv/bin/pip install --no-cache-dir uv==0.13.15
 ENV UV_PROJECT_ENVIRONMENT=/opt/quorate \
-    SYNC="/opt/uv/bin/uv sync --frozen --no-dev --no-editable --no-cache --extra compression \
+    SYNC="/opt/uv/bin/uv sync --frozen --no-dev --no-editable --no-cache --extra compression --extra s3 \
     --compile-bytecode --python python --no-python-downloads"
 # The dependencies have their own layer, which a change of the source does not rebuild.
 COPY pyproject.toml uv.lock ./

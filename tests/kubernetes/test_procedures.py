@@ -91,7 +91,7 @@ class TestInstalledRelease:
         release.follow("Replacing a volume")
         assert release.node.volume_of(claim) != before
         release.check()
-        release.quorate("raft transfer-leadership n1")
+        release.quorate("raft transfer-leadership --to n1")
         release.load.check_stored()
 
     def test_an_upgrade_is_refused_while_pod_0_is_down(self, release: Release) -> None:

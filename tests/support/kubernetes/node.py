@@ -9,6 +9,7 @@ and set the variable that it prints.
 
 from __future__ import annotations
 
+import ctypes
 import json
 import os
 import shutil
@@ -23,6 +24,7 @@ from uuid import uuid4
 
 from attrs import frozen
 
+from quorate.runtime.system.namespaces import returning
 from tests.support.cluster.harness import wait_for
 from tests.support.kubernetes import images
 
@@ -64,6 +66,13 @@ class Node:
         variables = [f"KUBECONFIG={self.folder}/kubeconfig", f"KUBECACHEDIR={self.folder}/cache"]
         entering = ["nsenter", f"--target={self.pid}", "--net", "unshare", "--mount"]
         return [*entering, "sh", "-c", script, "sh", "env", *variables]
+
+    @contextmanager
+    def entered(self) -> Iterator[None]:
+        """Run the block, and the processes that it starts, in the node's network namespace."""
+        with returning(), Path(f"/proc/{self.pid}/ns/net").open() as namespace:
+            assert ctypes.CDLL(None).setns(namespace.fileno(), 0) == 0
+            yield
 
     def run(self, script: str, *, cwd: Path | None = None, given: str = "") -> subprocess.CompletedProcess[str]:
         """Run shell commands, up to the first that fails."""
