@@ -24,11 +24,11 @@ _APT = "RUN apt-get update -qq && apt-get install -y -qq --no-install-recommends
 _TRUSTED = "/etc/ssl/certs/ca-certificates.crt"
 _PAUSE = "#include <unistd.h>\n#include <signal.h>\nint main(void) { signal(SIGTERM, _exit); for (;;) pause(); }"
 _STAND_INS = {
-    _SLIM: f"FROM {_DEBIAN}\nCOPY python /usr/local\n"
+    # Like the real image, it has CA certificates: those of this machine, because a package mirror may have its own CA.
+    _SLIM: f"FROM {_DEBIAN}\nCOPY python /usr/local\nCOPY trusted.crt {_TRUSTED}\n"
     "ENV LANG=C.UTF-8 PATH=/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin",
-    # The build trusts what this machine trusts, because a package mirror may have a private CA.
     "docker.io/library/python:3.13-bookworm": f"FROM {_SLIM}\n{_APT.format('gcc libc6-dev')}\n"
-    f"COPY trusted.crt {_TRUSTED}\nENV SSL_CERT_FILE={_TRUSTED} PIP_CERT={_TRUSTED}",
+    f"ENV SSL_CERT_FILE={_TRUSTED} PIP_CERT={_TRUSTED}",
     HAPROXY: f"FROM {_DEBIAN}\n{_APT.format('haproxy')}\nSTOPSIGNAL SIGUSR1",
     SANDBOX: 'FROM scratch\nCOPY pause /pause\nUSER 65535:65535\nENTRYPOINT ["/pause"]',
 }
