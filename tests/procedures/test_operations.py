@@ -64,7 +64,7 @@ def test_upgrade_from_the_previous_release(hosts: Hosts, load: Load) -> None:
     for host in HOSTS:
         hosts.install(host, sys.executable)
         hosts.run(for_host(restart.block(), host), host)
-        hosts.run(guide.inline("quorate status"), host)
+        wait_for(lambda: hosts.attempt(guide.inline("quorate status")).returncode == 0, WITHIN_S, "a healthy status")
         load.check()
     hosts.run("quorate doctor; quorate cert check")  # nodes of the release fail the latter
     load.check_stored()

@@ -127,7 +127,7 @@ class Load:
     def check(self) -> None:
         """Check that messages flow, that none is lost, and that no send has failed so far."""
         self.keep_going()
-        assert self.failures == []
+        assert not self.failures, self.failures
 
     def check_stored(self, expected: Collection[str] | None = None) -> set[str]:
         """Check that a new consumer group receives `expected`, by default all messages so far. Return what it received.
