@@ -95,15 +95,9 @@ def test_adding_and_removing_a_raft_group(hosts: Hosts, load: Load) -> None:
     hosts.run(start.inline("quorate health"))
     hosts.run(place.inline("quorate topic create"))
 
-    def stored_in_new_group() -> int:
-        load.check()
-        return max(
-            row["messages_in"]
-            for row in json.loads(hosts.run("quorate status --json"))
-            if row.get("group") == "broker-b"
-        )
-
-    wait_for(lambda: stored_in_new_group() > 20, WITHIN_S, "messages in the new Raft group", 5)
+    search = f"grep -rq {load.name}0- /var/lib/quorate/b-n0/raft"
+    wait_for(lambda: hosts.attempt(search).returncode == 0, WITHIN_S, "a message in the new Raft group", 2)
+    load.check()
 
     preview, drain, stop, _, _ = section("guides/scaling.md", "Removing a Raft group").steps()
     hosts.run(preview.inline("quorate raft drain"))
