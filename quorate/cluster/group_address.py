@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection
+from typing import Final
 
 import trio
 
@@ -13,6 +14,9 @@ from quorate.cluster.hints import command
 from quorate.cluster.raft_groups import ASK_WITHIN_S, view_node
 from quorate.runtime.env import Env
 
+_RESPONDS_WITHIN_S: Final = 5.0
+"""Longer than the client's limit for connecting, because this query opens a connection of its own."""
+
 
 async def try_group_address(
     env: Env, client: quorate.Client, config: ClusterConfig, group: GroupSection, uuids: Collection[object] = ()
@@ -20,7 +24,7 @@ async def try_group_address(
     """Check that the group's address leads to one of its members. `uuids` are the group ids that they report."""
     assert group.address is not None
     about = f"{group.name} at its group address {group.address}"
-    reached = await view_node(env, client, group.name, str(group.address), brief=True)
+    reached = await view_node(env, client, group.name, str(group.address), within_s=_RESPONDS_WITHIN_S, brief=True)
     if reached.report is not None:
         if reached.report["group"] != group.name or (uuids and reached.report.get("group_uuid") not in uuids):
             return Finding(about, "bad", "leads to another Raft group", "correct the load balancer's list of servers")
@@ -42,7 +46,7 @@ async def try_group_address(
         return Finding(
             about, "bad", f"does not respond, so stock clients cannot use the group: {reached.reason}", advice
         )
-    text = "accepts connections, but passes them to no broker, so stock clients cannot use the group"
+    text = f"accepts connections, but no broker responds there, so stock clients cannot use the group: {reached.reason}"
     return Finding(about, "bad", text, _why_no_member(config, group))
 
 
