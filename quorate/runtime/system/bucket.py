@@ -112,6 +112,8 @@ def _cause_of(error: Exception) -> str:
         return "it does not exist"
     if re.search(r"\b40[13] (Forbidden|Unauthorized)", text):
         return f"{code[1] if code else 'access is denied'}; check {' and '.join(_KEYS.values())}, and their rights"
+    if "builder error" in text:
+        return "the HTTP client does not start; install the system's CA certificates, which it needs also for http://"
     detail = re.findall(r'message: "([^"]+)"', text)
     cause = code[1] if code else detail[-1] if detail else text.partition("\n")[0]
     return f"{cause[:300]}; check AWS_ENDPOINT_URL and AWS_REGION, and that the object store is running"
