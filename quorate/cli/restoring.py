@@ -62,6 +62,10 @@ class Restore:
             config = with_groups(config, len(contents.groups))
             start = command("up", "--groups", str(len(config.groups)))
             warnings.append(f"the configuration has fewer Raft groups than the backup; start them all with `{start}`")
+        # A node id such as n1 exists in every Raft group, and means the one that is restored.
+        only = group_name or (next(iter(contents.groups)) if len(contents.groups) == 1 else None)
+        if only is not None and any((each.group, each.id) == (only, node) for each in config.nodes()):
+            node = f"{only}/{node}"
         sources = _groups_to_restore(contents, config, group_name, node)
         members: dict[str, list[str]] = {}
         for name, (path, _kept) in sources.items():

@@ -114,7 +114,7 @@ def start(name: str, seconds: int, seed: int) -> int:
     os.dup2(os.open(OUTPUT / f"{name}.log", os.O_WRONLY | os.O_CREAT | os.O_TRUNC), 2)
     try:
         fuzz(name, seconds, seed)
-    except BaseException:
+    except BaseException:  # a forked child must never return into its parent's code
         traceback.print_exc()
     os._exit(1)
 

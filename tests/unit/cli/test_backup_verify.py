@@ -13,6 +13,7 @@ from namesrv.registry import ControlState
 from namesrv.seed import newest_state
 from quorate.cli.backup_files import finish
 from quorate.cli.exits import CHECK_FAILED, USAGE
+from quorate.cluster.config import default_text
 from quorate.runtime.real import real_env
 from tests.support.cli import invoke
 from tests.support.formats import unpack
@@ -96,6 +97,19 @@ def test_auto_restores_a_node_only_while_it_has_no_entries(tmp_path: Path) -> No
     assert not (tmp_path / "data" / "n1" / "restoring").exists()
     assert "has data, so nothing was restored" in invoke(*restore, "--auto").stdout
     assert invoke(*restore).exit_code == USAGE
+
+
+def test_a_node_id_means_the_node_of_the_restored_group(tmp_path: Path) -> None:
+    current(tmp_path / "saved")
+    nodes = (
+        f'[[group.node]]\nname = "n{n}"\nlisten = "127.0.0.1:2{n}11"\npeer = "127.0.0.1:2{n}15"\n' for n in range(3)
+    )
+    (tmp_path / "cluster.toml").write_text(f'{default_text()}\n[[group]]\nname = "broker-b"\n{"".join(nodes)}')
+    restore = ("restore", f"{tmp_path}/saved", "--config", f"{tmp_path}/cluster.toml", "--data", f"{tmp_path}/data")
+    assert 'no Raft group "broker-b"' in invoke(*restore, "--node", "broker-b/n1").stderr
+    assert "nothing for broker-b/n1" in invoke(*restore, "--node", "broker-b/n1", "--auto").stdout
+    assert invoke(*restore, "--node", "n1", "--group", "broker-b").stdout.startswith("broker-b: entries up to")
+    assert [path.parent.name for path in tmp_path.glob("data/*/raft")] == ["b-n1"]
 
 
 @pytest.mark.parametrize("key", ["", "only one"])
