@@ -61,6 +61,7 @@ async def effects(rig: GrpcRig) -> object:
     await wait_until(
         lambda: not any(each.state.offsets.delta_size for each in rig.brokers()), what="the logging of buffered offsets"
     )
+    await wait_until(lambda: len({each.clients.changes for each in rig.brokers()}) == 1, what="reports of new clients")
     await rig.settle()
     return [(each.group.end_position, each.clients.changes, len(each.pop_waits)) for each in rig.brokers()]
 
