@@ -135,6 +135,8 @@ class Registration:
         self._known: dict[str, _NamesrvView] = {}
         self.registered_as: dict[str, int] = {}
         """For each name server, the broker id that it last accepted."""
+        self.routed = trio.Event()
+        """Set once all name servers have listed this node as the leader."""
         access.on_changed.append(self._access_changed)
 
     def _access_changed(self) -> None:
@@ -285,6 +287,8 @@ class Registration:
         if self.registered_as.get(address) != broker_id:
             state.log.info("registered", namesrv=address, broker_id=broker_id, term=state.group.term)
         self.registered_as[address] = broker_id
+        if all(self.registered_as.get(each) == MASTER_ID for each in self._wanted):
+            self.routed.set()
         self.master_address = self._address if broker_id == MASTER_ID else response.ext.get("masterAddr", "")
         return True
 

@@ -275,6 +275,8 @@ async def _run_all(env: Env, assignment: Assignment, service: Service) -> None:
         freeze_gc()
         if assignment.events is not None:
             assignment.events.write({"event": "ready"})
+            if isinstance(service, _BrokerService):
+                nursery.start_soon(service.report_when_routed, assignment.events)
         nursery.start_soon(_exit_with_supervisor, env, assignment)
         nursery.start_soon(_return_memory, env)
         if assignment.events is not None and assignment.is_join_allowed:
@@ -422,6 +424,10 @@ class _BrokerService:
 
     async def stop(self, plan: StopPlan) -> None:
         await self._node.stop(plan.drain_s, wait_s=plan.wait_s, awaits_routes=plan.awaits_routes)
+
+    async def report_when_routed(self, events: EventWriter) -> None:
+        await self._node.registration.routed.wait()
+        events.write({"event": "routed"})
 
     def is_caught_up(self) -> bool:
         """Return whether a leader has brought this node's log up to date, so that no acknowledged entry is missing."""

@@ -123,6 +123,8 @@ class _Leadership:
     """The monotonic time at which the group lost its leader. None before the first election and while it has a
     leader."""
     known: trio.Event = field(factory=trio.Event)
+    routed: trio.Event = field(factory=trio.Event)
+    """Set once clients can find a leader of the group at every name server."""
 
 
 class Supervisor:
@@ -155,9 +157,9 @@ class Supervisor:
         self.config = config
         self.layout = layout
         self.ready = trio.Event()
-        """Set once every node is up and each Raft group either has a leader or is repairing its logs."""
+        """Set once every node is up and each Raft group has a registered leader, or `notice` says why not."""
         self.notice = ""
-        """A message for the operator if a Raft group still had no leader when startup finished, and otherwise ""."""
+        """A message for the operator if a Raft group could not be used when startup finished, and otherwise ""."""
         self.events: deque[Event] = deque(maxlen=EVENTS_KEPT)
         self._env = env
         self._restarts = restarts_dead_nodes
@@ -247,8 +249,9 @@ class Supervisor:
         late = [slot.start_blocker or slot.node.name for slot in self._slots.values() if not slot.ready.is_set()]
         if late:
             return f"{', '.join(late)} to be ready"
-        leaderless = self._leaderless()
-        return f"a leader of {', '.join(leaderless)}" if leaderless else ""
+        if leaderless := self._leaderless():
+            return f"a leader of {', '.join(leaderless)}"
+        return f"{', '.join(unrouted)} to register" if (unrouted := self._unrouted()) else ""
 
     # --- lifecycle ---
 
@@ -302,8 +305,7 @@ class Supervisor:
     async def _wait_ready(self) -> None:
         """Wait for startup to finish. Raises NotReadyInTime if startup stalls.
 
-        If startup stalls only because nodes are repairing their logs, this returns normally, and stores an explanation
-        for the operator in `self.notice`.
+        If nodes are only repairing their logs or not yet registered, this returns normally, and sets `self.notice`.
         """
         if not await self._is_ready_in_time():
             self.notice = await self._why_not_ready()
@@ -316,7 +318,7 @@ class Supervisor:
         self._emit("all_ready", None, f"ready in {seconds:.1f} s" + (f"; {self.notice}" if self.notice else ""))
 
     async def _is_ready_in_time(self) -> bool:
-        """Wait until all nodes are ready and all groups have leaders. Return False if startup stops making progress."""
+        """Wait until all nodes are ready and all leaders registered. Return False if startup stops making progress."""
         clock = self._env.clock
         progress, since = self._progress(), clock.monotonic()
         while clock.monotonic() - since < READY_WITHIN_S:
@@ -325,6 +327,7 @@ class Supervisor:
                     await slot.ready.wait()
                 for leadership in self._leaderships.values():
                     await leadership.known.wait()
+                    await leadership.routed.wait()
                 return True
             before, progress = progress, self._progress()
             if progress != before:
@@ -345,11 +348,7 @@ class Supervisor:
         return work, len(self._leaderless())
 
     async def _why_not_ready(self) -> str:
-        """Find out why startup has stalled.
-
-        If the only cause is that nodes are repairing their logs, return a notice for the operator. For any other cause,
-        raise NotReadyInTime.
-        """
+        """Return a notice that says why startup has stalled, or raise NotReadyInTime. See `_wait_ready`."""
         late = [slot.node.name for slot in self._slots.values() if not slot.ready.is_set()]
         if late:
             names = ", ".join(late)
@@ -357,7 +356,8 @@ class Supervisor:
                 f"{names} not ready, and no progress seen for {READY_WITHIN_S:.0f} s\n{self._log_tail(late[0])}\n"
                 f"{_retry_advice()}"
             )
-        leaderless = self._leaderless()
+        if not (leaderless := self._leaderless()):
+            return f"not every name server lists {', '.join(self._unrouted())}; run `{command('doctor')}` for the cause"
         views = await self._views_of(leaderless)
         repairing = [_describe_repairs(view) for view in views]
         if all(repairing):
@@ -367,6 +367,9 @@ class Supervisor:
 
     def _leaderless(self) -> list[str]:
         return [name for name, leadership in self._leaderships.items() if not leadership.known.is_set()]
+
+    def _unrouted(self) -> list[str]:
+        return [name for name, leadership in self._leaderships.items() if not leadership.routed.is_set()]
 
     async def _views_of(self, groups: Sequence[str]) -> list[GroupView]:
         """Query the nodes of the given Raft groups for their state."""
@@ -555,6 +558,8 @@ class Supervisor:
                         self._emit("disk", slot.node.name, f"cannot remove {mark} ({error.strerror})")
                         return
                     self._emit("filled", slot.node.name, f"{slot.node.name} has caught up with its Raft group")
+            case "routed" if slot.node.group is not None:
+                self._leaderships[slot.node.group].routed.set()
             case "role" if slot.node.group is not None and not self._is_stopping:
                 self._on_role(slot.node.name, event)
                 self._handle_role(slot.node.group, slot.node.name, event)

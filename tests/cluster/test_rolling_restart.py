@@ -35,6 +35,7 @@ def is_waiting(running: Cluster, name: str) -> bool:
 
 def test_a_secured_cluster_of_two_groups_and_three_name_servers_is_restarted(tmp_path: Path) -> None:
     with cluster(tmp_path / "data", "--groups", "2", config=THREE_NAMESRVS, secure=True) as running:
+        assert run(running, "user", "list")[0] == 0, "`up` returned before a broker had registered"
         health = running.run_json("health", "--wait", "--check", "safe-to-stop")
         leaders = [node["name"] for node in health if node["leader"]["ok"] and node["group"]]
         before = {name: running.pid(name) for name in running.processes()}

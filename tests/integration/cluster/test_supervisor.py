@@ -238,7 +238,8 @@ async def test_a_start_may_take_long_while_a_node_is_at_work(
             monkeypatch.setattr("quorate.cluster.supervisor.READY_WITHIN_S", 0.6)
 
 
-async def test_a_start_says_what_it_waits_for(env: Env, tmp_path: Path) -> None:
+@pytest.mark.parametrize("registers", [True, False])
+async def test_a_start_says_what_it_waits_for(env, tmp_path, monkeypatch, registers):
     (tmp_path / "n2.late").touch()
     (tmp_path / "leader").write_text("")
     supervisor = Supervisor(
@@ -249,9 +250,16 @@ async def test_a_start_says_what_it_waits_for(env: Env, tmp_path: Path) -> None:
         await wait_until(lambda: supervisor.missing() == "n2 to be ready", what="all but n2")
         (tmp_path / "n2.late").unlink()
         await wait_until(lambda: supervisor.missing() == "a leader of broker-a", what="all nodes")
+        (tmp_path / "unregistered").touch()
         (tmp_path / "leader").write_text("n1 1")
+        await wait_until(lambda: supervisor.missing() == "broker-a to register", what="a leader")
+        assert not supervisor.ready.is_set()
+        if registers:
+            (tmp_path / "unregistered").unlink()
+        else:
+            monkeypatch.setattr("quorate.cluster.supervisor.READY_WITHIN_S", 0.1)
         await supervisor.ready.wait()
-        assert supervisor.missing() == ""
+        assert supervisor.notice.split(";")[0] == ("" if registers else "not every name server lists broker-a")
         supervisor.request_stop()
 
 

@@ -2,7 +2,8 @@
 
 DATA/leader with "n1 2" makes that node lead in that term. DATA/n1.exit has words to print and an exit code, and ends
 the node at once. If DATA/n1.filled exists, n1 reports that it has been filled. While DATA/n1.late exists, n1 is not
-ready. While DATA/n1.loading exists, n1 does not even have its signal handlers.
+ready. While DATA/n1.loading exists, n1 does not even have its signal handlers. While DATA/unregistered exists, no
+leader registers.
 """
 
 import json
@@ -38,7 +39,7 @@ def main() -> None:
         time.sleep(0.05)
     say(event="ready")
     is_filled = "--join" not in arguments
-    told = ""
+    told, is_routed = "", False
     parent = os.getppid()
     while os.getppid() == parent:
         leader = (data / "leader").read_text()
@@ -47,6 +48,9 @@ def main() -> None:
             who, term = leader.split()
             role = "leader" if who == name else "follower"
             say(event="role", role=role, term=int(term), leader=who, ready=who == name)
+        if not is_routed and told.startswith(name) and not (data / "unregistered").exists():
+            is_routed = True
+            say(event="routed")
         if not is_filled and (data / f"{name}.filled").exists():
             is_filled = True
             say(event="filled")
