@@ -335,7 +335,7 @@ class OrderedSelector:
         return self._selector.found(selection)
 
     def _previous(self, selection: Selection) -> Window | None:
-        """Return the queue's previous ordered pop. A reset discards it, so that acknowledged messages come again."""
+        """Return the queue's previous ordered pop. A reset discards it, to redeliver acknowledged messages."""
         return None if selection.is_after_reset else self._order.get(selection.queue)
 
     def operation(self, selection: Selection, pop_ms: int, invisible_ms: int, attempt_id: str) -> tuple[Any, ...]:

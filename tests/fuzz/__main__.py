@@ -21,6 +21,7 @@ import atheris
 import trio
 
 from tests.support.fuzzing import INPUT_BYTES_MAX, Target, check, stretched, with_odd_value
+from tests.support.mutation import fork
 from tests.support.trees import ROOT
 
 OUTPUT = ROOT / ".cache" / "fuzz"
@@ -108,15 +109,14 @@ def fuzz(name: str, seconds: int, seed: int) -> None:
 
 def start(name: str, seconds: int, seed: int) -> int:
     """Fuzz a target in a child process, because libFuzzer runs only once in a process. Return the child's id."""
-    if child := os.fork():
-        return child
-    os.dup2(os.open(os.devnull, os.O_WRONLY), 1)
-    os.dup2(os.open(OUTPUT / f"{name}.log", os.O_WRONLY | os.O_CREAT | os.O_TRUNC), 2)
-    try:
+
+    def run() -> int:
+        os.dup2(os.open(os.devnull, os.O_WRONLY), 1)
+        os.dup2(os.open(OUTPUT / f"{name}.log", os.O_WRONLY | os.O_CREAT | os.O_TRUNC), 2)
         fuzz(name, seconds, seed)
-    except BaseException:  # a forked child must never return into its parent's code
-        traceback.print_exc()
-    os._exit(1)
+        return 1  # libFuzzer ends the process itself
+
+    return fork(run)
 
 
 def report(name: str, status: int) -> bool:

@@ -96,7 +96,7 @@ class _Forker:
         while jobs or running:
             while jobs and len(running) < WORKERS:
                 name = next(iter(jobs))
-                running[_fork(jobs.pop(name))] = name
+                running[fork(jobs.pop(name))] = name
             child, status = os.wait()
             self.outcomes[running.pop(child)] = os.waitstatus_to_exitcode(status)
         return True
@@ -123,7 +123,8 @@ def _run_test(session: pytest.Session, test: str, limit_s: int) -> int:
     return pytest.ExitCode.OK
 
 
-def _fork(job: Callable[[], int]) -> int:
+def fork(job: Callable[[], int]) -> int:
+    """Run `job` in a child process, which exits with its result. Return the child's id."""
     if child := os.fork():
         return child
     try:
