@@ -110,7 +110,7 @@ class BrokerContext:
             lambda state: make_group(state, self.failures),
             lambda callback: self.registration.when_registered(callback),
         )
-        self.group = self.state.group
+        self.raft = self.state.raft
         self.stats = BrokerStats(config.cluster, env.clock.wall_ms())
         self.paths = PathCounts()
         self.send_counters = SendCounters(env.clock.monotonic)

@@ -89,7 +89,7 @@ class BrokerNode:
         self.broker = BrokerContext(
             env, config, self.log, make_group, ReplyCommand.decode, push_check_back, store_host=store_host, tls=tls
         )
-        self.state, self.group, self.registration = self.broker.state, self.broker.group, self.broker.registration
+        self.state, self.group, self.registration = self.broker.state, self.broker.raft, self.broker.registration
         self.send = SendProcessor(self.state, self.broker.loop, self.broker.sends, self.broker.authorizer)
         self.pull = PullProcessor(self.broker)
         self.router = Router(self.broker, routes_of(self.broker, self.send, self.pull), self.send)

@@ -33,7 +33,7 @@ class Drain:
     def __init__(self, state: BrokerState, health: BrokerHealth) -> None:
         self._state = state
         self._health = health
-        self._raft = state.group
+        self._raft = state.raft
         self._clock = state.env.clock
         self._routed_until = -math.inf
         """The time until which clients may have routes that name this node's own address as the master."""

@@ -47,8 +47,8 @@ class FirstStart:
         logged, logged_at = "", 0.0
         while True:
             may_begin, reason = await self._decide()
-            state.group.set_new_log_rule(may_begin=may_begin, waits_for=reason)
-            if not state.group.waits_for_log:
+            state.raft.set_new_log_rule(may_begin=may_begin, waits_for=reason)
+            if not state.raft.waits_for_log:
                 # The check is repeated, because the name servers may lose their data too.
                 await clock.sleep(REPEAT_S)
                 continue

@@ -321,7 +321,7 @@ class Forwarder:
         self._state = state
         self._loop = loop
         self._clock = state.env.clock
-        self._raft = state.group
+        self._raft = state.raft
         self._log = state.log
         self._leader_address = leader_address
         self._counters = counters
@@ -359,12 +359,12 @@ class Forwarder:
 
         If `with_offsets` is set, buffered consumer offsets are written to the log first.
         """
-        state, group, arrived = self._state, self._raft, self._clock.monotonic()
+        state, raft, arrived = self._state, self._raft, self._clock.monotonic()
 
         def unconfirmed(reason: str) -> None:
             if (denied := operation.withdrawn()) is not None:
                 operation.fail(denied)
-            elif group.is_ready_leader:
+            elif raft.is_ready_leader:
                 done(Failure(ErrorCode.OVERLOADED, f"[OVERLOAD]not answered: {reason}"))
             else:
                 self.submit(operation, arrived)
@@ -377,13 +377,13 @@ class Forwarder:
             else:
                 # Whether this node still leads is clear only at the end of the driver iteration.
                 self._loop.defer(lambda: unconfirmed(reason))
-            group.schedule_iteration()
+            raft.schedule_iteration()
 
         if with_offsets and not state.offsets.are_logged:
             # If they cannot be logged, the last logged offsets are good enough.
-            state.proposer.log_offsets(lambda _failure: group.read_index(checked))
+            state.proposer.log_offsets(lambda _failure: raft.read_index(checked))
         else:
-            group.read_index(checked)
+            raft.read_index(checked)
 
     # ------------------------------------------------------------------------------------- on the client's node
 
@@ -397,13 +397,13 @@ class Forwarder:
         return True
 
     def _send_barrier_if_due(self) -> None:
-        group = self._raft
-        if group.leader_id is None or not self._window.take_barrier(self._clock.monotonic()):
+        raft = self._raft
+        if raft.leader_id is None or not self._window.take_barrier(self._clock.monotonic()):
             return
-        if group.leader_id in group.older_members(BARRIERS_SINCE):
+        if raft.leader_id in raft.older_members(BARRIERS_SINCE):
             self._window.confirm_before(self._next_id)
         else:
-            group.send_app(group.leader_id, _HEAD.pack(BARRIER, _WIRE_VERSION, self._next_id))
+            raft.send_app(raft.leader_id, _HEAD.pack(BARRIER, _WIRE_VERSION, self._next_id))
 
     def submit(self, operation: Operation, arrived: float | None = None) -> None:
         """Forward a client request to the leader, waiting for an election if necessary.
@@ -421,16 +421,16 @@ class Forwarder:
 
     def submit_batch(self, batch: Batch) -> None:
         """Forward a batch to the leader. If that is not possible now, `submit` each of its requests instead."""
-        group = self._raft
-        leader = group.leader_id
+        raft = self._raft
+        leader = raft.leader_id
         if (
             leader is not None
-            and leader != group.node_id
+            and leader != raft.node_id
             and not self._held
-            and leader not in group.older_members(FORWARDED_BATCHES_SINCE)
+            and leader not in raft.older_members(FORWARDED_BATCHES_SINCE)
         ):
             body, request_id = batch.encode(), self._next_id
-            sent = _SentBatch(batch, len(body), self._clock.monotonic(), self._arrivals + 1, leader, group.term)
+            sent = _SentBatch(batch, len(body), self._clock.monotonic(), self._arrivals + 1, leader, raft.term)
             if self._has_capacity(sent) and self._send_request(leader, batch, (BATCH_ENCODING, b"", body)):
                 self._arrivals += sent.count
                 self._await_response(request_id, sent)
@@ -450,9 +450,9 @@ class Forwarder:
 
         If too many requests are already in flight, fail the operation instead and return True.
         """
-        group = self._raft
-        leader = group.leader_id
-        if leader is None or leader == group.node_id:
+        raft = self._raft
+        leader = raft.leader_id
+        if leader is None or leader == raft.node_id:
             return False
         if not operation.is_oneway and not self._has_capacity(pending):
             operation.fail(_TOO_MANY)
@@ -462,11 +462,11 @@ class Forwarder:
             return False
         if not operation.is_oneway:
             pending.sent_to = leader
-            pending.sent_term = group.term
+            pending.sent_term = raft.term
             self._await_response(request_id, pending)
         elif operation.is_send:
-            if self._window_term != group.term:
-                self._window, self._window_term = OnewayWindow(), group.term
+            if self._window_term != raft.term:
+                self._window, self._window_term = OnewayWindow(), raft.term
             self._window.add(request_id, pending.nbytes)
             self._send_barrier_if_due()
         return True
@@ -555,12 +555,12 @@ class Forwarder:
         Requests that were sent to the old leader are retried or failed. Requests that waited for a leader are
         forwarded.
         """
-        group = self._raft
-        here = group.is_ready_leader
-        target = group.node_id if here else group.leader_id
-        if target is not None and (here or target != group.node_id):
+        raft = self._raft
+        here = raft.is_ready_leader
+        target = raft.node_id if here else raft.leader_id
+        if target is not None and (here or target != raft.node_id):
             # The node that these were sent to no longer leads, so the responses may never come.
-            lost = [i for i, sent in self._in_flight.items() if sent.sent_to != target or sent.sent_term != group.term]
+            lost = [i for i, sent in self._in_flight.items() if sent.sent_to != target or sent.sent_term != raft.term]
             for pending, operation in self._take_in_flight(*lost):
                 retry = operation.retry
                 if retry is Retry.NEVER:
@@ -575,14 +575,14 @@ class Forwarder:
         now = self._clock.monotonic()
         self._expire_held(now)
         held = self._held
-        group = self._raft
+        raft = self._raft
         while held:
             pending = held[0]
-            if group.is_ready_leader:
+            if raft.is_ready_leader:
                 self._take_first()
                 self._execute(pending.caller, pending.payload)
             elif pending.operation is None:
-                if group.leader_id == group.node_id:
+                if raft.leader_id == raft.node_id:
                     break
                 self._take_first()
                 self._give_up(pending)
@@ -669,8 +669,8 @@ class Forwarder:
             self._bounced(request_id)
 
     def _serve(self, peer_id: str, request_id: int, payload: bytes | memoryview) -> None:
-        group = self._raft
-        if group.leader_id != group.node_id:
+        raft = self._raft
+        if raft.leader_id != raft.node_id:
             # A request travels only one hop. The client's node looks for the leader again.
             self.send_bounce(peer_id, request_id)
             return
@@ -692,7 +692,7 @@ class Forwarder:
         kind = BatchConnection if encoding == BATCH_ENCODING else ForwardedConnection
         conn = kind(self, peer_id, request_id, (host, port), user)
         operation = (encoding, bytes(payload[header_at:body_at]), bytes(payload[body_at:]))
-        if group.is_ready_leader:
+        if raft.is_ready_leader:
             self._execute(conn, operation)
         else:
             # This node leads, but the first entry of its term needs one more round trip to commit.

@@ -76,7 +76,7 @@ class BrokerHealth:
 
     def __init__(self, state: BrokerState, loop: NodeLoop, access: AccessControl) -> None:
         self._env = state.env
-        self._raft = state.group
+        self._raft = state.raft
         self._access = access
         self._queries: dict[int, _Query] = {}
         self._last_id: int | None = None
@@ -87,18 +87,18 @@ class BrokerHealth:
 
     async def check(self, name: str) -> Verdict:
         """Run the check `name`. Takes at most `REPORT_WITHIN_S`."""
-        group = self._raft
+        raft = self._raft
         if name == ALIVE:
             return RUNNING
         if name == LEADER:
-            if group.is_ready_leader:
-                return Verdict(True, f"{group.node_id} is the leader")
-            is_other = group.leader_id not in (None, group.node_id)
-            return Verdict(False, f"{group.leader_id} is the leader" if is_other else "no leader is ready")
+            if raft.is_ready_leader:
+                return Verdict(True, f"{raft.node_id} is the leader")
+            is_other = raft.leader_id not in (None, raft.node_id)
+            return Verdict(False, f"{raft.leader_id} is the leader" if is_other else "no leader is ready")
         if name == READY:
             return await self._readiness()
-        voters = group.members.voters
-        return safe_to_stop(group.node_id, voters, (await self.survey(voters)).ready)
+        voters = raft.members.voters
+        return safe_to_stop(raft.node_id, voters, (await self.survey(voters)).ready)
 
     async def _readiness(self) -> Verdict:
         problem = "the node is stopping" if self.is_stopping else self._why_unfit()
@@ -142,11 +142,11 @@ class BrokerHealth:
         A peer that does not respond in time counts as unfit. A peer of an earlier release cannot respond, and counts as
         fit.
         """
-        group, query = self._raft, _Query()
+        raft, query = self._raft, _Query()
         query_id = self._last_id = first_request_id(self._env.ids) if self._last_id is None else self._last_id + 1
-        own, older = self._report(query_id), group.older_members(HEALTH_QUERIES_SINCE)
+        own, older = self._report(query_id), raft.older_members(HEALTH_QUERIES_SINCE)
         for peer in nodes:
-            if group.connections_to(peer) is not None:
+            if raft.connections_to(peer) is not None:
                 query.reports[peer] = Report(is_fit=peer in older)
                 if peer not in older and self._send(peer, HEALTH_QUERY, own):
                     query.awaited.add(peer)

@@ -184,7 +184,7 @@ class Registration:
                 self._waiting.remove(one)
                 one.callback()
         if waiting:
-            self._state.group.schedule_iteration()  # the callbacks may have written responses to flush
+            self._state.raft.schedule_iteration()  # the callbacks may have written responses to flush
 
     async def _end_long_waits(self) -> None:
         clock = self._state.env.clock
@@ -199,7 +199,7 @@ class Registration:
             for one in late:
                 one.callback()
             if late:
-                self._state.group.schedule_iteration()
+                self._state.raft.schedule_iteration()
 
     def _connection_lost(self, address: str, _connection: Connection) -> None:
         # A name server drops a broker whose connection closes, so register again immediately.
@@ -247,8 +247,8 @@ class Registration:
 
     def _is_member(self) -> bool:
         """Return whether this node is a member of its Raft group. Only members may appear in routes."""
-        group = self._state.group
-        return not group.is_serving or group.node_id in group.members
+        raft = self._state.raft
+        return not raft.is_serving or raft.node_id in raft.members
 
     async def _unregister_non_member(self, address: str) -> bool:
         """Unregister from the name server at `address`, because this node is not a member of the Raft group.
@@ -266,7 +266,7 @@ class Registration:
 
     def _broker_id(self) -> int:
         state = self._state
-        return MASTER_ID if state.group.is_ready_leader else state.config.broker_id + 1
+        return MASTER_ID if state.raft.is_ready_leader else state.config.broker_id + 1
 
     async def _register(self, address: str) -> bool:
         state = self._state
@@ -285,7 +285,7 @@ class Registration:
             state.log.warning("registration rejected", namesrv=address, code=response.code, remark=response.remark)
             return False
         if self.registered_as.get(address) != broker_id:
-            state.log.info("registered", namesrv=address, broker_id=broker_id, term=state.group.term)
+            state.log.info("registered", namesrv=address, broker_id=broker_id, term=state.raft.term)
         self.registered_as[address] = broker_id
         if all(self.registered_as.get(each) == MASTER_ID for each in self._wanted):
             self.routed.set()
@@ -428,7 +428,7 @@ class Registration:
 
     def _term(self) -> int:
         """Return the current Raft term. While the node repairs or replaces its log, return the last known term."""
-        return self._state.group.term or self._state.term
+        return self._state.raft.term or self._state.term
 
     def _data_version(self) -> DataVersion:
         version = self._state.topics.data_version
@@ -459,7 +459,7 @@ class Registration:
             "compressed": "false",
             "bodyCrc32": str(register_body_crc(body)),
             "raftTerm": str(self._term()),
-            "raftGroup": state.group.group_uuid,
+            "raftGroup": state.raft.group_uuid,
             TOPICS_VERSION: version_text(topics.data_version),
             **fields,
         }

@@ -65,7 +65,7 @@ class ExpiredMessages:
 
         They do not while the node catches up with the entry for a trim that its files already reflect.
         """
-        return self._state.group.is_serving and self._state.queues.trimmed_to <= self._state.group.agreed_trim_position
+        return self._state.raft.is_serving and self._state.queues.trimmed_to <= self._state.raft.agreed_trim_position
 
     def of(self, group: str, topic: str) -> int:
         """Return the number of the topic's messages that have expired for the group, without waiting for a scan."""

@@ -50,7 +50,7 @@ class GroupDrain:
 
     def change(self, is_draining: bool, done: Done) -> None:
         """Start or end the drain. `done` is called once the change is committed."""
-        older = self._state.group.older_members(DRAIN_SINCE)
+        older = self._state.raft.older_members(DRAIN_SINCE)
         if older:
             text = f"{', '.join(older)} cannot drain yet: upgrade all nodes of the Raft group first"
             done(Failure(ErrorCode.FAILED, text))

@@ -86,7 +86,7 @@ class GroupService:
         `what` names the new object, as in "topic orders". Does nothing if that object is already being created, too
         many creations are pending, or this node is not the leader.
         """
-        if not self._state.group.is_ready_leader or what in self._creating or len(self._creating) >= CREATING_MAX:
+        if not self._state.raft.is_ready_leader or what in self._creating or len(self._creating) >= CREATING_MAX:
             return
         self._creating.add(what)
 
@@ -152,7 +152,7 @@ class GroupService:
             # Otherwise a waiting pop would take messages for a client that is about to exit.
             self._pop_waits.end_of(consumer_group, caller)
             # Queue behind the client's earlier lock requests, which wait for leader confirmation.
-            self._state.group.read_index(lambda _reason: self._state.locks.unlock_all(consumer_group, client_id))
+            self._state.raft.read_index(lambda _reason: self._state.locks.unlock_all(consumer_group, client_id))
 
     def may_notify(self, group: ConsumerGroup) -> bool:
         """Return whether the group's members share its queues, and the settings allow telling them to rebalance."""

@@ -78,7 +78,7 @@ class LeaderChecks:
     def __init__(
         self, state: BrokerState, forwarder: Forwarder, decide: Callable[[Caller, Position], Move | None]
     ) -> None:
-        self._raft = state.group
+        self._raft = state.raft
         self._monotonic = state.env.clock.monotonic
         self._forwarder = forwarder
         self._decide = decide

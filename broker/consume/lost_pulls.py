@@ -130,7 +130,7 @@ class LostPulls:
         """
         state = self._state
         config = state.topics.get(topic)
-        if config is None or not state.group.is_serving:
+        if config is None or not state.raft.is_serving:
             return False
         if topic.startswith(RETRY_TOPIC_PREFIX) and group.consume_from_where != "CONSUME_FROM_TIMESTAMP":
             return True  # the client reads a retry topic from its start

@@ -284,7 +284,7 @@ class OffsetService:
     async def _read_store_times(
         self, missing: NotCached, attempt: Callable[[dict[int, int]], None], done: Callback[_Result]
     ) -> None:
-        log = self._state.group
+        log = self._state.raft
         known: dict[int, int] = {}
         while True:
             head = await log.read_cold(missing.physical_offset, missing.nbytes)
@@ -437,7 +437,7 @@ def is_new_queue(state: BrokerState, topic: str, queue_id: int) -> bool:
         units = state.queues.units(topic, queue_id, 0, 1)
     except OSError:
         return True  # after an error the consumer would skip messages
-    return bool(units) and state.group.is_hot(UNIT.unpack_from(units)[0])
+    return bool(units) and state.raft.is_hot(UNIT.unpack_from(units)[0])
 
 
 def validate_queue(state: BrokerState, topic: str, queue_id: int) -> str | None:

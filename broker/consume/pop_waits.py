@@ -126,7 +126,7 @@ class PopWaits:
         if not self._woken:
             # New messages are readable only at the end of the driver iteration.
             self._loop.defer(self._retry_woken)
-            self._state.group.schedule_iteration()
+            self._state.raft.schedule_iteration()
         self._woken[key] = None
 
     def _retry_woken(self) -> None:

@@ -175,7 +175,7 @@ class PullService:
         self._state = state
         self._loop = loop
         self._queues = state.queues
-        self._raft = state.group
+        self._raft = state.raft
         self._settings = settings
         self._groups = groups
         self._offsets = offsets

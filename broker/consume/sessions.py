@@ -183,10 +183,10 @@ class SessionTable:
             listener(client_id, is_clean)
 
     def _broadcast(self, payload: bytes) -> None:
-        group = self._state.group
-        for peer in group.members.all if group.is_serving else ():
-            if peer != group.node_id:
-                group.send_app(peer, payload)
+        raft = self._state.raft
+        for peer in raft.members.all if raft.is_serving else ():
+            if peer != raft.node_id:
+                raft.send_app(peer, payload)
 
     def _receive(self, peer: str, payload: bytes) -> None:
         try:

@@ -63,7 +63,7 @@ class _Follower:
         self._state = state
         self._loop = loop
         self.peer_id = peer_id
-        self.connections = state.group.connections_to(peer_id)
+        self.connections = state.raft.connections_to(peer_id)
         self.calls: dict[int, PeerRpc] = {}
         self._results: list[_Result] = []
         self._nbytes = 0
@@ -95,11 +95,11 @@ class _Follower:
     def flush(self) -> None:
         if self._results:
             results, self._results, self._nbytes = self._results, [], 0
-            self._state.group.send_app(self.peer_id, _RESULTS + _encode(results))
+            self._state.raft.send_app(self.peer_id, _RESULTS + _encode(results))
 
     def check_connections(self) -> None:
         """End the follower's calls if a connection to it has broken, so that no long poll takes messages for nobody."""
-        connections = self._state.group.connections_to(self.peer_id)
+        connections = self._state.raft.connections_to(self.peer_id)
         if connections != self.connections:
             self.connections = connections
             for rpc in list(self.calls.values()):
@@ -144,7 +144,7 @@ class LeaderForwarder:
     ) -> None:
         self._state = state
         self._loop = loop
-        self._raft = state.group
+        self._raft = state.raft
         self._clock = state.env.clock
         self._front = front
         self._admit = admit
@@ -255,26 +255,26 @@ class LeaderForwarder:
 
     def pump(self) -> None:
         """Retry the calls that were sent to a former leader, and send, execute or fail the held calls."""
-        group, backlog = self._raft, self.backlog
+        raft, backlog = self._raft, self.backlog
         route = self._current_route()
         self._is_paused = False
         if route != self._route or route is None:
             # Until there is another leader, a call that cannot be retried may as well wait for the old one.
-            is_replaced = route is not None or group.is_ready_leader
+            is_replaced = route is not None or raft.is_ready_leader
             for pending in list(backlog.in_flight.values()):
                 if is_replaced or backlog.may_retry(pending):
                     backlog.lost(pending)
             self._send_cancellations()
-        is_too_old = route is not None and route.leader in group.older_members(FORWARDED_GRPC_SINCE)
+        is_too_old = route is not None and route.leader in raft.older_members(FORWARDED_GRPC_SINCE)
         if route is not None:
             self._route = None if is_too_old else route
-        if group.leader_id != group.node_id:
+        if raft.leader_id != raft.node_id:
             # A call travels only one hop. The client's node looks for the leader again.
             for rpc in [pending.rpc for pending in backlog.in_order()]:
                 if isinstance(rpc, PeerRpc):
                     rpc.follower.give_back(rpc, _BOUNCED)
         backlog.expire(self._clock.monotonic(), self._why_held)
-        if group.is_ready_leader:
+        if raft.is_ready_leader:
             for pending in backlog.in_order():
                 if not pending.rpc.is_closed:
                     self._serve(backlog.remove(pending))

@@ -68,7 +68,7 @@ class Front:
         self._broker = broker
         state, loop = broker.state, broker.loop
         self._loop = loop
-        self._raft = broker.group
+        self._raft = broker.raft
         self._clock = broker.env.clock
         self.has_namespaces = broker.config.grpc_namespaces
         self.handlers = handlers = Handlers(broker)

@@ -23,7 +23,7 @@ class MessageAges:
         """Return the log position of a queue's first retained message from `offset` on, or None if it is unknown."""
         queues = self._broker.state.queues
         try:
-            queue = queues.get(topic, queue_id) if self._broker.group.is_serving else None
+            queue = queues.get(topic, queue_id) if self._broker.raft.is_serving else None
             if queue is None or max(offset, queue.min_offset) >= queue.max_offset:
                 return None
             return queues.files.unit(queue, max(offset, queue.min_offset))[0]
@@ -35,7 +35,7 @@ class MessageAges:
         position = min((position for position in positions if position is not None), default=None)
         if position is not None and position not in self._store_times:
             try:
-                head = self._broker.group.read_cached(position, STORE_TIMESTAMP_END)
+                head = self._broker.raft.read_cached(position, STORE_TIMESTAMP_END)
             except OSError:
                 head = None
             self._store_times[position] = None if head is None else store_timestamp_of(head)
@@ -48,15 +48,15 @@ class MessageAges:
 
     async def read_cold(self, seconds: float) -> None:
         """Read the store times that are not in the page cache, for at most about `seconds`. The others stay unknown."""
-        group, clock = self._broker.group, self._broker.env.clock
+        raft, clock = self._broker.raft, self._broker.env.clock
         unread = sorted(position for position, time_ms in self._store_times.items() if time_ms is None)
         # A read from a stalled disk would hold back the very metrics that report the stall.
-        if not unread or not group.statistics().disk_ok:
+        if not unread or not raft.statistics().disk_ok:
             return
         deadline = clock.monotonic() + seconds
         for position in unread:
             try:
-                head = await group.read_cold(position, STORE_TIMESTAMP_END)
+                head = await raft.read_cold(position, STORE_TIMESTAMP_END)
             except OSError:
                 return
             if head is not None:

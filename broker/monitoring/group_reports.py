@@ -96,7 +96,7 @@ class GroupReporter:
         for report, position in self._oldest:
             report.age_ms = self.ages.age_ms(position)
             if isinstance(report, TopicReport) and position is not None:
-                written = self._broker.group.end_position - position
+                written = self._broker.raft.end_position - position
                 report.retention_used = retention_used(self._broker.config.group, report.age_ms or 0, written)
         return self._reports
 

@@ -95,9 +95,9 @@ class MessageMetrics:
         yield from self._find_oldest_message()
         yield from self._measure_backlogs()
         for backlog in self._backlogs:
-            if backlog.messages and self._broker.group.is_ready_leader:
+            if backlog.messages and self._broker.raft.is_ready_leader:
                 yield self._find_oldest_unfinished(backlog)
-        if self._broker.group.is_ready_leader:
+        if self._broker.raft.is_ready_leader:
             table = self._state.transactions
             first = next(table.open_before(self._state.queues.max_offset(HALF_TOPIC, 0)), None)
             if first is not None:
@@ -122,7 +122,7 @@ class MessageMetrics:
     def _find_oldest_message(self) -> Iterator[int]:
         """Find the oldest retained message in a sample of the topics, because each queue may have to open a file."""
         queues, positions = self._state.queues, []
-        for queue in list(queues.some(TOPICS_SAMPLED)) if self._broker.group.is_serving else ():
+        for queue in list(queues.some(TOPICS_SAMPLED)) if self._broker.raft.is_serving else ():
             if queue.min_offset < queue.max_offset:
                 positions.append(self._ages.position(queue.topic, queue.queue_id, queue.min_offset))
             yield 1
@@ -131,7 +131,7 @@ class MessageMetrics:
     def _measure_backlogs(self) -> Iterator[int]:
         """Find the largest backlogs, and the sum of the others."""
         broker, state = self._broker, self._state
-        if not broker.group.is_ready_leader:
+        if not broker.raft.is_ready_leader:
             return
         largest: list[tuple[int, str, str, int]] = []
         other = None
@@ -139,7 +139,7 @@ class MessageMetrics:
             topics = consumed_topics(state, broker.clients, group, state.offsets.topics_of(group))
             yield len(topics) or 1
             for topic in topics:
-                if not broker.group.is_ready_leader:
+                if not broker.raft.is_ready_leader:
                     return
                 queues = list(self._queue_backlogs(group, topic))
                 if queues:
@@ -215,7 +215,7 @@ class MessageMetrics:
         ):
             count = self._broker.transactions.resolver.resolved[decision]
             yield counter(name, f"Transactions {outcome}, as leader since startup.", labels, count)
-        if self._broker.group.is_ready_leader:
+        if self._broker.raft.is_ready_leader:
             yield from self._delay_families(labels)
             yield gauge("quorate_open_transactions", "Open transactions, as leader.", labels, halves)
             age_ms = self._ages.age_ms(self._oldest_half) if halves else 0

@@ -73,7 +73,7 @@ async def metrics_page_in_steps(broker: BrokerContext) -> bytes:
 
 
 def _families(broker: BrokerContext, messages: MessageMetrics) -> Iterator[Metric]:
-    statistics = broker.group.statistics()
+    statistics = broker.raft.statistics()
     labels = {"cluster": broker.config.cluster, "group": broker.config.broker_name, "node_id": statistics.node_id}
     rocketmq_labels = {**labels, "node_type": "broker"}
     yield from messages.families(rocketmq_labels)
@@ -95,8 +95,8 @@ def _families(broker: BrokerContext, messages: MessageMetrics) -> Iterator[Metri
 
 
 def _storage_families(broker: BrokerContext, labels: Labels) -> Iterator[Metric]:
-    group, state = broker.group, broker.state
-    retained = max(0, group.end_position - group.first_position)
+    raft, state = broker.raft, broker.state
+    retained = max(0, raft.end_position - raft.first_position)
     yield gauge("rocketmq_storage_size", "Size of the retained log in bytes.", labels, retained)
     try:
         free, total = broker.env.files.free_space(broker.config.data_dir)
@@ -104,10 +104,10 @@ def _storage_families(broker: BrokerContext, labels: Labels) -> Iterator[Metric]
     except OSError:
         used = None  # the other metrics matter most when the disk fails
     yield gauge("rocketmq_storage_size_bytes", "Used bytes of the file system that holds the log.", labels, used)
-    behind = max(0, group.end_position - group.committed_position)
+    behind = max(0, raft.end_position - raft.committed_position)
     yield gauge("rocketmq_storage_dispatch_behind_bytes", "Bytes of the log not yet committed here.", labels, behind)
     yield gauge("rocketmq_topic_number", "Number of topics.", labels, len(state.topics.committed))
-    groups = len(state.groups.committed) if group.is_ready_leader else None
+    groups = len(state.groups.committed) if raft.is_ready_leader else None
     yield gauge("rocketmq_consumer_group_number", "Number of consumer groups, as leader.", labels, groups)
     text = "How old a send may be for its retry to be deduplicated now."
     yield gauge("quorate_dedup_window_seconds", text, labels, state.dedup.age_ms(broker.env.clock.wall_ms()) / 1000)

@@ -31,7 +31,7 @@ def _counters(broker: BrokerContext) -> dict[str, str]:
     return {
         "brokerVersionDesc": version_name(VERSION),
         "brokerVersion": str(VERSION),
-        "brokerActive": "true" if broker.group.is_ready_leader else "false",
+        "brokerActive": "true" if broker.raft.is_ready_leader else "false",
         "bootTimestamp": str(stats.boot_ms),
         "runtime": _duration(max(0, now_ms - stats.boot_ms) // 1000),
         "startAcceptSendRequestTimeStamp": "0",
@@ -59,18 +59,18 @@ def _counters(broker: BrokerContext) -> dict[str, str]:
 
 
 def _storage(broker: BrokerContext) -> dict[str, str]:
-    group = broker.group
+    raft = broker.raft
     data_dir = broker.config.data_dir
     free, total = broker.env.files.free_space(data_dir)
     ratio = f"{1 - free / total:.2f}" if total else "0.0"
     return {
         "dispatchMaxBuffer": "0",
-        "dispatchBehindBytes": str(max(0, group.end_position - group.committed_position)),
+        "dispatchBehindBytes": str(max(0, raft.end_position - raft.committed_position)),
         "commitLogDiskRatio": ratio,
         f"commitLogDiskRatio_{data_dir}": ratio,
         "consumeQueueDiskRatio": ratio,
-        "commitLogMinOffset": str(group.first_position),
-        "commitLogMaxOffset": str(group.committed_position),
+        "commitLogMinOffset": str(raft.first_position),
+        "commitLogMaxOffset": str(raft.committed_position),
         "earliestMessageTimeStamp": str(broker.oldest_message.store_ms()),
         "pageCacheLockTimeMills": "0",
         "remainHowManyDataToFlush": "0 B",
@@ -108,8 +108,8 @@ def _delays(broker: BrokerContext) -> dict[str, str]:
 
 
 def _raft(broker: BrokerContext) -> dict[str, str]:
-    group = broker.group
-    statistics = group.statistics()
+    raft = broker.raft
+    statistics = raft.statistics()
     peers = {
         peer: {
             "match": statistics.acknowledged.get(peer, 0),
@@ -120,7 +120,7 @@ def _raft(broker: BrokerContext) -> dict[str, str]:
             "learner": peer in statistics.learners,
         }
         for peer in sorted({*(statistics.members or broker.config.group.peers), *statistics.learners})
-        if peer != group.node_id
+        if peer != raft.node_id
     }
     return {
         "raftRole": statistics.role.name.lower(),
@@ -129,7 +129,7 @@ def _raft(broker: BrokerContext) -> dict[str, str]:
         "raftLeader": statistics.leader_id or "",
         "raftNode": statistics.node_id,
         "raftGroup": broker.config.broker_name,
-        "raftGroupUuid": group.group_uuid,
+        "raftGroupUuid": raft.group_uuid,
         "raftLastIndex": str(statistics.last_index),
         "raftWrittenIndex": str(statistics.written_index),
         "raftDurableIndex": str(statistics.durable_index),

@@ -160,7 +160,7 @@ class Search:
 
         Store times never decrease along the log, so what one queue's search has read also narrows the other searches.
         """
-        topic, queues, log = self._query.topic, self._state.queues, self._state.group
+        topic, queues, log = self._query.topic, self._state.queues, self._state.raft
         older, newer = -1, LOG_END
         for queue_id in queues.queues_of(topic):
             low, high = queues.min_offset(topic, queue_id), queues.max_offset(topic, queue_id)

@@ -75,7 +75,7 @@ class PopBatcher:
 
     def upgrade_needed(self) -> Failure | None:
         """Return a failure if a member of the Raft group is too old for POP, as during a rolling upgrade."""
-        older = self._state.group.older_members(POPS_SINCE)
+        older = self._state.raft.older_members(POPS_SINCE)
         if not older:
             return None
         message = f"{', '.join(older)} cannot keep popped messages yet: upgrade all nodes of the raft group first"
@@ -177,7 +177,7 @@ class PopBatcher:
             self._closing[key] = self._closing.get(key, 0) | bits
         if not self._requests:
             self._loop.defer(self._flush)
-            self._state.group.schedule_iteration()
+            self._state.raft.schedule_iteration()
         self._requests.append(_Request(opened, closed, ordered, done))
 
     def _flush(self) -> None:

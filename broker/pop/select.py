@@ -230,7 +230,7 @@ class Selector:
         units = self._queues.units(selection.topic, selection.queue_id, selection.next_offset, units_scanned(wanted))
         segment_bytes = self._state.config.group.segment_bytes
         scan = PropertyScan(wanted, units, selection.next_offset, messages_max, bytes_max, segment_bytes)
-        if not scan.run(self._state.group.read_cached) and not scan.found:
+        if not scan.run(self._state.raft.read_cached) and not scan.found:
             raise DiskNeeded(scan, selection, self._batcher.next_offset(*selection.queue))
         self._add_matches(selection, scan)
 
@@ -245,7 +245,7 @@ class Selector:
         selection, scan, queue = needed.selection, needed.scan, needed.queue
         try:
             while not scan.found and (part := scan.next_range()) is not None:
-                data = await self._state.group.read_cold(*part)
+                data = await self._state.raft.read_cold(*part)
                 if data is None:
                     return None
                 scan.feed(data)

@@ -204,7 +204,7 @@ class PopService:
 
         def logged(failure: Failure | None) -> None:
             self._loop.defer(partial(resume, failure))  # messages are readable only at the end of the driver iteration
-            state.group.schedule_iteration()
+            state.raft.schedule_iteration()
 
         state.proposer.log_offsets(logged)
 
@@ -366,7 +366,7 @@ class PopService:
     def _lease_operations(self, pop: _Pop, selections: list[Selection], pop_ms: int) -> list[tuple[Any, ...]]:
         """Return the log operation that leases the selected messages to the client, or nothing if there is no lease."""
         request = pop.request
-        if request.receiver is None or self._state.group.older_members(LEASES_SINCE):
+        if request.receiver is None or self._state.raft.older_members(LEASES_SINCE):
             return []
         rows = [[*key, batch.bits] for key, batch, _next in (selection.opened(pop_ms, 0) for selection in selections)]
         sent = request.path, request.attempt_id
@@ -381,7 +381,7 @@ class PopService:
         if (
             state.tables.pop_retry_limits.get_pending(group) != limit
             and state.groups.get_pending(group) is not None
-            and not state.group.older_members(RETRY_LIMITS_SINCE)
+            and not state.raft.older_members(RETRY_LIMITS_SINCE)
         ):
             state.proposer.propose_op(("pop_retry_limit", group, limit), ignore_result)
 
@@ -399,19 +399,19 @@ class PopService:
 
     def _read_cached(self, selection: Selection) -> list[bytes | None]:
         """Return the stored records of the selected messages, with None for each one that is not in memory."""
-        group, ranges = self._state.group, selection.ranges
-        joined = group.read_parts(ranges, selection.nbytes) if len(ranges) > 1 and group.is_hot(ranges[0][0]) else None
+        raft, ranges = self._state.raft, selection.ranges
+        joined = raft.read_parts(ranges, selection.nbytes) if len(ranges) > 1 and raft.is_hot(ranges[0][0]) else None
         if joined is None:
-            return [group.read_cached(position, size) for position, size in ranges]
+            return [raft.read_cached(position, size) for position, size in ranges]
         return selection.split(joined)
 
     async def _read_cold(self, pop: _Pop, selections: list[Selection], pop_ms: int) -> None:
-        group = self._state.group
+        raft = self._state.raft
         data: list[list[bytes | None]] = []
         for selection in selections:
-            joined = await group.read_cold_parts(selection.ranges)
+            joined = await raft.read_cold_parts(selection.ranges)
             if joined is None:  # retention may have deleted only some of the messages
-                data.append([await group.read_cold(position, size) for position, size in selection.ranges])
+                data.append([await raft.read_cold(position, size) for position, size in selection.ranges])
             else:
                 data.append(selection.split(joined))
         self._deliver(pop, selections, data, pop_ms)

@@ -54,7 +54,7 @@ class DueTimes:
         self._queues = state.queues
         self._timers = state.timers
         self._read_message = state.reader.read_message
-        self._raft = state.group
+        self._raft = state.raft
         self.clock = GroupClock(self._clock)
         self._broadcast_at = -BROADCAST_S
         self._offset_ms = 0

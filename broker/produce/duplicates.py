@@ -97,7 +97,7 @@ class AcknowledgedSends:
     def _role_changed(self, _role: Any, _term: int, _leader_id: str | None, ready: bool) -> None:
         if ready and not self._was_ready:
             # Messages that are here already were sent to another leader, or to this one in an earlier term.
-            self._leads_from = self._state.group.end_position
+            self._leads_from = self._state.raft.end_position
             self._state.dedup.late_before = 0
             self._repeated.clear()
         self._was_ready = ready

@@ -89,7 +89,7 @@ class FastSends:
     ) -> StoredSends:
         """Store consecutive sends, up to one that needs the slow path. `_hot.pyi` explains the arguments."""
         state, quotas = self._state, self._quotas
-        raft, dedup = state.group, state.dedup
+        raft, dedup = state.raft, state.dedup
         born_host = host_to_bytes(*caller.peer)
         needed_bytes = stored = wire_bytes = 0
         while True:

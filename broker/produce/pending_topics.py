@@ -122,7 +122,7 @@ class ParkedSends:
             for send in self._take(parked):
                 self._send(send)
         finally:
-            batch = state.group.staged_of_open_batch()
+            batch = state.raft.staged_of_open_batch()
             state.dedup.note_waited(since_s, batch.positions if batch is not None else ())
             self._released = None
             if not parked:

@@ -53,7 +53,7 @@ class PlainSender:
 
     def __init__(self, state: BrokerState, completer: PropertyCompleter, duplicates: Duplicates) -> None:
         self._state = state
-        self._raft = state.group
+        self._raft = state.raft
         self._dedup = state.dedup
         self._config = state.config
         self._store_host = state.store_host

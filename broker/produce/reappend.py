@@ -187,7 +187,7 @@ class ReappendLimiter:
 
     def allow(self, position: int) -> bool:
         """Return whether the message at log `position` may be copied now, so that its segment can be deleted."""
-        end = self._state.group.end_position
+        end = self._state.raft.end_position
         if position < self._round_start:
             return True
         if (end - self._round_start - self._round_bytes) * AMPLIFICATION_MAX >= self._round_bytes:
@@ -208,6 +208,6 @@ class ReappendLimiter:
         """Call `propose_reappends` for copies that `allow` has permitted, and count their bytes towards the limit."""
         state = self._state
         nbytes = sum(message.size(state) for message in messages)
-        gap_bytes = state.group.position_for(nbytes) - state.group.position_for(0)
+        gap_bytes = state.raft.position_for(nbytes) - state.raft.position_for(0)
         propose_reappends(state, messages, ops, done)
         self._round_bytes += gap_bytes + nbytes

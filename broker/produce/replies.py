@@ -188,7 +188,7 @@ class ReplyRelay:
         self, state: BrokerState, loop: NodeLoop, requesters: Requesters, decode: Callable[[bytes], ReplyPush]
     ) -> None:
         self._clock = state.env.clock
-        self._raft = state.group
+        self._raft = state.raft
         self._log = state.log
         self._requesters = requesters
         self._decode = decode
@@ -216,7 +216,7 @@ class ReplyRelay:
         return await push.deliver(caller, PUSH_S)
 
     async def _push_elsewhere(self, client_id: str, push: ReplyPush) -> bytes:
-        group = self._raft
+        raft = self._raft
         request_id, self._next_id = self._next_id, self._next_id + 1
         name = client_id.encode()
         payload = b"".join(
@@ -228,11 +228,11 @@ class ReplyRelay:
             )
         )
         query = self._queries[request_id] = _PeerQuery()
-        unable = {group.node_id, *group.older_members(RELAYED_REPLIES_SINCE)}
+        unable = {raft.node_id, *raft.older_members(RELAYED_REPLIES_SINCE)}
         try:
-            query.waiting = {peer for peer in group.members.all if peer not in unable}
+            query.waiting = {peer for peer in raft.members.all if peer not in unable}
             for peer in sorted(query.waiting):
-                if not group.send_app(peer, payload):
+                if not raft.send_app(peer, payload):
                     query.waiting.discard(peer)
             if query.waiting:
                 with self._clock.move_on_after(PUSH_S):

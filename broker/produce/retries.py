@@ -203,7 +203,7 @@ class SendBackService:
 
         async def read_and_retry() -> None:
             self._send_back(caller, principal, request, done, await state.reader.read_message_cold(position) or b"")
-            state.group.schedule_iteration()
+            state.raft.schedule_iteration()
 
         data = from_disk or (state.reader.read_message(position) if position >= 0 else None)
         if data is not None:

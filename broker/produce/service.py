@@ -94,7 +94,7 @@ class SendService:
         if failure is not None:
             done(failure)
             return
-        send = IncomingSend(caller, request, done, self._state.group.committed_position)
+        send = IncomingSend(caller, request, done, self._state.raft.committed_position)
         topic = self.plain_topics.get(request.topic)
         if topic is None:
             self._remember(request.topic)

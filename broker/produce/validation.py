@@ -88,7 +88,7 @@ class SendValidator:
                 ErrorCode.FORBIDDEN,
                 f"the broker[{self._config.advertised[0]}] sending transaction message is forbidden",
             )
-        older = state.group.older_members(TRANSACTIONS_SINCE)
+        older = state.raft.older_members(TRANSACTIONS_SINCE)
         if older:
             return Failure(
                 ErrorCode.UNAVAILABLE,

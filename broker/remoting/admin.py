@@ -342,7 +342,7 @@ class AdminProcessor:
             if problem is not None:
                 return self._reject(request, ResponseCode.INVALID_PARAMETER, problem)
             if config != old:
-                problem = check_upgraded(config, self._broker.group)
+                problem = check_upgraded(config, self._broker.raft)
                 if problem is not None:
                     return self._reject(request, ResponseCode.SYSTEM_ERROR, problem)
                 ops.append(("group_put", config))
@@ -498,9 +498,9 @@ class AdminProcessor:
     def ha_status(self, request: Command, conn: Client) -> bytes:
         """Handle GET_BROKER_HA_STATUS, reporting Raft followers as RocketMQ slaves."""
         broker = self._broker
-        group = broker.group
-        statistics = group.statistics()
-        leads = group.leader_id == group.node_id
+        raft = broker.raft
+        statistics = raft.statistics()
+        leads = raft.leader_id == raft.node_id
         body = HARuntimeInfo(master=leads, master_commit_log_max_offset=statistics.end_position)
         if leads:
             addresses = {**broker.config.group.peers, **statistics.addresses}

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from quorate._native._hot import Mapped
 
 
-def map_messages(group: RaftGroup, units: bytes, *, is_hot: bool) -> Mapped | None:
+def map_messages(raft: RaftGroup, units: bytes, *, is_hot: bool) -> Mapped | None:
     """Memory-map the messages that the ConsumeQueue entries `units` point to, so they can be sent without copying.
 
     Returns None if the C extension is missing, or if the messages span several log segments or are not in the page
@@ -27,7 +27,7 @@ def map_messages(group: RaftGroup, units: bytes, *, is_hot: bool) -> Mapped | No
     first, _size = UNIT_RANGE.unpack_from(units)
     last, size = UNIT_RANGE.unpack_from(units, len(units) - UNIT_BYTES)
     end = last + size
-    found = group.view(first, end - first, can_verify=is_hot)
+    found = raft.view(first, end - first, can_verify=is_hot)
     if found is None:
         return None
     mapped = hot.map_messages(found[0], units, found[1], end)
@@ -43,14 +43,14 @@ class MessagesInLog:
     __slots__ = ("_nbytes", "_pieces", "_raft", "_responses", "mapped")
 
     def __init__(
-        self, group: RaftGroup, responses: list[tuple[bytes, bytes]], nbytes: int, mapped: Mapped | None = None
+        self, raft: RaftGroup, responses: list[tuple[bytes, bytes]], nbytes: int, mapped: Mapped | None = None
     ) -> None:
         """Wrap `responses`, a list of (encoded response header, ConsumeQueue entries of the response's messages).
 
         `nbytes` is the total size of the responses when sent. `mapped` gives access to the responses through a memory
         map of the log. Without it, the messages must be copied from the log.
         """
-        self._raft = group
+        self._raft = raft
         self._responses = responses
         self._nbytes = nbytes
         self._pieces: list[bytes | tuple[int, int]] | None = None

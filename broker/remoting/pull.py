@@ -126,7 +126,7 @@ class _Response(Struct):
                 )
             )
             if result.units:
-                conn.write_stored(MessagesInLog(self.broker.group, [(b"", result.units)], result.nbytes, self.mapped))
+                conn.write_stored(MessagesInLog(self.broker.raft, [(b"", result.units)], result.nbytes, self.mapped))
             for part in result.parts:
                 conn.write(part)
         if self.is_late:
@@ -150,7 +150,7 @@ class _Response(Struct):
         return True
 
     def map(self, units: bytes, is_hot: bool) -> int | None:
-        mapped = self.mapped = map_messages(self.broker.group, units, is_hot=is_hot)
+        mapped = self.mapped = map_messages(self.broker.raft, units, is_hot=is_hot)
         return None if mapped is None else len(mapped)
 
     def can_defer(self, nbytes: int) -> bool:

@@ -139,7 +139,7 @@ class NativePulls:
     def _serve(self, epoll: int, clients: dict[int, Any]) -> tuple[list[int], tuple[int, bytes | None] | None] | None:
         broker = self._broker
         epoch = self._current_epoch()
-        if epoch is not self._served or not broker.group.is_ready_leader:
+        if epoch is not self._served or not broker.raft.is_ready_leader:
             self._served = epoch
             clients.clear()
             return None
@@ -189,7 +189,7 @@ class NativePulls:
     def take(self, frame: Frame, conn: DirectClient) -> bool:
         """Serve a cached pull that Python has read from the socket, as after a send. Return False if there is none."""
         broker, cache = self._broker, conn.attributes.get(CACHE)
-        if cache is None or frame[2] or cache.epoch is not self._current_epoch() or not broker.group.is_ready_leader:
+        if cache is None or frame[2] or cache.epoch is not self._current_epoch() or not broker.raft.is_ready_leader:
             return False
         found = hot.find_pull(cache, frame[0], frame[1])
         if found is None:
@@ -221,7 +221,7 @@ class NativePulls:
 
     def _resume(self, conn: DirectClient, cached: CachedPull, opaque: int, offset: int, epoch: object) -> None:
         """Respond to a cached pull, because a message has arrived or its wait has expired."""
-        is_current = epoch is self._current_epoch() and self._broker.group.is_ready_leader
+        is_current = epoch is self._current_epoch() and self._broker.raft.is_ready_leader
         if is_current and self._respond(conn, cached, opaque, offset):
             self._counts["waited"] += 1
             self._broker.loop.flush_later(conn)
@@ -270,13 +270,13 @@ class NativePulls:
             conn.write(head)
             return 0, 0
         total = len(mapped)
-        conn.write_stored(MessagesInLog(self._broker.group, [(head, units)], total, mapped))
+        conn.write_stored(MessagesInLog(self._broker.raft, [(head, units)], total, mapped))
         return len(units) // UNIT_BYTES, total - len(head)
 
     def _view_hot(self, position: int, nbytes: int) -> tuple[memoryview, int] | None:
         """Return a view of part of the log, if it is recent enough to be in memory. The C extension calls this."""
-        group = self._broker.group
-        return group.view(position, nbytes, can_verify=True) if group.is_hot(position) else None
+        raft = self._broker.raft
+        return raft.view(position, nbytes, can_verify=True) if raft.is_hot(position) else None
 
     def _view_around(self, start: int, end: int) -> tuple[memoryview, int, int, int] | None:
         """Return a memory-mapped view that covers the log positions [start, end), or None if unavailable.
@@ -285,10 +285,10 @@ class NativePulls:
         positions [low, high). If possible, that range is the whole committed part of the segment, so that later
         responses can reuse the view.
         """
-        group, segment_bytes = self._broker.group, self._broker.config.group.segment_bytes
+        raft, segment_bytes = self._broker.raft, self._broker.config.group.segment_bytes
         first = start - start % segment_bytes
-        last = min(first + segment_bytes, group.committed_position)
-        found = group.view(first, last - first, can_verify=False) if end <= last and group.is_hot(first) else None
+        last = min(first + segment_bytes, raft.committed_position)
+        found = raft.view(first, last - first, can_verify=False) if end <= last and raft.is_hot(first) else None
         if found is not None:
             return *found, first, last
         found = self._view_hot(start, end - start)
@@ -304,7 +304,7 @@ class NativePulls:
             conn.write(head[-left:])
             return
         whole = len(head) + bytes_of_messages(units)
-        stored = MessagesInLog(self._broker.group, [(head, units)], whole)
+        stored = MessagesInLog(self._broker.raft, [(head, units)], whole)
         stored.skip(whole - left)
         # A copy in memory can still be sent after the log is trimmed or closed.
         for part in read_all([stored]) if conn.has_memory else [stored]:
@@ -323,7 +323,7 @@ class NativePulls:
         broker, state = self._broker, self._broker.state
         if hot is None:
             return "no_extension"
-        if not broker.group.is_ready_leader:
+        if not broker.raft.is_ready_leader:
             return "follower"
         group, topic, queue_id = queue_key = request.group, request.topic, request.queue_id
         # A new group is not logged yet, and pulls of a recreated topic must be checked every time.

@@ -80,7 +80,7 @@ class RaftProcessor:
     def __init__(self, broker: BrokerContext, long: LongResponses) -> None:
         self._long = long
         self._broker = broker
-        self._raft = broker.group
+        self._raft = broker.raft
         self._clock = broker.env.clock
         self._backup: tuple[int, bytes] | None = None
         """The checkpoint being backed up: (index of the last log entry that it covers, the file's content)."""
@@ -283,13 +283,13 @@ def description(broker: BrokerContext, *, is_brief: bool = False) -> dict[str, A
 
     A brief description has no counters, histograms or settings, which take most of the time to encode.
     """
-    group = broker.group
-    statistics = group.statistics()
+    raft = broker.raft
+    statistics = raft.statistics()
     left_out = ("counters", "histograms") if is_brief else ()
     return {
         "cluster": broker.config.cluster,
         "group": broker.config.broker_name,
-        "group_uuid": group.group_uuid,
+        "group_uuid": raft.group_uuid,
         "address": broker.address,
         "vip_port": broker.settings.vip_port,
         "wall_ms": broker.env.clock.wall_ms(),

@@ -78,7 +78,7 @@ class Router:
 
     def __init__(self, broker: BrokerContext, routes: Routes, send: SendProcessor) -> None:
         self._broker = broker
-        self._raft = broker.group
+        self._raft = broker.raft
         self._monotonic = broker.env.clock.monotonic
         # Plain numbers as keys: comparing with an enum member costs a call.
         self._routes = {int(code): route for code, route in routes.items() if isinstance(route, Route)}

@@ -32,7 +32,7 @@ def stale_offset_response(state: BrokerState, request: Command) -> bytes | None:
         queue_id = require(ext, "queueId", int, bits=32)
     except HeaderError as error:
         return encode_response(request, ResponseCode.SYSTEM_ERROR, {}, remark=str(error))
-    if not state.group.is_serving:
+    if not state.raft.is_serving:
         return None  # the tables are being loaded
     offset = state.offsets.query(group, topic, queue_id)
     if offset is None or offset < 0:

@@ -182,7 +182,7 @@ class TopicReportProcessor:
 
     async def _store_time(self, topic: str, queue_id: int, offset: int) -> int | None:
         """Return the store time of the message at a queue offset, or None if the message cannot be read."""
-        queue, group = self._queues.get(topic, queue_id), self._broker.group
+        queue, raft = self._queues.get(topic, queue_id), self._broker.raft
         if queue is None or not queue.min_offset <= offset < queue.max_offset:
             return None
         if (known := self._store_times.get((queue, offset))) is not None:
@@ -193,7 +193,7 @@ class TopicReportProcessor:
             return None  # the queue is being rebuilt, or no file descriptor is available
         nbytes = min(size, STORE_TIMESTAMP_END)
         is_cold = self._state.reader.is_cold(position)
-        head = await group.read_cold(position, nbytes) if is_cold else group.read(position, nbytes)
+        head = await raft.read_cold(position, nbytes) if is_cold else raft.read(position, nbytes)
         if head is None:
             return None
         if len(self._store_times) >= STORE_TIMES_MAX:

@@ -150,7 +150,7 @@ class Checkpoints:
         self,
         env: Env,
         config: BrokerConfig,
-        group: RaftGroup,
+        raft: RaftGroup,
         tables: ReplicatedTables,
         indexes: Indexes,
         staging: Staging,
@@ -163,7 +163,7 @@ class Checkpoints:
         self._indexes = indexes
         self._staging = staging
         self._log = log
-        self._raft = group
+        self._raft = raft
         self.runs = 0
         """Number of times the tables have been loaded. A checkpoint in progress is abandoned if this changes."""
         self.covered_index = 0
@@ -273,7 +273,7 @@ class Checkpoints:
                     self._paused_until = self._monotonic() + FULL_PAUSE_S
 
     async def _save(self) -> None:
-        tables, indexes, group = self._tables, self._indexes, self._raft
+        tables, indexes, raft = self._tables, self._indexes, self._raft
         run_in_thread = self._env.run_in_thread
         run = self.runs
         await indexes.queues.settle(run_in_thread)
@@ -284,7 +284,7 @@ class Checkpoints:
         if indexes.queues.is_full:
             return
         index = tables.applied_index
-        position = group.committed_position if group.is_serving else self._position
+        position = raft.committed_position if raft.is_serving else self._position
         saved, unsaved = indexes.dedup.collect()
         contents = self._contents(position, saved)
         shrunk = indexes.queues.collect_shrunk()
@@ -301,7 +301,7 @@ class Checkpoints:
             blob = await encode_in_parts(contents)
             if self.runs != run:
                 return
-            is_saved = await run_in_thread(group.save_checkpoint, index, blob)
+            is_saved = await run_in_thread(raft.save_checkpoint, index, blob)
         except OSError:
             if self.runs == run:  # keep the unsaved data for the next checkpoint
                 indexes.dedup.requeue(unsaved)

@@ -60,9 +60,9 @@ def _own_v1_topics(state: BrokerState, consumed: Iterable[tuple[str, str]]) -> l
 def _propose(state: BrokerState, ops: list[tuple[Any, ...]], topics: list[str], done: Done) -> None:
     existing = [topic for topic in dict.fromkeys(topics) if state.topics.get_pending(topic) is not None]
     ops += [("topic_del", topic) for topic in existing]
-    if existing and not state.group.older_members(FENCES_SINCE):
+    if existing and not state.raft.older_members(FENCES_SINCE):
         try:
-            position = state.group.position_for(0)
+            position = state.raft.position_for(0)
         except (NotLeader, Overloaded, TooLarge) as error:
             done(failure_of(error))
             return

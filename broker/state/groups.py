@@ -36,7 +36,7 @@ DEFAULT_GROUPS: Final = (
 )
 
 
-def check_upgraded(config: SubscriptionGroupConfig, group: RaftGroup) -> str | None:
+def check_upgraded(config: SubscriptionGroupConfig, raft: RaftGroup) -> str | None:
     """Return an error message if a Raft member is too old to store these consumer group settings, else None.
 
     During a rolling upgrade, an older node would drop the settings that it does not know, and still lack them after its
@@ -45,7 +45,7 @@ def check_upgraded(config: SubscriptionGroupConfig, group: RaftGroup) -> str | N
     policy = config.group_retry_policy
     if config.subscription_data_set is None and policy == GroupRetryPolicy(type=policy.type):
         return None
-    older = group.older_members(GROUP_SETTINGS_SINCE)
+    older = raft.older_members(GROUP_SETTINGS_SINCE)
     if not older:
         return None
     return (

@@ -76,8 +76,8 @@ class BrokerState:
         self.log = log
         self._loop = loop
         self._callback_boundary = loop.callback_boundary
-        self.group = group = make_group(self)
-        self.reader = MessageReader(group)
+        self.raft = raft = make_group(self)
+        self.reader = MessageReader(raft)
         self.store_host = host_to_bytes(*config.advertised)
         self.queues = QueueTable(
             env.files,
@@ -85,7 +85,7 @@ class BrokerState:
             flush_bytes=config.queue_flush_bytes,
             file_units=config.queue_file_units,
             open_files=config.open_queue_files,
-            log=group,
+            log=raft,
         )
         self.index = KeyIndex(env.files, config.data_dir, segment_keys=config.index_segment_keys)
         self.dedup = DedupWindow(config.dedup_window_ms, config.dedup_keys, env.clock.monotonic)
@@ -102,13 +102,13 @@ class BrokerState:
         self.facts = PropertyFacts()
         self.store_files = StoreFiles(env, config.data_dir)
         self.staging = Staging(self.queues, self.dedup, self.facts, self.store_host, env.clock.wall_ms)
-        self.checkpoints = Checkpoints(env, config, group, self.tables, self.indexes, self.staging, log)
+        self.checkpoints = Checkpoints(env, config, raft, self.tables, self.indexes, self.staging, log)
         self.broker_permission = config.broker_permission
         self.reappend_to = 0
         """Retention wants to delete the log up to here, so earlier timer messages must be copied to its end."""
         self.in_flight = PendingEntries()
         self.proposer = Proposer(
-            env.clock, group, self.tables, self.staging, self.in_flight, self.discard, when_registered
+            env.clock, raft, self.tables, self.staging, self.in_flight, self.discard, when_registered
         )
 
         self.term = 0
@@ -136,7 +136,7 @@ class BrokerState:
 
     @property
     def is_ready_leader(self) -> bool:
-        return self.group.is_ready_leader
+        return self.raft.is_ready_leader
 
     @property
     def applied_index(self) -> int:
@@ -153,7 +153,7 @@ class BrokerState:
 
     @property
     def committed_position(self) -> int:
-        return self.group.committed_position
+        return self.raft.committed_position
 
     def statistics(self) -> dict[str, int]:
         """Return counters since the node started, and the sizes of some tables."""
@@ -269,7 +269,7 @@ class BrokerState:
         Consumers read only the first `read_queue_nums` queues. As in RocketMQ, messages in the other queues stay unread
         until that setting is raised.
         """
-        if not self.group.is_serving:
+        if not self.raft.is_serving:
             return  # old entries are being replayed
         queues = self.queues
         for topic in topics:

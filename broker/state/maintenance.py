@@ -43,7 +43,7 @@ class Maintenance:
                 self._buffered.clear()
                 await self._buffered.wait()
             await state.env.clock.sleep_until(next_tick(state.env.clock, interval))
-            if state.offsets.delta_size and state.group.is_ready_leader:
+            if state.offsets.delta_size and state.raft.is_ready_leader:
                 state.proposer.log_offsets()
             elif state.offsets.delta_size > DELTA_LIMIT:
                 state.offsets.drop_delta()
@@ -67,19 +67,19 @@ class Maintenance:
         if not state.in_flight:
             clock = state.env.clock
             state.dedup.forget_old(clock.wall_ms(), clock.monotonic(), state.staging.last_store_ms)
-        if state.group.is_serving:
-            state.trim(state.group.first_position)
+        if state.raft.is_serving:
+            state.trim(state.raft.first_position)
             await state.queues.settle(state.env.run_in_thread)
 
     def _note_time(self) -> None:
         state = self._state
-        state.dedup.note_time(state.env.clock.monotonic(), state.group.committed_position)
+        state.dedup.note_time(state.env.clock.monotonic(), state.raft.committed_position)
 
     async def _write_index(self) -> None:
         state = self._state
         await state.index.persist(state.env.run_in_thread)
-        if state.index.lost and state.group.is_serving:
-            await repair_keys(state.index, state.staging, state.group)
+        if state.index.lost and state.raft.is_serving:
+            await repair_keys(state.index, state.staging, state.raft)
 
     async def _empty_trash(self) -> None:
         state = self._state

@@ -36,7 +36,7 @@ class Proposer:
     def __init__(
         self,
         clock: Clock,
-        group: RaftGroup,
+        raft: RaftGroup,
         tables: ReplicatedTables,
         staging: Staging,
         in_flight: PendingEntries,
@@ -44,7 +44,7 @@ class Proposer:
         when_registered: Callable[[Callable[[], None]], None],
     ) -> None:
         self._clock = clock
-        self._raft = group
+        self._raft = raft
         self._tables = tables
         self._topics = tables.topics
         self._groups = tables.groups

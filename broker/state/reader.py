@@ -21,8 +21,8 @@ _SPAN_SHARE: Final = 3
 class MessageReader:
     """Reads message records. A position may come from a client and point anywhere, so every record is validated."""
 
-    def __init__(self, group: RaftGroup) -> None:
-        self._raft = group
+    def __init__(self, raft: RaftGroup) -> None:
+        self._raft = raft
 
     def read_message(self, physical_offset: int) -> memoryview | None:
         """Return the message record at a log position, or None if no record begins there or it is not in memory."""
@@ -51,10 +51,10 @@ class MessageReader:
 
         That is the case if it is not in memory, or if its integrity has not been checked since the node started.
         """
-        group = self._raft
-        if not group.first_position <= physical_offset <= group.committed_position - 8:
+        raft = self._raft
+        if not raft.first_position <= physical_offset <= raft.committed_position - 8:
             return False
-        return not group.is_hot(physical_offset) or group.read(physical_offset, 8) is None
+        return not raft.is_hot(physical_offset) or raft.read(physical_offset, 8) is None
 
     async def read_message_cold(self, physical_offset: int) -> bytes | None:
         """Read a message from the disk. Return None if no message begins at this position."""

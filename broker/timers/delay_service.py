@@ -218,7 +218,7 @@ class DelayService:
                     if due is not None and due < wake_at:
                         wake_at = due
             self._wake = trio.Event()
-            if self._times.is_empty and self._state.group.is_serving and await idle.until_change():
+            if self._times.is_empty and self._state.raft.is_serving and await idle.until_change():
                 self._times.none_before(clock.monotonic() - self._poll_s)
                 continue
             with clock.move_on_after(max(0.001, wake_at - clock.monotonic())):
@@ -238,10 +238,10 @@ class DelayService:
         # Read the wall clock first: in the other order, a pause between the two would make messages due early.
         wall_ms = state.env.clock.wall_ms()
         now = state.env.clock.monotonic()
-        if not state.group.is_serving or self._runs != state.runs:
+        if not state.raft.is_serving or self._runs != state.runs:
             self._runs = state.runs
             self._times.forget()
-            if not state.group.is_serving:
+            if not state.raft.is_serving:
                 return now
         term = state.term if state.is_ready_leader else None
         is_own = term is not None and term == self._led_term
@@ -337,5 +337,5 @@ class DelayService:
 
     def _is_gone(self, physical_offset: int) -> bool:
         """Return whether the message was deleted to free disk space. Normal retention keeps undelivered messages."""
-        group = self._state.group
-        return group.is_serving and physical_offset < group.first_position
+        raft = self._state.raft
+        return raft.is_serving and physical_offset < raft.first_position

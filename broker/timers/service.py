@@ -152,7 +152,7 @@ class TimerService:
         idle = IdleWait(state.changes, clock)
         while True:
             wake_at = clock.monotonic() + self._poll_s
-            if state.group.is_serving:
+            if state.raft.is_serving:
                 try:
                     await self._follow()
                     self._track_leadership()
@@ -176,7 +176,7 @@ class TimerService:
         """Whether every message in the timer queue has been delivered."""
         state = self._state
         return (
-            state.group.is_serving
+            state.raft.is_serving
             and self._runs == state.runs
             and not self.waiting
             and self._reloaded_to is None
@@ -186,7 +186,7 @@ class TimerService:
     # --------------------------------------------------------------------------------------------------- on every node
 
     def _role_changed(self, _role: Role, _term: int, leader_id: str | None, _is_ready: bool) -> None:
-        if leader_id is not None and leader_id != self._state.group.node_id:
+        if leader_id is not None and leader_id != self._state.raft.node_id:
             self._due_times.send_time_to(leader_id)
 
     def _forget(self) -> None:
@@ -329,7 +329,7 @@ class TimerService:
         state, due_times = self._state, self._due_times
         if not (self.waiting and due_times.offset_ms() != self._timers.clock[1]):
             return False
-        if not state.group.older_members(TIMER_CLOCK_SINCE):
+        if not state.raft.older_members(TIMER_CLOCK_SINCE):
             state.proposer.propose_op(("timer_clock", due_times.now_ms(), due_times.offset_ms()), self._done)
         return self._timers.is_pending
 
@@ -361,7 +361,7 @@ class TimerService:
 
         `units` holds each message's (log position, size, due time). Other tasks run only if a disk read is needed.
         """
-        group = self._state.group
+        raft = self._state.raft
         found = self._state.reader.read_cached(units)
         if units and self._is_gone(min(units)[0]):
             found = [None if self._is_gone(unit[0]) else data for unit, data in zip(units, found, strict=True)]
@@ -371,7 +371,7 @@ class TimerService:
             async def read() -> None:
                 while cold:
                     number = cold.pop()
-                    found[number] = await group.read_cold(*units[number][:2])
+                    found[number] = await raft.read_cold(*units[number][:2])
 
             async with trio.open_nursery() as nursery:
                 for _ in range(min(_COLD_READERS, len(cold))):
@@ -380,7 +380,7 @@ class TimerService:
 
     def _is_gone(self, position: int) -> bool:
         """Return whether the message at log `position` was deleted to free disk space, or replaced by a newer copy."""
-        return position < max(self._state.group.first_position, self._timers.begin[1])
+        return position < max(self._state.raft.first_position, self._timers.begin[1])
 
     async def _deliver(self) -> None:
         """Propose a log entry that copies the next due messages to their real topics."""

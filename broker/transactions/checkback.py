@@ -151,11 +151,11 @@ class CheckBackScheduler:
 
     def _scan(self, now: float) -> None:
         state = self._state
-        if not state.group.is_serving or self._runs != state.runs:
+        if not state.raft.is_serving or self._runs != state.runs:
             self._runs = state.runs
             self._ages.forget()
             self._rounds = self._table.rounds
-            if not state.group.is_serving:
+            if not state.raft.is_serving:
                 return
         end = state.queues.max_offset(HALF_TOPIC, 0)
         self._ages.scan(end, next(self._table.open_before(end), end), now, state.env.clock.wall_ms())
@@ -213,7 +213,7 @@ class CheckBackScheduler:
                     await self._give_up(transaction)
                     continue
                 due.append(((transaction, times + 1), half))
-            position, end = half.physical_offset, self._state.group.end_position
+            position, end = half.physical_offset, self._state.raft.end_position
             if end - position > self._near_bytes and self._reappends.allow(position):
                 far.append((transaction, half))
         sent = self._send(due) if self._state.is_ready_leader else []
@@ -261,7 +261,7 @@ class CheckBackScheduler:
         if not far:
             return await _outcome(lambda done: state.proposer.propose_ops(ops, done))
         # Seal the open batch, so that the queue's next record is the first of the copies.
-        state.group.seal()
+        state.raft.seal()
         first = state.queues.pending_queue(HALF, 0).next_offset
         copies = range(first, first + len(far))
         ops.append(

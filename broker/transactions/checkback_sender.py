@@ -98,11 +98,11 @@ class CheckBackSender:
 
     def relay(self, checks: list[CheckBack]) -> None:
         """Ask the other nodes to send these check-backs, because no suitable producer is connected to this leader."""
-        group = self._state.group
+        raft = self._state.raft
         payload = _encode(CHECK_BACKS, checks)
-        for peer in group.members.all:
-            if peer != group.node_id:
-                group.send_app(peer, payload)
+        for peer in raft.members.all:
+            if peer != raft.node_id:
+                raft.send_app(peer, payload)
 
     def receive(self, _peer: str, payload: bytes | memoryview) -> None:
         """Queue the check-backs that the leader has asked this node to send to its producers."""
@@ -110,7 +110,7 @@ class CheckBackSender:
         self._arrived.set()
 
     def _receive_report(self, _peer: str, payload: bytes | memoryview) -> None:
-        if self._state.group.is_ready_leader:
+        if self._state.raft.is_ready_leader:
             table = self._state.transactions
             self._reported.update(check for check in _decode(payload) if table.is_open(check[0]))
 
@@ -124,7 +124,7 @@ class CheckBackSender:
 
         Runs until cancelled.
         """
-        group = self._state.group
+        raft = self._state.raft
         while True:
             await self._arrived.wait()
             self._arrived = trio.Event()
@@ -133,11 +133,11 @@ class CheckBackSender:
                 await trio.lowlevel.checkpoint()
                 transaction, times = self._relayed.popleft()
                 half = await self._resolver.read(transaction)
-                leader = group.leader_id
+                leader = raft.leader_id
                 if half is not None and self.send(transaction, times, half) and leader is not None:
                     sent.append((transaction, times))
                 if sent and leader is not None and (len(sent) >= REPORTED_AT_ONCE or not self._relayed):
-                    group.send_app(leader, _encode(CHECK_BACKS_SENT, sent))
+                    raft.send_app(leader, _encode(CHECK_BACKS_SENT, sent))
                     sent = []
 
 

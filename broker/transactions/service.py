@@ -114,7 +114,7 @@ class TransactionService:
         async def read_and_retry(physical: int) -> None:
             data = await state.reader.read_message_cold(physical)
             self._end(caller, principal, group, topic, transaction, position, decision, done, data or b"")
-            state.group.schedule_iteration()
+            state.raft.schedule_iteration()
 
         if not 0 <= transaction < state.queues.max_offset(HALF_TOPIC, 0):
             done(_NOT_FOUND)

@@ -130,7 +130,7 @@ def leads_from_the_start(patch: Any) -> None:
     broker_id = Registration._broker_id
 
     def too_early(self: Registration) -> int:
-        return broker_id(self) if self._state.group.leader_id else MASTER_ID
+        return broker_id(self) if self._state.raft.leader_id else MASTER_ID
 
     patch.setattr(Registration, "_broker_id", too_early)
 

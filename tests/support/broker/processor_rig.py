@@ -224,7 +224,7 @@ class ProcessorRig:
             push_check_back,
         )
         self.state, self.loop = self.broker.state, self.broker.loop
-        self.group: RigGroup = self.broker.group
+        self.group: RigGroup = self.broker.raft
         self.send_processor = SendProcessor(self.state, self.loop, self.broker.sends, self.broker.authorizer)
         self.pull = PullProcessor(self.broker)
         self.routes = routes_of(self.broker, self.send_processor, self.pull)

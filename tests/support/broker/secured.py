@@ -205,8 +205,8 @@ class Secured:
         """Return a value that changes when a request stores, changes, registers, holds or pushes anything."""
         return len(self.pushed), [
             (
-                broker.group.end_position,
-                broker.group.leader_id,
+                broker.raft.end_position,
+                broker.raft.leader_id,
                 repr(list(broker.state.offsets.snapshot())),
                 broker.clients.changes,
                 list(broker.clients.producer_groups()),

@@ -237,7 +237,7 @@ def open_node(config: BrokerConfig, clock: ManualClock, *, leading: bool = False
     state = BrokerState(env, config, log, loop, lambda state: MemoryGroup(state, leading=leading))
     due_times = DueTimes(state, loop)
     send = SendProcessor(state, loop, SendService(state, loop, due_times, SendCounters(clock.monotonic)))
-    return Node(state, loop, due_times, state.group, send, clock, log, MemoryConnection())
+    return Node(state, loop, due_times, state.raft, send, clock, log, MemoryConnection())
 
 
 def make_node(folder: str | Path, *, leading: bool = True, clock: ManualClock | None = None, **changes: Any) -> Node:

@@ -45,7 +45,7 @@ class Broker:
         log = get_logger("test")
         loop = NodeLoop(env.clock, log)
         self.state = state = BrokerState(env, config, log, loop, lambda state: RaftGroup(env, group, state, log))
-        self.group = state.group
+        self.group = state.raft
         self.send = SendProcessor(
             state, loop, SendService(state, loop, DueTimes(state, loop), SendCounters(env.clock.monotonic))
         )
@@ -72,13 +72,13 @@ class Broker:
 async def running(folder: Path, *, clean: bool = False, **changes: Any) -> AsyncIterator[Broker]:
     broker = Broker(folder, **changes)
     async with trio.open_nursery() as nursery:
-        await nursery.start(broker.group.run)
+        await nursery.start(broker.raft.run)
         await nursery.start(Maintenance(broker.state).run)
         await nursery.start(DelayService(broker.state).run)
         await wait_until(lambda: broker.state.is_ready_leader, what="leadership")
         yield broker
         if clean:
             await broker.state.checkpoint()
-            await broker.group.stop_gracefully()
+            await broker.raft.stop_gracefully()
             await broker.state.close()
         nursery.cancel_scope.cancel()

@@ -143,10 +143,10 @@ async def test_the_subcommand_makes_a_stopped_node_skip_an_entry(tmp_path: Path)
     async with running(tmp_path, clean=True, **changes) as broker:
         await broker.put_all([b"1"])
         future = cbor2.dumps([["from_the_future", 1]])
-        broker.group.position_for(len(future))
+        broker.raft.position_for(len(future))
         staged = Staged(0)
         broker.state.in_flight.append(staged)
-        index = broker.group.propose(ops=future, staged=staged)
+        index = broker.raft.propose(ops=future, staged=staged)
         await wait_until(lambda: broker.state.applied_index == index, what="its commit")
         broker.state.checkpoints.save = trio.lowlevel.checkpoint  # type: ignore[method-assign]
     folder = f"{tmp_path}/raft"

@@ -110,8 +110,8 @@ async def test_units_of_trimmed_messages_are_not_missed(tmp_path: Path) -> None:
         queues.files._open.drop_all()
         queues.ahead.clear()
         (tmp_path / "consumequeue" / "T" / "0" / f"{0:020d}").unlink()
-        position = broker.group.trim_to(broker.group.committed_position)
-        await wait_until(lambda: broker.group.first_position == position, what="the removal of segments")
+        position = broker.raft.trim_to(broker.raft.committed_position)
+        await wait_until(lambda: broker.raft.first_position == position, what="the removal of segments")
         queues.settle = settle  # type: ignore[method-assign]
         await wait_until(lambda: queues.min_offset("T", 0) > 0, what="the minimum")
         low = queues.min_offset("T", 0)

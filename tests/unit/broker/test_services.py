@@ -49,7 +49,7 @@ class Services:
         self.broker = BrokerContext(
             env, config, log, lambda state, _failures: RigGroup(state, config, leading=node == 0), unused, unused
         )
-        self.state, self.group = self.broker.state, self.broker.group
+        self.state, self.group = self.broker.state, self.broker.raft
         self.caller = PlainCaller()
 
     def call(self, method: Callable[..., None], *arguments: Any) -> Any:

@@ -63,8 +63,8 @@ async def test_a_trimmed_log_is_trimmed_in_its_queues_and_after_a_restart(tmp_pa
     async with running(tmp_path, **changes) as broker:
         for life in range(5):
             await broker.put_all([b"%d-%d-%s" % (life, number, b"x" * 500) for number in range(60)])
-        state, group = broker.state, broker.group
-        position = group.trim_to(state.group.committed_position)
+        state, group = broker.state, broker.raft
+        position = group.trim_to(state.raft.committed_position)
         assert position > 65_536
         await wait_until(lambda: state.queues.min_offset("T", 0) > 0, what="the trim")
         low = state.queues.min_offset("T", 0)
@@ -73,7 +73,7 @@ async def test_a_trimmed_log_is_trimmed_in_its_queues_and_after_a_restart(tmp_pa
         assert len(list((tmp_path / "consumequeue" / "T" / "0").iterdir())) < 300 // 50
     async with running(tmp_path, **changes) as broker:
         queues = broker.state.queues
-        assert broker.group.first_position == position
+        assert broker.raft.first_position == position
         assert (queues.min_offset("T", 0), queues.max_offset("T", 0)) == (low, 300)
         first = int.from_bytes(queues.units("T", 0, low, 1)[:8])
         assert first >= position

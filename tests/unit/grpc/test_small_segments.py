@@ -45,7 +45,7 @@ async def test_an_ordered_queue_continues_after_retention_has_deleted_its_messag
         client, state = await consumer(rig, "c"), rig.broker().state
         (held,) = await push_receive(client)
         await send_bodies(rig, *BODIES * 3)
-        state.group.trim_to(state.group.committed_position, is_forced=True)
+        state.raft.trim_to(state.raft.committed_position, is_forced=True)
         await wait_until(lambda: state.queues.min_offset(T, held.system_properties.queue_id) > 0)
         await rig.ok("AckMessage", ack_request(held))
         assert bodies(await push_receive(client))[-1] == BODIES[-1]
@@ -57,7 +57,7 @@ async def test_an_ordered_queue_continues_past_acknowledged_messages_behind_a_de
         state = rig.broker().state
         await send_bodies(rig, *BODIES * 3)
         held = await rig.receive(batch_size=20)
-        state.group.trim_to(state.group.committed_position, is_forced=True)
+        state.raft.trim_to(state.raft.committed_position, is_forced=True)
         await wait_until(lambda: state.queues.min_offset(T, held[0].system_properties.queue_id) > 0)
         for message in held[1:]:
             await rig.ok("AckMessage", ack_request(message))

@@ -53,7 +53,7 @@ async def test_retention_does_not_carry_a_timer_message_past_the_deletion(tmp_pa
         await mq.admin.delete_topic("jobs")
         await fill(mq, 0)
         await mq.send("jobs", "new", delay=4)
-        state.reappend_before(state.group.end_position)
+        state.reappend_before(state.raft.end_position)
         await wait_until(lambda: state.timers.begin[0] == 2, what="both are handled for the trim")
         async with mq.subscribe("jobs", group="g", start="first") as inbox:
             assert (await receive(inbox)).body == b"new"
