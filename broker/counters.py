@@ -16,7 +16,7 @@ SLOW_REASONS: Final = {
     ),
     "pull": (
         *("no_extension", "follower", "rejected", "sql92", "first"),
-        *("uncacheable", "not_in_memory", "invalid_offset", "changed"),
+        *("uncacheable", "not_in_memory", "invalid_offset", "changed", "mixed_read"),
     ),
 }
 """The values of the label `reason`, by kind of request. `docs/reference/metrics.md` explains each of them."""

@@ -124,12 +124,6 @@ class Forbidden(Failure):
 class ZeroCopy(Protocol):
     """Hooks with which a protocol handler sends a pull's messages straight from the log, without copying them."""
 
-    def send_next(self, request: PullRequest, messages_max: int) -> bool:
-        """Try to send the response to a pull that has no filter.
-
-        Return True if the response was sent. The pull service then does not call the pull's `done` callback.
-        """
-
     def map(self, units: bytes, is_hot: bool) -> int | None:
         """Memory-map the messages that the ConsumeQueue entries `units` point to, replacing any earlier mapping.
 
@@ -199,8 +193,7 @@ class PullService:
 
         This may modify `request`. In particular, `request.expression` becomes the tag filter that applies.
 
-        If the caller disconnects while the pull waits for messages, `done` is never called. It is not called
-        either if `zero_copy` writes the response itself.
+        If the caller disconnects while the pull waits for messages, `done` is never called.
         """
         pull = _Pull(caller, request, done, zero_copy, caller.principal)
         failure = self._validate(pull)
@@ -419,9 +412,6 @@ class PullService:
         wanted = max(1, request.messages_max)
         codes = tag_hashes(request.expression)
         messages_max = min(wanted, settings.pull_max_messages)
-        is_plain = codes is None and not settings.slave_read_enable
-        if is_plain and zero_copy is not None and zero_copy.send_next(request, messages_max):
-            return
         # If most messages match a filter, few units are needed. So read them in growing steps.
         step = messages_max if codes is None else min(2 * messages_max, max(UNITS_SCANNED_MAX, messages_max))
         units = self._queues.units(request.topic, request.queue_id, request.offset, step)

@@ -12,7 +12,6 @@ from broker.remoting.log_ranges import MessagesInLog, map_messages
 from broker.remoting.pull_native import CachedPull, NativePulls
 from broker.remoting.responses import RESPONSE_CODES, DirectClient
 from broker.service import Failure
-from quorate._native import hot
 from quorate.remoting.codes import (
     FLAG_ONEWAY,
     PULL_COMMIT_OFFSET,
@@ -55,7 +54,6 @@ class PullProcessor:
         self._fetch = broker.pulls.fetch
         self._native = NativePulls(broker, self._resume)
         self.fast_path = self._native.fast_path
-        self.serve_cached = self._native.take
 
     def handle(self, frame: Frame, conn: DirectClient) -> None:
         """Handle one pull. Raises HeaderError or RemoteProtocolError."""
@@ -80,7 +78,7 @@ class PullProcessor:
             header.sub_version,
             header.code == _LITE_PULL,
         )
-        response = _Response(self._broker, self._native, conn, header.opaque)
+        response = _Response(self._broker, conn, header.opaque)
         filtering = self._fetch(conn, request, response.send, response)
         response.is_late = True
         if filtering is Filtering.TAGS:
@@ -92,7 +90,7 @@ class PullProcessor:
     def _resume(self, conn: DirectClient, cached: CachedPull, opaque: int, offset: int) -> None:
         """Serve a pull that has waited on the fast path, which now cannot respond to it."""
         request = structs.replace(cached.request, offset=offset, wait_ms=None)
-        response = _Response(self._broker, self._native, conn, opaque, is_late=True)
+        response = _Response(self._broker, conn, opaque, is_late=True)
         self._broker.pulls.resume(conn, cached.principal, request, response.send, response)
 
 
@@ -100,7 +98,6 @@ class _Response(Struct):
     """Writes the response to one pull request. Implements `broker.consume.pull.ZeroCopy`."""
 
     broker: BrokerContext
-    native: NativePulls
     conn: DirectClient
     opaque: int
     is_late: bool = False
@@ -131,23 +128,6 @@ class _Response(Struct):
                 conn.write(part)
         if self.is_late:
             self.broker.loop.flush_later(conn)
-
-    def send_next(self, request: PullRequest, messages_max: int) -> bool:
-        """Try to build and queue the pull's response with the C extension. Return whether that succeeded.
-
-        It fails unless the ConsumeQueue entries and the messages are in memory.
-        """
-        if hot is None:
-            return False
-        broker, conn = self.broker, self.conn
-        queue, ahead = broker.state.queues.in_memory(request.topic, request.queue_id)
-        sent = self.native.write_response(conn, queue, ahead, request.offset, (messages_max, None), self.opaque)
-        if sent is None:
-            return False
-        broker.stats.count_get(request.topic, request.group, *sent)
-        if self.is_late:
-            broker.loop.flush_later(conn)
-        return True
 
     def map(self, units: bytes, is_hot: bool) -> int | None:
         mapped = self.mapped = map_messages(self.broker.raft, units, is_hot=is_hot)

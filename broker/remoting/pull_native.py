@@ -107,7 +107,7 @@ class NativePulls:
         self.fast_path: ShortCut | None = None if hot is None else self._serve
         """The function that the server calls first for incoming pulls, or None without the C extension.
 
-        Pulls that the function does not serve go to `take`, and then to `PullProcessor.handle`.
+        Pulls that the function does not serve go to `PullProcessor.handle`.
         """
 
     def _current_epoch(self) -> object:
@@ -186,28 +186,6 @@ class NativePulls:
             broker.stats.count_found(found, messages)
             self._counts["immediate"] += found
 
-    def take(self, frame: Frame, conn: DirectClient) -> bool:
-        """Serve a cached pull that Python has read from the socket, as after a send. Return False if there is none."""
-        broker, cache = self._broker, conn.attributes.get(CACHE)
-        if cache is None or frame[2] or cache.epoch is not self._current_epoch() or not broker.raft.is_ready_leader:
-            return False
-        found = hot.find_pull(cache, frame[0], frame[1])
-        if found is None:
-            return False
-        cached, opaque, offset, commit_offset = found
-        if offset == cached.queue.max_offset and cached.wait_s is not None:
-            self._park(conn, cached, opaque, offset, self._now())
-        elif self._respond(conn, cached, opaque, offset):
-            self._counts["immediate"] += 1
-        else:
-            return False
-        group, topic, queue_id = queue_key = cached.queue_key
-        broker.offsets.pulled[queue_key] = offset
-        if cached.commits:
-            broker.offsets.update(group, topic, queue_id, commit_offset)
-        conn.enable_fast_path(cache)
-        return True
-
     def _park(self, conn: DirectClient, cached: CachedPull, opaque: int, offset: int, now: float) -> bool:
         """Make a cached pull wait for a message. If too many are waiting, queue its response and return False."""
         assert cached.wait_s is not None
@@ -230,48 +208,26 @@ class NativePulls:
             self._hand_over(conn, cached, opaque, offset)
 
     def _respond(self, conn: DirectClient, cached: CachedPull, opaque: int, offset: int) -> bool:
-        """Queue the response to a cached pull, and count it in the statistics. Return False if that is not possible."""
-        queue, messages_max, codes = cached.queue, cached.messages_max, cached.codes
-        sent = None  # after an exception, the pull service meets the same error, and responds
-        with self._broker.failures.request("cached pull"):
+        """Queue the response to a cached pull. Return False if its offset is invalid, or its data is not in memory."""
+        broker, queue, messages_max, codes = self._broker, cached.queue, cached.messages_max, cached.codes
+        built = None  # after an exception, the pull service meets the same error, and responds
+        with broker.failures.request("cached pull"):
             ahead = None
             if offset < queue.tail_offset:
                 scanned = messages_max if codes is None else max(UNITS_SCANNED_MAX, messages_max)
                 ahead = offset, self._queues.units(queue.topic, queue.queue_id, offset, scanned)
-            sent = self.write_response(conn, queue, ahead, offset, (messages_max, codes), opaque)
-        if sent is None:
-            return False
-        if sent[0]:
-            self._broker.stats.count_get(queue.topic, cached.queue_key[0], *sent)
-        else:
-            self._broker.stats.count_miss()
-        return True
-
-    def write_response(
-        self,
-        conn: DirectClient,
-        queue: QueueState | None,
-        ahead: tuple[int, bytes] | None,
-        offset: int,
-        wanted: tuple[int, frozenset[int] | None],
-        opaque: int,
-    ) -> tuple[int, int] | None:
-        """Build a pull's response with the C extension, and queue it. Return the number and size of its messages.
-
-        `wanted` holds the maximum number of messages and the accepted tag hashes. For `ahead`, see
-        `hot.build_pull_response`. Returns None if the offset is invalid, or the data is not in memory.
-        """
-        limits = wanted[0], self._broker.settings.pull_max_bytes, wanted[1]
-        built = hot.build_pull_response(queue, ahead, offset, limits, opaque, PULL_RESPONSE_END, self._view_hot)
+            limits = messages_max, broker.settings.pull_max_bytes, codes
+            built = hot.build_pull_response(queue, ahead, offset, limits, opaque, PULL_RESPONSE_END, self._view_hot)
         if built is None:
-            return None
+            return False
         head, mapped, units = built
         if mapped is None:
             conn.write(head)
-            return 0, 0
-        total = len(mapped)
-        conn.write_stored(MessagesInLog(self._broker.raft, [(head, units)], total, mapped))
-        return len(units) // UNIT_BYTES, total - len(head)
+            broker.stats.count_miss()
+        else:
+            conn.write_stored(MessagesInLog(broker.raft, [(head, units)], len(mapped), mapped))
+            broker.stats.count_get(queue.topic, cached.queue_key[0], len(units) // UNIT_BYTES, len(mapped) - len(head))
+        return True
 
     def _view_hot(self, position: int, nbytes: int) -> tuple[memoryview, int] | None:
         """Return a view of part of the log, if it is recent enough to be in memory. The C extension calls this."""
@@ -328,7 +284,7 @@ class NativePulls:
         group, topic, queue_id = queue_key = request.group, request.topic, request.queue_id
         # A new group is not logged yet, and pulls of a recreated topic must be checked every time.
         is_stable = group in state.groups.committed and not state.offsets.was_recreated(topic)
-        queue, _ahead = self._queues.in_memory(topic, queue_id)
+        queue = self._queues.get(topic, queue_id)
         found = hot.pull_key(frame[0], frame[1])
         if not is_stable or broker.settings.slave_read_enable or queue is None or found is None or frame[2]:
             return "uncacheable"
@@ -338,7 +294,9 @@ class NativePulls:
             cached = CachedPulls(epoch)
         if found[0] in cached:
             conn.enable_fast_path(cached)
-            return "not_in_memory" if queue.min_offset <= request.offset <= queue.max_offset else "invalid_offset"
+            if not queue.min_offset <= request.offset <= queue.max_offset:
+                return "invalid_offset"
+            return "not_in_memory" if request.offset < queue.tail_offset else "mixed_read"
         if not is_key_of(found, frame):
             return "uncacheable"
         signature = None

@@ -89,9 +89,8 @@ class Router:
         self._runs = {
             code: route.serve_run for code, route in self._routes.items() if route.serve_run and self._gate is None
         }
-        guarded = {code: route._replace(handler=self._guarded(code, route.handler)) for code, route in hot.items()}
-        self._pulls = {code: route for code, route in guarded.items() if route.node is ANY}
-        self._sends = {code: route.handler for code, route in guarded.items() if route.node is LEADER}
+        self._pulls = {code: self._guarded(code, each.handler) for code, each in hot.items() if each.node is ANY}
+        self._sends = {code: self._guarded(code, each.handler) for code, each in hot.items() if each.node is LEADER}
         self._store_fast = send.store_fast
         self._counters = broker.send_counters
         self._send_paths = broker.paths.sends
@@ -201,12 +200,11 @@ class Router:
     # Each of the next four methods handles the first frame, and possibly some after it. It returns their number, or 0
     # if the frame must wait.
 
-    def _handle_pull(self, route: HotRoute, frame: Frame, conn: DirectClient) -> int:
+    def _handle_pull(self, handler: HotHandler, frame: Frame, conn: DirectClient) -> int:
         """Serve a pull, unless its client has used up its time slice or has too many unsent responses."""
         if conn.outbox_bytes > PULLED_AT_ONCE_BYTES or not conn.has_time_slice:
             return 0
-        if route.serve_cached is None or not route.serve_cached(frame, conn):
-            route.handler(frame, conn)
+        handler(frame, conn)
         return 1
 
     def _handle_sends(self, code: int, frames: list[Frame], at: int, conn: Client, can_pause: bool) -> int:

@@ -137,8 +137,6 @@ class HotRoute(NamedTuple):
     log: Log
     effect: Effect
     permission: needs.Permission
-    serve_cached: Callable[[Frame, Any], bool] | None = None
-    """An optional fast path for a pull, which also checks access. It returns whether it has served the frame."""
 
 
 Routes = dict[int, Route | HotRoute]
@@ -182,7 +180,7 @@ def routes_of(broker: BrokerContext, send: SendProcessor, pull: PullProcessor) -
 
 def _messages(send: SendProcessor, pull: PullProcessor, send_back: SendBackProcessor) -> Routes:
     sends = HotRoute(send.handle_send, LEADER, ASSUMED, LOG, CHANGES, needs.SEND)
-    pulls = HotRoute(pull.handle, ANY, ASSUMED, NO_LOG, READS, needs.PULL, serve_cached=pull.serve_cached)
+    pulls = HotRoute(pull.handle, ANY, ASSUMED, NO_LOG, READS, needs.PULL)
     return {
         RequestCode.SEND_MESSAGE: sends,
         RequestCode.SEND_MESSAGE_V2: sends,

@@ -186,15 +186,6 @@ class QueueTable:
         queue = self.get(topic, queue_id)
         return (queue.min_offset, queue.max_offset) if queue is not None else (0, 0)
 
-    def in_memory(self, topic: str, queue_id: int) -> tuple[QueueState | None, tuple[int, bytes] | None]:
-        """Return (queue state, cached index entries) for a queue. Used by the C extension.
-
-        The second item comes from the read-ahead cache, as (first cached queue offset, encoded entries). Either item
-        may be None.
-        """
-        queue = self.get(topic, queue_id)
-        return queue, self.ahead.get(queue) if queue is not None else None
-
     def queues_of(self, topic: str) -> list[int]:
         return sorted(self._topics.get(topic, ()))
 

@@ -190,12 +190,6 @@ def pull_key(serialization: int, header: bytes, /) -> tuple[bytes, int, int, int
     clients write.
     """
 
-def find_pull(cache: dict[bytes, Any], serialization: int, header: bytes, /) -> tuple[Any, int, int, int] | None:
-    """Return (cached pull, opaque, queue offset, commit offset), or None if the pull is unknown or wrongly signed.
-
-    `serve_pulls` describes the cache.
-    """
-
 def read_appends(data: bytes, append: type[Any], reply: type[Any], entry: type[Any], /) -> list[Any] | None:
     """Decode and verify the Append and AppendReply messages of the peer protocol into the given classes.
 

@@ -158,7 +158,6 @@ static PyMethodDef methods[] = {
     {"join_frame", join_frame, METH_VARARGS, "See _hot.pyi."},
     {"map_messages", map_messages, METH_VARARGS, "See _hot.pyi."},
     {"pick_units", pick_units, METH_VARARGS, "See _hot.pyi."},
-    {"find_pull", find_pull, METH_VARARGS, "See _hot.pyi."},
     {"pull_key", pull_key, METH_VARARGS, "See _hot.pyi."},
     {"read_appends", (PyCFunction)(void (*)(void))read_appends, METH_FASTCALL, "See _hot.pyi."},
     {"read_claims", read_claims, METH_O, "See _hot.pyi."},

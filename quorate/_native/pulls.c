@@ -256,6 +256,8 @@ PyObject *pull_key(PyObject *Py_UNUSED(module), PyObject *args)
         (long long)key.numbers[2]);
 }
 
+#ifdef __linux__
+
 /* Check a pull's signature. `check` is a `SignatureCheck` of broker/remoting/native_access.py. */
 static int is_signed(const Key *key, PyObject *check)
 {
@@ -283,23 +285,6 @@ static PyObject *find_cached(PyObject *cache, Key *key, long serialization, Text
     PyObject *check = PyTuple_GET_ITEM(known, CACHED_SIGNATURE);
     return check == Py_None || is_signed(key, check) ? known : NULL;
 }
-
-PyObject *find_pull(PyObject *Py_UNUSED(module), PyObject *args)
-{
-    Key key;
-    PyObject *cache;
-    int serialization;
-    const char *header;
-    Py_ssize_t length;
-    if (!PyArg_ParseTuple(args, "O!iy#", &PyDict_Type, &cache, &serialization, &header, &length))
-        return NULL;
-    PyObject *known = find_cached(cache, &key, serialization, (Text){(const uint8_t *)header, length});
-    if (!known)
-        return PyErr_Occurred() ? NULL : Py_NewRef(Py_None);
-    return Py_BuildValue("OLLL", known, (long long)key.numbers[0], (long long)key.numbers[1], (long long)key.numbers[2]);
-}
-
-#ifdef __linux__
 
 /* A range of the log that may be sent until this call returns. */
 typedef struct {

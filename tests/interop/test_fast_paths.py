@@ -68,6 +68,7 @@ def test_ordinary_requests_take_the_fast_path(cluster, tmp_path, client):
     counts = request_counts(metrics) - before
     for kind in ("send", "pull"):
         own = {key[1:]: count for key, count in counts.items() if key[0] == kind}
-        total, fast = sum(own.values()), sum(count for (path, _reason), count in own.items() if path == "fast")
+        total = sum(own.values()) - own.get(("slow", "mixed_read"), 0)  # the C extension does not read those
+        fast = sum(count for (path, _reason), count in own.items() if path == "fast")
         print(f"{client}: {fast} of {total} {kind}s were fast: {own}")
-        assert total >= ROUNDS and fast >= 0.99 * total, own
+        assert sum(own.values()) >= ROUNDS and fast >= 0.99 * total > 0, own

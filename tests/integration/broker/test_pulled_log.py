@@ -11,7 +11,6 @@ import pytest
 import trio
 
 from broker.remoting import log_ranges as messages_in_log
-from broker.remoting import pull
 from quorate import _native as native
 from quorate.remoting.codes import PULL_SUBSCRIPTION, RequestCode, ResponseCode
 from quorate.remoting.command import Command
@@ -67,7 +66,6 @@ async def test_both_ways_give_the_same_answers(tmp_path: Path, monkeypatch: pyte
         both = []
         for hot in (native.hot, None):
             monkeypatch.setattr(messages_in_log, "hot", hot)
-            monkeypatch.setattr(pull, "hot", hot)
             async with trio.open_nursery() as nursery:  # together they are more than a socket takes at once
                 for which in wanted:
                     nursery.start_soon(ask, cluster, client, *which)

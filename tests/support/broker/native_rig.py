@@ -75,7 +75,6 @@ def pull_in_python(rig: ProcessorRig) -> None:
     """Make a node validate every pull, and build every response, in Python."""
     native: Any = rig.pull._native
     native.remember = lambda *_pull, commits: "no_extension"
-    native.write_response = lambda *_pull: None
 
 
 class Client(RigConnection):

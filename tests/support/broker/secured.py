@@ -197,7 +197,7 @@ class Secured:
 
     async def settle(self) -> None:
         """Wait until every running node has applied all of the leader's entries."""
-        leader = self.broker().group
+        leader = self.broker().raft
         groups = [node.group for node in self.cluster.nodes.values()]
         await wait_until(lambda: all(group.committed_position == leader.end_position for group in groups))
 

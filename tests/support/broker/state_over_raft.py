@@ -45,7 +45,7 @@ class Broker:
         log = get_logger("test")
         loop = NodeLoop(env.clock, log)
         self.state = state = BrokerState(env, config, log, loop, lambda state: RaftGroup(env, group, state, log))
-        self.group = state.raft
+        self.raft = state.raft
         self.send = SendProcessor(
             state, loop, SendService(state, loop, DueTimes(state, loop), SendCounters(env.clock.monotonic))
         )

@@ -193,13 +193,13 @@ async def test_a_request_keeps_its_user_while_the_leader_is_confirmed(tmp_path: 
         await first.event.wait()
         assert changes(rig)[-1][0] == "manager"
 
-        withdraw = rig.broker().group.read_index
+        withdraw = rig.broker().raft.read_index
 
         def read_index(done: object) -> None:
             rig.set_users(user("manager"))
             withdraw(done)  # type: ignore[arg-type]
 
-        rig.broker().group.read_index = read_index  # type: ignore[method-assign,assignment]
+        rig.broker().raft.read_index = read_index  # type: ignore[method-assign,assignment]
         assert (await rig.ask("manager", create_topic("second"))).code == DENIED
         assert rig.broker().state.topics.get_pending("second") is None
 

@@ -57,7 +57,7 @@ async def test_an_exception_in_any_route_of_a_broker_ends_only_that_request(tmp_
         routes = routes_of(*arguments)
         codes.update(routes)
         for code, route in routes.items():
-            shortcuts = ["serve_cached"] if isinstance(route, HotRoute) else ["serve_run"]
+            shortcuts = [] if isinstance(route, HotRoute) else ["serve_run"]
             routes[code] = route._replace(handler=switched(code, route.handler), **dict.fromkeys(shortcuts))
         return routes
 

@@ -242,7 +242,7 @@ async def test_two_drains_at_once_leave_a_group_that_takes_sends(operator: Opera
 
 @pytest.mark.slow
 async def test_a_group_with_an_older_member_is_not_drained(operator: Operator, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(type(operator.rig.broker().group), "older_members", lambda _group, _version: ["n2"])
+    monkeypatch.setattr(type(operator.rig.broker().raft), "older_members", lambda _group, _version: ["n2"])
     with pytest.raises(quorate.RequestRefused, match="n2 cannot drain yet: upgrade"):
         await operator.drain()
 

@@ -64,7 +64,7 @@ async def effects(rig: GrpcRig) -> object:
     )
     await wait_until(lambda: len({each.clients.changes for each in rig.brokers()}) == 1, what="reports of new clients")
     await rig.settle()
-    return [(each.group.end_position, each.clients.changes, len(each.pop_waits)) for each in rig.brokers()]
+    return [(each.raft.end_position, each.clients.changes, len(each.pop_waits)) for each in rig.brokers()]
 
 
 async def received(rig: GrpcRig) -> Any:
@@ -271,7 +271,7 @@ async def test_waiting_calls_end_when_their_right_is_withdrawn(tmp_path: Path) -
 
         for name in [name for name in rig.cluster.nodes if name != at]:
             await rig.cluster.kill(name)
-        await wait_until(lambda: rig.broker(at).group.leader_id is None)
+        await wait_until(lambda: rig.broker(at).raft.leader_id is None)
         held = client.start("SendMessage", send_request(), headers=headers_of("producer"), timeout=3)
         await wait_until(lambda: front.forwarder.backlog.held)
         control = rig.broker(at).access

@@ -75,7 +75,7 @@ async def test_sends_survive_a_change_of_leader_in_order(tmp_path: Path, event: 
             if number == 10 and event == "kill":
                 await rig.cluster.kill(old)
             elif number == 10:
-                rig.broker().group.transfer_leadership()
+                rig.broker().raft.transfer_leadership()
         responses = [(await stream.responses())[0] for stream in streams]
         assert {response.status.code for response in responses} == {pb.Code.OK}
         assert [response.entries[0].offset for response in responses] == list(range(1, 41))
@@ -93,7 +93,7 @@ async def test_without_a_leader_a_call_is_held_until_just_before_its_deadline(
         others = [name for name in rig.cluster.nodes if name != rig.follower]
         for name in others:
             await rig.cluster.kill(name)
-        await wait_until(lambda: rig.broker(rig.follower).group.leader_id is None)
+        await wait_until(lambda: rig.broker(rig.follower).raft.leader_id is None)
         started = trio.current_time()
         status = status_in(await rig.call("SendMessage", fifo(), rig.follower, timeout=3))
         assert status.code == pb.Code.HA_NOT_AVAILABLE and "broker-a has no reachable leader" in status.message
@@ -145,7 +145,7 @@ async def test_a_forwarded_long_poll_moves_to_the_new_leader(tmp_path: Path) -> 
 async def test_a_response_that_a_broken_peer_connection_loses_is_delivered_again(tmp_path: Path) -> None:
     async with grpc_rig(tmp_path, 3) as rig:
         await rig.ok("SendMessage", fifo(b"once"))
-        client, group = await rig.client(rig.follower), rig.broker().group
+        client, group = await rig.client(rig.follower), rig.broker().raft
         real_send, dropped = group.send_app, []
         group.send_app = lambda _peer, payload: dropped.append(payload) or True  # type: ignore[method-assign,assignment,func-returns-value]
         poll = client.start("ReceiveMessage", receive_request(auto_renew=True), timeout=23)
@@ -164,7 +164,7 @@ async def test_requests_and_responses_larger_than_a_bundle_are_forwarded(tmp_pat
 
 async def test_a_leader_without_grpc_gives_a_clear_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with grpc_rig(tmp_path, 3) as rig:
-        monkeypatch.setattr(rig.broker(rig.follower).group, "older_members", lambda _version: [rig.leader])
+        monkeypatch.setattr(rig.broker(rig.follower).raft, "older_members", lambda _version: [rig.leader])
         for _ in range(2):
             with trio.fail_after(0.1):
                 status = status_in(await rig.call("SendMessage", fifo(), rig.follower))

@@ -110,7 +110,7 @@ async def test_a_new_leader_keeps_confirmed_messages_and_repeats_the_others(tmp_
 async def test_no_lease_is_logged_while_a_member_is_too_old(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with grpc_rig(tmp_path) as rig:
         await send_bodies(rig, b"1")
-        monkeypatch.setattr(rig.broker().group, "older_members", lambda version: ["n1"] if version > 3 else [])
+        monkeypatch.setattr(rig.broker().raft, "older_members", lambda version: ["n1"] if version > 3 else [])
         assert await push_receive(await consumer(rig, "c"))
         assert not list(leases_of(rig))
         assert [batch.invisible_ms for _key, batch in rig.broker().state.tables.pop.of_topic(G, T)] == [UNLEASED_MS]

@@ -139,7 +139,7 @@ async def test_host_names_are_resolved_for_a_group_with_several_members(tmp_path
     async with grpc_rig(tmp_path) as rig:
         rig.broker().env = evolve(rig.env, resolve_host={"one": "10.0.0.9", "two": "10.0.0.2", "six": "fd00::1"}.get)
         member = Registration(
-            "DefaultCluster", "broker-a", 0, "", object(), {}, DataVersion(), raft_group=rig.broker().group.group_uuid
+            "DefaultCluster", "broker-a", 0, "", object(), {}, DataVersion(), raft_group=rig.broker().raft.group_uuid
         )
         for number, host in enumerate(("one", "two", "six", "unknown"), 2):
             rig.name_server.routes.register(evolve(member, broker_id=number, address=f"{host}:1"), 1e9)

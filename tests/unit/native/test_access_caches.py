@@ -36,7 +36,7 @@ REQUESTS = pytest.mark.parametrize("kind", ["send", "pull"])
 def extension(monkeypatch: pytest.MonkeyPatch) -> None:
     """Use the C extension even with QUORATE_NATIVE=0, which is how the mutants run."""
     hot = pytest.importorskip("_quorate_hot")
-    for module in ("send", "pull", "pull_native", "native_access"):
+    for module in ("send", "pull_native", "native_access"):
         monkeypatch.setattr(f"broker.remoting.{module}.hot", hot)
     monkeypatch.setattr("broker.produce.native.hot", hot)
     monkeypatch.setattr("broker.storage.dedup.KeyTable", hot.KeyTable)

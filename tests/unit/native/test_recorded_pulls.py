@@ -156,7 +156,7 @@ async def test_recorded_pulls_and_their_mutations_give_the_same_bytes(
             header = json.loads(frame[1])
             header["extFields"] = dict(rng.sample(list(header["extFields"].items()), len(header["extFields"])))
             frame = 0, json.dumps(header, separators=(",", ":"), ensure_ascii=False).encode(), b""
-        nodes.pull(frame if opaque < STEPS else mutated(rng, frame), rng.choice(["socket", "tls", "router"]))
+        nodes.pull(frame if opaque < STEPS else mutated(rng, frame), rng.choice(["socket", "tls"]))
         if rng.random() < 0.15:
             nodes.send(*rng.choices(list(TAGS.values()), k=rng.randint(1, 3)))
     nodes.expire()
@@ -191,7 +191,7 @@ async def test_a_pull_that_finds_the_long_poll_table_full_gets_an_empty_response
     nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(long_poll, "WAITING_POLLS", 0)
-    for way in ("socket", "tls", "router"):
+    for way in ("socket", "tls"):
         assert remarks(nodes.pull(changed(nodes.frames[0], queueOffset=nodes.end), way)) == ["OFFSET_OVERFLOW_ONE"]
 
 
