@@ -82,11 +82,11 @@ class ReceivedMessage(BridgedMessage):
         self._ack_soon()
 
     def nak(self, delay: float | timedelta | None = None) -> None:  # type: ignore[override]  # the same
-        """Ask for the message to be redelivered after `delay` seconds or slightly later. The maximum delay is 2 hours.
+        """Ask for the message to be redelivered after `delay` seconds. The maximum delay is 40 days.
 
         Without `delay`, the broker waits 10 s before the first redelivery and longer before each later one, until the
         message becomes a dead letter. If you subscribed with `orderly=True`, the message's whole queue pauses instead,
-        for `delay` seconds (1 by default).
+        for `delay` seconds (1 by default). Any other message of a broadcast is skipped.
 
         The message is sent back to the broker in the background. Raises ValueError if the message was already
         acknowledged or sent back.
@@ -240,7 +240,7 @@ class _BlockingSource:
 
     def __init__(self, inbox: Inbox) -> None:
         self._inbox = inbox
-        self.group = inbox.group
+        self.group, self.broadcast = inbox.group, inbox.broadcast
         self._now = inbox._now
         self._order_lock: AbstractContextManager[object] = inbox._prefetch.lock
         self._interrupt = inbox._interrupt

@@ -26,7 +26,17 @@ from quorate._produce.recall import recall
 from quorate._produce.receipt import PendingReceipt, SendReceipt
 from quorate._produce.request_reply import Requests
 from quorate._produce.transactions import TransactionProducer, Transactions
-from quorate._session.arguments import Body, Start, Text, addresses_of, filters_of, invisible_time_of, path_of, text_of
+from quorate._session.arguments import (
+    Body,
+    Start,
+    Text,
+    addresses_of,
+    filters_of,
+    invisible_time_of,
+    path_of,
+    strategy_of,
+    text_of,
+)
 from quorate._session.compression import BODY_LIMIT_BYTES, inflate
 from quorate._session.filters import Sql, check_subscription
 from quorate._session.heartbeats import HEARTBEAT_S, BrokerRequests, Heartbeats
@@ -45,6 +55,7 @@ if TYPE_CHECKING:
     from quorate.admin import Admin
     from quorate.consumer import Inbox
     from quorate.pull import PullConsumer
+    from quorate.rebalance import Strategy
 
 __all__ = [
     "BODY_LIMIT_BYTES",
@@ -322,20 +333,13 @@ class Client:
         stop_on_signals: bool = False,
         pop: bool = False,
         invisible_time: float | timedelta | None = None,
+        broadcast: bool = False,
+        strategy: str | Strategy | None = None,
     ) -> AsyncIterator[Inbox]:
         """Join a consumer group for the duration of the block, and yield an `Inbox` of its messages.
 
-        ```python
-        async with mq.subscribe("orders", group="billing") as inbox:
-            async for message in inbox:
-                try:
-                    await work(message.body)
-                except OSError:
-                    message.nak(delay=30)  # redeliver in 30 s; an uncaught error would end the loop
-        ```
-
-        Delivery is at least once, so make your processing idempotent. Exiting the block commits the offsets and leaves
-        the group.
+        Delivery is at least once, so make your processing idempotent; `ReceivedMessage` shows a loop. Exiting the block
+        commits the offsets and leaves the group.
 
         - `topic` is a name, a list of names, or a mapping from topic to filter.
         - `filter` is a tag expression such as "new || paid", a list of tags, or an expression over properties such as
@@ -350,6 +354,10 @@ class Client:
           share a queue. All members of a group must use the same mode. Only this mode follows message priorities.
         - `invisible_time` (default 30 s) is how long a popped message stays hidden from other members if this process
           dies. It is renewed while the process runs.
+        - `broadcast` gives every member every message. Each subscription begins at `start`, stores no offsets, and
+          skips a failed message unless it is `orderly`. No message that is sent after entering the block is missed.
+        - `strategy` divides the queues among the members, which must all use the same: "average" (the default),
+          "average_by_circle", "consistent_hash", or a function like those in `quorate.rebalance`.
         - `stop_on_signals` makes the first SIGTERM or Ctrl-C call `inbox.stop()` on every inbox with this option, so
           that the messages being handled can finish. A second signal has its usual effect. Servers such as uvicorn need
           the signals themselves; call `inbox.stop()` in their shutdown code instead.
@@ -377,8 +385,10 @@ class Client:
             max_reconsume_times=max_reconsume_times,
             consume_retries=consume_retries,
             rebalance_interval=rebalance_interval,
+            strategy=strategy_of(strategy, broadcast=broadcast, pop=pop),
             producer=self.producer,
             invisible_s=invisible_time_of(invisible_time, pop=pop),
+            broadcast=broadcast,
         )
         await check_subscription(self._instance, group, filters)
         wake = partial(trio.lowlevel.current_trio_token().run_sync_soon, inbox.stop)
@@ -398,6 +408,7 @@ class Client:
         try:
             async with _served_by(inbox.run):
                 try:
+                    await inbox._membership.wait_ready()
                     yield
                 except Exception as error:  # any error in the block sends the unacknowledged messages back
                     failure = error

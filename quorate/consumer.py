@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any
 
 import trio
 
+from quorate._consume.broadcast import BroadcastMember
 from quorate._consume.handlers import Handlers, OrderBy, awaitable
 from quorate._consume.iteration import how_left, is_loop
 from quorate._consume.member import MemberOptions
@@ -68,6 +69,7 @@ class Inbox:
         strategy: Strategy = average,
         producer: Producer | None = None,
         invisible_s: float | None = None,
+        broadcast: bool = False,
     ) -> None:
         """Create an inbox that has not joined its consumer group yet.
 
@@ -78,7 +80,8 @@ class Inbox:
         self._clock = client.clock
         self.group = group
         self.orderly = orderly
-        self._consume_retries = consume_retries
+        self.broadcast = broadcast
+        self._consume_retries = consume_retries and not broadcast
         self._receivers = trio.lowlevel.ParkingLot()
         self._redelivery = Redelivery(client, producer or Producer(client), group, max_reconsume_times, orderly=orderly)
         self._membership: PullMember | PopMember
@@ -88,10 +91,12 @@ class Inbox:
             orderly=orderly,
             start=start,
             batch_size=batch_size,
-            consume_retries=consume_retries,
+            consume_retries=self._consume_retries,
             rebalance_interval=rebalance_interval,
         )
-        if invisible_s is None:
+        if broadcast:
+            self._membership = BroadcastMember(client, options, offer=self._offer)
+        elif invisible_s is None:
             self._membership = PullMember(client, options, strategy=strategy, offer=self._offer)
         else:
             self._membership = PopMember(
@@ -224,10 +229,17 @@ class Inbox:
     async def _return(self, message: ReceivedMessage, delay_level: int, delay_s: float | None = None) -> None:
         """Send a message back to the broker for redelivery.
 
-        An orderly consumer instead pauses the message's queue and then redelivers the message itself.
+        An orderly consumer instead pauses the message's queue and then redelivers the message itself. A
+        broadcast has no retry topic and no dead letters, so a message that would go there is skipped.
         """
         self._failed += 1
         raw, assignment, redelivery = message.raw, message._assignment, self._redelivery
+        if self.broadcast and not redelivery.stays(raw, delay_level):
+            self._client.log.warning(
+                "failed message of a broadcast skipped", group=self.group, message_id=raw.message_id
+            )
+            self._finished(assignment, raw.queue_offset)
+            return
         if self._client.hooks is not None:
             is_dead_letter = redelivery.becomes_dead_letter(raw, delay_level)
             self._client.hooks.sent_back(self.group, raw, is_dead_letter=is_dead_letter)

@@ -216,8 +216,9 @@ class SendBackService:
     def _validate(self, request: SendBack) -> SubscriptionGroupConfig | Failure:
         """Return the consumer group's configuration, or the reason to reject the request."""
         state, name, delay_ms = self._state, request.group, request.delay_ms
-        if delay_ms is not None and not 0 <= delay_ms <= DELAYS_MS[-1]:
-            return Failure(ErrorCode.INVALID_ARGUMENT, f"delayMs must be 0 to {DELAYS_MS[-1]}, not {delay_ms}")
+        longest_ms = self._config.timer_max_delay_s * 1000
+        if delay_ms is not None and not 0 <= delay_ms <= longest_ms:
+            return Failure(ErrorCode.INVALID_ARGUMENT, f"delayMs must be 0 to {longest_ms}, not {delay_ms}")
         if not state.is_ready_leader:
             return Failure(ErrorCode.UNAVAILABLE, "this node is not the leader of its group")
         group = state.groups.find(name)
@@ -254,10 +255,8 @@ class SendBackService:
         preferred = 0 if dead else self._rng.randrange(group.retry_queue_nums)
         level = request.delay_level if request.delay_level > 0 else 3 + record.reconsume_times
         levels = self._due_times.levels
-        if request.delay_ms is not None:
-            # The queues of the schedule topic always have the default delays, whatever `delay_levels` says.
-            levels, level = DELAYS_MS, 1 + bisect_left(DELAYS_MS, request.delay_ms)
-        delay_s = math.inf if dead else levels[min(level, len(levels)) - 1] / 1000
+        delay_ms = levels[min(level, len(levels)) - 1] if request.delay_ms is None else request.delay_ms
+        delay_s = math.inf if dead else delay_ms / 1000
         finish = self._recent.begin((name, request.position, request.delay_level, dead), delay_s, done)
         if finish is None:
             return
@@ -269,8 +268,11 @@ class SendBackService:
             queue_id = state.topics.queue_to_write(topic.topic_name, preferred)
             if queue_id is None:
                 state.proposer.ensure_topic(topic, ready)  # it is being deleted
+                return
+            target = self._target(record, name, queue_id, level, request.delay_ms, dead=dead)
+            if isinstance(target, Failure):
+                finish(target)
             else:
-                target = self._target(record, name, queue_id, level, is_default=request.delay_ms is not None, dead=dead)
                 self._store(partial(count, target) if dead else finish, record, target)
 
         def count(target: Target, failure: Failure | None) -> None:
@@ -298,11 +300,12 @@ class SendBackService:
             f"use a name of up to {limit} characters, or newer clients"
         )
 
-    def _target(self, record: Record, group: str, queue_id: int, level: int, *, is_default: bool, dead: bool) -> Target:
+    def _target(
+        self, record: Record, group: str, queue_id: int, level: int, delay_ms: int | None, *, dead: bool
+    ) -> Target | Failure:
         """Return where to store a failed message: the dead-letter topic if `dead` is set, else a delay queue.
 
-        From the delay queue, the message goes to the group's retry topic when it is due. With `is_default`, `level`
-        has RocketMQ's default delay.
+        From the delay queue, the message goes to the group's retry topic when it is due. `delay_ms` replaces `level`.
         """
         topic = (dlq_topic(group) if dead else retry_topic(group)).encode()
         pairs = pairs_of_retry(record)
@@ -313,9 +316,22 @@ class SendBackService:
         if dead:
             pairs[b"DELAY"] = b"0"
             return Target(topic, queue_id, join_properties(pairs), queue_id, pairs.get(b"UNIQ_KEY", b""))
-        if is_default:
-            return delayed(topic, queue_id, level, pairs)
-        return self._due_times.at_level(topic, queue_id, level, pairs)
+        if delay_ms is None:
+            return self._due_times.at_level(topic, queue_id, level, pairs)
+        return self._after(topic, queue_id, delay_ms, pairs)
+
+    def _after(self, topic: bytes, queue_id: int, delay_ms: int, pairs: dict[bytes, bytes]) -> Target | Failure:
+        """Return where a message waits for `delay_ms`. While timer messages are rejected, round up to a delay level."""
+        # The queues of the schedule topic always have the default delays, whatever `delay_levels` says.
+        if delay_ms not in DELAYS_MS:
+            timed = {key: value for key, value in pairs.items() if key != b"DELAY" and not key.startswith(b"TIMER_")}
+            timed[b"TIMER_DELAY_MS"] = b"%d" % max(1, delay_ms)
+            failure = self._due_times.validate(timed)
+            if failure is None and (target := self._due_times.target_of(topic, queue_id, timed)) is not None:
+                return target
+            if failure is not None and delay_ms > DELAYS_MS[-1]:
+                return failure
+        return delayed(topic, queue_id, 1 + bisect_left(DELAYS_MS, delay_ms), pairs)
 
     def _store(self, done: Done, record: Record, target: Target) -> None:
         """Append a copy of `record` to `target`, whose topic must exist."""

@@ -42,7 +42,8 @@ def _decode(request: Command) -> SendBack:
     ext = request.ext
     position = require(ext, "offset", int)
     group = require(ext, "group", str)
-    delay_level = require(ext, "delayLevel", int)
+    delay_ms = optional(ext, "delayMs", int, None)
+    delay_level = require(ext, "delayLevel", int) if delay_ms is None else optional(ext, "delayLevel", int, 0)
     limit = optional(ext, "maxReconsumeTimes", int, None)
     return SendBack(
         group,
@@ -50,7 +51,7 @@ def _decode(request: Command) -> SendBack:
         delay_level,
         max_reconsume_times=limit if request.version >= VERSION_MAX_RECONSUME_IN_REQUEST else None,
         unit_mode=optional(ext, "unitMode", bool, False),
-        delay_ms=optional(ext, "delayMs", int, None),
+        delay_ms=delay_ms,
         origin_topic=ext.get("originTopic") or "",
         client_version=request.version,
     )

@@ -1,6 +1,6 @@
 """Determines what each consumer group has done with a message.
 
-A message that a consumer fails to process is copied: to the schedule topic while its retry delay lasts, then to a retry
+A message that a consumer fails to process is copied: to a system topic while its retry delay lasts, then to a retry
 topic, and finally to the dead-letter topic. Every copy keeps the producer's message id, so the key index finds all of
 them, and the newest copy shows where the message is now.
 """
@@ -21,7 +21,7 @@ from quorate._admin.search import HOLDING_TOPICS, MessageSearch, age_of, destina
 from quorate.errors import AccessDenied
 from quorate.pull import matches
 from quorate.remoting.bodies import ConsumerConnection, GroupList, decode_body, decode_consume_stats
-from quorate.remoting.codes import DLQ_TOPIC_PREFIX, RETRY_TOPIC_PREFIX, SCHEDULE_TOPIC, RequestCode
+from quorate.remoting.codes import DLQ_TOPIC_PREFIX, RETRY_TOPIC_PREFIX, SCHEDULE_TOPIC, TIMER_TOPIC, RequestCode
 from quorate.remoting.message import PROPERTY_RETRY_TOPIC, MessageExt, MessageQueue
 from quorate.remoting.pop_info import RETRY, RETRY_V2, normal_topic, pop_retry_topic
 
@@ -70,7 +70,8 @@ class ConsumptionReader(GroupReader):
         """
         scheduled, is_partial = [each for each in copies or () if each.topic in HOLDING_TOPICS], copies is None
         if is_partial and message.unique_key:
-            scheduled, is_partial = await self._search.with_key(message.unique_key, SCHEDULE_TOPIC)
+            found = [await self._search.with_key(message.unique_key, topic) for topic in (SCHEDULE_TOPIC, TIMER_TOPIC)]
+            scheduled, is_partial = [*chain(*(some for some, _ in found))], any(is_full for _, is_full in found)
 
         async def state_in(group: str) -> Consumption:
             try:
@@ -96,7 +97,7 @@ class ConsumptionReader(GroupReader):
     ) -> Consumption:
         """Determine one group's state of a message.
 
-        `scheduled` are the copies in the schedule topic, for all groups. `is_partial` says that some may be missing.
+        `scheduled` are the copies that wait for a delay, for all groups. `is_partial` says that some may be missing.
         `known` are all copies of the message, or None if they have to be searched for.
         """
         state = await self._state_in_queue(group, message)
@@ -122,7 +123,7 @@ class ConsumptionReader(GroupReader):
     async def _state_of_copy(self, group: str, copy: MessageExt) -> State:
         if copy.topic.startswith(DLQ_TOPIC_PREFIX):
             return "dead_letter"
-        state = "waiting" if copy.topic == SCHEDULE_TOPIC else await self._state_in_queue(group, copy)
+        state = "waiting" if copy.topic in HOLDING_TOPICS else await self._state_in_queue(group, copy)
         return "retry" if state == "waiting" else state
 
     async def _state_in_queue(self, group: str, message: MessageExt) -> State:

@@ -210,6 +210,7 @@ class InboxProxy(Generic[M]):
         self._now = now
         self.group = host.inbox.group
         self.orderly = host.inbox.orderly
+        self.broadcast = host.inbox.broadcast
         self._loops: WeakValueDictionary[int, InboxIterator[M]] = WeakValueDictionary()
         """The latest iterator of each task or thread, keyed by the `id` of the task or thread."""
         self._last: WeakKeyDictionary[Any, M] = WeakKeyDictionary()

@@ -49,6 +49,8 @@ class Source(Protocol[M]):
 
     @property
     def group(self) -> str: ...
+    @property
+    def broadcast(self) -> bool: ...
 
     @property
     def _now(self) -> Callable[[], float]:
@@ -152,8 +154,9 @@ class Handlers(Generic[M]):
                 raise message._key
             await self._handler(argument)
         except Exception:
+            outcome = ": its messages are redelivered, or become dead letters after the last attempt"
             self._client.log.exception(
-                "handler failed: its messages are redelivered, or become dead letters after the last attempt",
+                "handler failed" + ("" if self._source.broadcast else outcome),
                 group=self._source.group,
                 message_id=message.message_id,
                 tries=message.reconsume_times + 1,

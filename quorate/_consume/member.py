@@ -92,6 +92,7 @@ class Member(ABC):
         self._ends: dict[MessageQueue, int] = {}
         """The start offsets chosen for `start="last"` in queues where the group had no offset."""
         self._registered_at = 0.0
+        self._is_paused = False
         self._missing_topics: dict[str, float] = {}
         """When each topic was first found to have no route, or infinity once the warning has been logged."""
         self.has_unregistered = False
@@ -109,6 +110,9 @@ class Member(ABC):
 
         Returns False if part of the update has to be retried.
         """
+
+    async def wait_ready(self) -> None:  # noqa: B027
+        """Wait until `subscribe` may yield. A member that shares the group's offsets need not wait."""
 
     def wants(self, topic: str) -> bool:
         return topic in self._subscriptions
@@ -162,6 +166,12 @@ class Member(ABC):
             log.warning("there is no such topic, waiting until there is", topic=topic, group=self.group)
         else:
             log.warning("no route to the topic, still trying", topic=topic, group=self.group, reason=str(error))
+
+    def _report_pause(self, is_paused: bool) -> None:
+        """Warn that the consumer group is paused, once per pause and for all queues together."""
+        if is_paused and not self._is_paused:
+            self._client.log.warning("the group is paused, waiting until it is resumed", group=self.group)
+        self._is_paused = is_paused
 
     def _register(self) -> None:
         """Request an early heartbeat, which registers this consumer with the brokers.

@@ -173,10 +173,11 @@ class ReceivedMessage:
         return _ACKNOWLEDGED
 
     def nak(self, delay: float | timedelta | None = None) -> Settled:
-        """Have the message redelivered after `delay` seconds or slightly later. The maximum is 2 hours.
+        """Have the message redelivered after `delay` seconds. The maximum is 40 days.
 
         Without `delay`, the broker waits 10 s at first and longer each time, until the message becomes a dead letter.
         If you subscribed with `orderly=True`, the message's whole queue pauses instead, for `delay` or by default 1 s.
+        Any other message of a broadcast is skipped.
 
         The message is sent back to the broker in the background. To wait for that, use `await message.nak()`. Raises
         ValueError if the message was already acknowledged or sent back.

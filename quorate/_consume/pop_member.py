@@ -15,7 +15,7 @@ import trio
 
 from quorate._consume.member import Member, MemberOptions
 from quorate._consume.pop import Lease, PopBatch, Popped, acknowledge, change_invisible_time, pop
-from quorate._consume.queue_puller import REFUSED_PULL_S, SUSPEND_S, UNKNOWN_MEMBER
+from quorate._consume.queue_puller import REFUSED_PULL_S, SUSPEND_S, UNKNOWN_MEMBER, is_group_paused
 from quorate._consume.source import Demand
 from quorate._session.hedging import LeaderChanged
 from quorate._session.instance import TRY_ANOTHER_MEMBER
@@ -67,6 +67,7 @@ class PopPoller:
         demand: Demand,
         take: Callable[[PopPoller, Sequence[Popped]], None],
         register: Callable[[], None],
+        report_pause: Callable[[bool], None],
         *,
         orderly: bool,
         max_reconsume_times: int | None,
@@ -74,6 +75,7 @@ class PopPoller:
         """Prepare to send POP requests for `topic` to the Raft group `broker_name`.
 
         `take` is called with the popped messages. `register` is called when a broker does not know this consumer.
+        `report_pause` is called with True while the consumer group is paused, and then once with False.
         """
         self.topic = topic
         self.broker_name = broker_name
@@ -85,6 +87,8 @@ class PopPoller:
         self._demand = demand
         self._take = take
         self._register = register
+        self._report_pause = report_pause
+        self._is_paused = False
         self._orderly = orderly
         self._max_reconsume_times = max_reconsume_times
         self._attempt_id: str | None = None
@@ -153,12 +157,19 @@ class PopPoller:
         self._misses = 0
         self._rejected_since = None
         self._attempt_id = None
+        if self._is_paused:
+            self._is_paused = False
+            self._report_pause(False)
         if found:
             self._take(self, found)
             return 0.0
         return client.retry_pause() if clock.monotonic() < asked_at + IMMEDIATE_S else 0.0
 
     def _pause_after(self, error: RequestRefused | PullFailed) -> float:
+        if is_group_paused(error):
+            self._is_paused = True
+            self._report_pause(True)
+            return REFUSED_PULL_S
         client = self._client
         now = client.clock.monotonic()
         client.log.debug("pop refused", topic=self.topic, broker=self.broker_name, reason=str(error))
@@ -290,6 +301,7 @@ class PopMember(Member):
             self.demand,
             self._take,
             self._register,
+            self._report_pause,
             orderly=self.orderly,
             max_reconsume_times=self._max_reconsume_times,
         )

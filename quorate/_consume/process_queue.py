@@ -145,6 +145,14 @@ class ProcessQueue:
         self.committed = offset
         self.persisted = None
 
+    def rewind(self) -> None:
+        """Discard the undelivered messages after the last delivered one, so that they are pulled again."""
+        waiting, order = self.waiting, self._order
+        while waiting and order and waiting[-1].queue_offset == order[-1] and order[-1] in self._sizes:
+            waiting.pop()
+            self.next_pull = order.pop()
+            self.bytes_cached -= self._sizes.pop(self.next_pull)
+
     def is_moved(self, stored: int) -> bool:
         """Return whether another consumer or an operator has changed the group's offset in this queue.
 

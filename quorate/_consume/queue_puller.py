@@ -35,6 +35,11 @@ UNKNOWN_MEMBER = frozenset(
 )
 
 
+def is_group_paused(error: Exception) -> bool:
+    """Return whether a pull or pop was rejected because the consumer group is paused. Only the remark tells."""
+    return isinstance(error, RequestRefused) and error.remark.startswith("subscription group no permission")
+
+
 class QueuePuller:
     """Long-polls one assigned queue in the background, and buffers its messages in a `ProcessQueue`."""
 
@@ -45,10 +50,12 @@ class QueuePuller:
         "_commit",
         "_group",
         "_is_full",
+        "_is_paused",
         "_offer",
         "_pull_scope",
         "_register",
         "_rejections",
+        "_report_pause",
         "_scope",
         "_subscription",
         "_suggested_id",
@@ -68,12 +75,14 @@ class QueuePuller:
         offer: Callable[[QueuePuller], None],
         register: Callable[[], None],
         commit: Callable[[ProcessQueue], int | None],
+        report_pause: Callable[[bool], None],
     ) -> None:
         """Prepare to pull the queue whose messages and offsets `state` tracks.
 
         - `offer` is called when pulled messages are ready for delivery.
         - `register` is called when a broker does not know this consumer.
         - `commit` returns the consumer offset to commit with the next pull request, or None.
+        - `report_pause` is called with True while the consumer group is paused, and then once with False.
         """
         self.state = state
         self.queued = False
@@ -85,6 +94,8 @@ class QueuePuller:
         self._offer = offer
         self._register = register
         self._commit = commit
+        self._report_pause = report_pause
+        self._is_paused = False
         self._scope = trio.CancelScope()
         self._pull_scope: trio.CancelScope | None = None
         self._capacity_freed = trio.Event()
@@ -182,6 +193,9 @@ class QueuePuller:
             if self._rejections == 1:
                 client.log.warning("pulls cannot be read, still trying", queue=str(queue), reason=str(error))
             return REFUSED_PULL_S
+        if self._is_paused:
+            self._is_paused = False
+            self._report_pause(False)
         self._rejections = 0
         self._suggested_id = result.suggested_broker_id
         state.last_pulled_at = client.clock.wall_ms()
@@ -201,6 +215,13 @@ class QueuePuller:
     async def _pause_after(self, error: RequestRefused) -> float | None:
         if error.code == ResponseCode.FLOW_CONTROL:
             await self._client.clock.sleep(FLOW_CONTROL_S)
+            return None
+        if is_group_paused(error):
+            self._is_paused = True
+            self._report_pause(True)
+            self.state.rewind()  # prefetched messages would otherwise keep the program busy
+            self._suggested_id = MASTER_ID
+            await self._client.clock.sleep(REFUSED_PULL_S)
             return None
         if error.code == ResponseCode.SERVICE_NOT_AVAILABLE:
             return self._client.retry_pause()

@@ -295,6 +295,7 @@ class PullMember(Member):
             self._offer,
             self._register,
             self._offset_to_commit,
+            self._report_pause,
         )
         self._assignments[queue] = assignment
         if self._nursery is not None and not self._is_stopped:

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 from quorate._consume.message import DEAD_LETTER
 from quorate._consume.pop import PopBatch
+from quorate._session.arguments import DELAYS_S
 from quorate.errors import InvalidArgument, QuorateError, RequestRefused, Unavailable
 from quorate.remoting.bodies import SubscriptionGroupConfig, decode_body
 from quorate.remoting.codes import RETRY_TOPIC_PREFIX, RequestCode
@@ -80,6 +81,8 @@ class Redelivery:
         delay_ms = None if delay_s is None else math.ceil(delay_s * 1000)
         if self.becomes_dead_letter(message, delay_level):
             delay_level, delay_ms = DEAD_LETTER, None
+        # Without a level, a broker that knows only levels rejects the request instead of redelivering too early.
+        is_beyond_levels = delay_ms is not None and delay_ms > DELAYS_S[-1] * 1000
         try:
             await self._client.call_group(
                 queue.broker_name,
@@ -88,7 +91,7 @@ class Redelivery:
                 {
                     "offset": message.physical_offset,
                     "group": self._group,
-                    "delayLevel": delay_level,
+                    "delayLevel": None if is_beyond_levels else delay_level,
                     "delayMs": delay_ms,
                     "originMsgId": _origin_of(message),
                     "originTopic": message.topic,

@@ -13,13 +13,20 @@ from typing import Literal
 
 from quorate._session.filters import Filter, Sql
 from quorate.errors import InvalidArgument
+from quorate.remoting.allocation import STRATEGIES, Strategy, average
+from quorate.remoting.attributes import Declared
 from quorate.remoting.message import PROPERTY_TIMER_DELAY_MS, PROPERTY_TIMER_DELIVER_MS, Message
+from quorate.runtime.delay_levels import LONGEST_DAYS
 
 Body = bytes | bytearray | memoryview | str
 """A message body. A `str` is sent as UTF-8."""
 Text = str | int
 """A name, key or tag. An `int` is converted to its decimal string."""
 Start = Literal["last", "first", "latest", "earliest"] | int | datetime
+Attributes = Mapping[str, str | bool | float | None]
+"""Changes of the attributes of a topic or consumer group, by name. None restores an attribute's default."""
+Time = datetime | int
+"""A point in time. An `int` is a Unix time in milliseconds."""
 
 DELAYS_S = (1, 5, 10, 30, 60, 120, 180, 240, 300, 360, 420, 480, 540, 600, 1200, 1800, 3600, 7200)
 """Durations of delay levels 1 to 18 with RocketMQ's default broker settings."""
@@ -131,12 +138,55 @@ def start_of(given: object) -> Literal["last", "first"] | int:
     )
 
 
+def ms_of(what: str, given: Time) -> int:
+    """Return the argument named `what` as a Unix time in milliseconds."""
+    if isinstance(given, datetime):
+        return int(given.timestamp() * 1000)
+    if isinstance(given, int) and not isinstance(given, bool):
+        return given
+    raise InvalidArgument(f"{what} must be a datetime, or milliseconds since 1970, not {given!r}")
+
+
+def attributes_of(declared: Declared, given: Attributes, own: Mapping[str, str]) -> dict[str, str]:
+    """Validate the changes `given`, and return them with those in `own` as RocketMQ's patch: +name or -name to text."""
+    if not isinstance(given, Mapping):
+        raise InvalidArgument(f"attributes must be a mapping from names to values, not {_kind(given)}")
+    known = {each.name: each for each in declared}
+    patch = {name if name[:1] in "+-" else f"+{name}": text for name, text in own.items() if name not in given}
+    for name, value in given.items():
+        if name not in known:
+            raise InvalidArgument(f"there is no attribute {name!r}: use {', '.join(known)}")
+        attribute, text = known[name], str(value).lower() if isinstance(value, bool) else str(value)
+        if value is not None and attribute.parse(text) is None:
+            reason = f" ({attribute.limitation})" if attribute.limitation else ""
+            raise InvalidArgument(f"{name} must be {attribute.values_text}, not {value!r}{reason}")
+        patch |= {f"-{name}": ""} if value is None else {f"+{name}": text}
+    return patch
+
+
+def strategy_of(given: str | Strategy | None, *, broadcast: bool, pop: bool) -> Strategy:
+    """Return the allocation strategy that is given as a function, or by the name of a built-in one."""
+    if broadcast and pop:
+        raise InvalidArgument("broadcast gives a message to every member, and pop to one: choose one of them")
+    if given is not None and (broadcast or pop):
+        raise InvalidArgument("with broadcast or pop, every member reads every queue: leave out strategy")
+    if given is None or callable(given):
+        return given or average
+    named = {each.__name__: each for each in STRATEGIES.values()}
+    if isinstance(given, str) and given in named:
+        return named[given]
+    raise InvalidArgument(f"strategy must be {', '.join(named)} or a function, not {given!r}")
+
+
 def level_of(delay: object) -> int:
-    """Return the lowest delay level that lasts at least `delay`, given in seconds or as a timedelta."""
+    """Return the lowest delay level that lasts at least `delay`, given in seconds or as a timedelta.
+
+    If no level is long enough, the result is one more than the highest.
+    """
     seconds = delay.total_seconds() if isinstance(delay, timedelta) else delay
-    if isinstance(seconds, int | float) and 0 <= seconds <= DELAYS_S[-1]:
+    if isinstance(seconds, int | float) and 0 <= seconds <= LONGEST_DAYS * 86_400:
         return 1 + bisect_left(DELAYS_S, seconds)
-    raise InvalidArgument(f"a delay must be 0 to {DELAYS_S[-1]} seconds, or a timedelta, not {delay!r}")
+    raise InvalidArgument(f"a delay must be 0 to {LONGEST_DAYS} days, in seconds or as a timedelta, not {delay!r}")
 
 
 def invisible_time_of(given: object, *, pop: object) -> float | None:

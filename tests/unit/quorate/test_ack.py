@@ -81,6 +81,6 @@ async def test_a_handler_may_fail_after_it_has_decided() -> None:
 
 def test_a_delay_is_never_shorter_than_asked_for() -> None:
     assert [level_of(each) for each in (0, 1, 1.5, 5, 31, 7200, timedelta(hours=1))] == [1, 1, 2, 2, 5, 18, 17]
-    for wrong in (-1, 7201, "5", float("nan")):
+    for wrong in (-1, timedelta(days=40, seconds=1), "5", float("nan")):
         with pytest.raises(quorate.InvalidArgument, match="a delay must be"):
             level_of(wrong)

@@ -34,6 +34,6 @@ async def test_a_queue_of_a_deleted_topic_asks_for_its_route_once_a_second() -> 
         routes=SimpleNamespace(known=lambda _topic: None, refresh=refresh),
     )
     state = ProcessQueue(MessageQueue("t", "broker-a", 0), 7)
-    queue = QueuePuller(client, "g", state, subscription_of("t", "*", 1), 32, print, print, lambda _state: None)
+    queue = QueuePuller(client, "g", state, subscription_of("t", "*", 1), 32, print, print, lambda _state: None, print)
     await queue.run()
     assert pauses == [REFUSED_PULL_S, REFUSED_PULL_S]

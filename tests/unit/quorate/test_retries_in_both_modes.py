@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
@@ -10,9 +11,13 @@ import pytest
 import trio
 
 import quorate
+from broker.produce.due_times import DueTimes
+from broker.remoting import send_back
+from broker.service import ErrorCode, Failure
+from broker.storage.records import UNIT
 from quorate._consume.member import Member
 from quorate._consume.redelivery import Redelivery
-from quorate.remoting.codes import RequestCode, ResponseCode
+from quorate.remoting.codes import TIMER_TOPIC, RequestCode, ResponseCode
 from tests.support.client.jobs import expire, fill, out, receive
 from tests.support.client.whole_cluster import whole_cluster
 from tests.support.env import wait_until
@@ -187,6 +192,44 @@ async def test_a_nak_delay_does_not_depend_on_the_delay_levels(tmp_path: Path, i
             await message.nak(delay=10)
             await receive(inbox, within_s=11)
             assert trio.current_time() - since >= 10
+
+
+@both_modes
+async def test_nak_delays_are_exact_also_for_a_message_that_was_delayed_before(tmp_path: Path, is_pop: bool) -> None:
+    async with whole_cluster(tmp_path) as (mq, _, _):
+        await mq.send("jobs", "x", delay=0.5)
+        async with mq.subscribe("jobs", group="g", start="first", pop=is_pop) as inbox:
+            message = await receive(inbox)
+            for attempt, delay in enumerate((2.5, 1, 0, 11), 1):
+                since = trio.current_time()
+                await message.nak(delay=delay)
+                message = await receive(inbox, within_s=delay + 0.5)
+                assert trio.current_time() - since >= delay
+                assert (message.topic, message.reconsume_times) == ("jobs", attempt)
+
+
+@pytest.mark.parametrize("release", ["current", "with levels only"])
+async def test_a_nak_delay_may_be_40_days(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, release: str) -> None:
+    if release != "current":
+        monkeypatch.setattr(send_back, "optional", lambda _ext, _name, _kind, default: default)
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        await fill(mq, 1)
+        async with mq.subscribe("jobs", group="g", start="first") as inbox:
+            await (await receive(inbox)).nak(delay=timedelta(days=40))
+        due_ms = UNIT.unpack(cluster.nodes["n0"].state.queues.units(TIMER_TOPIC, 0, 0, 1))[2]
+        assert due_ms - mq.clock.wall_ms() == pytest.approx(40 * 86_400_000, abs=1000)
+
+
+async def test_a_nak_delay_is_rounded_up_while_timer_messages_are_rejected(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(DueTimes, "_check_capacity", lambda _self: Failure(ErrorCode.OVERLOADED, "full"))
+    async with whole_cluster(tmp_path) as (mq, _, _):
+        await fill(mq, 1)
+        async with mq.subscribe("jobs", group="g", start="first") as inbox:
+            await (await receive(inbox)).nak(delay=2)
+            assert await inbox.receive(timeout=4.9) is None
+            await receive(inbox, within_s=1)
 
 
 async def test_a_nak_delay_holds_when_the_send_back_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,0 +1,119 @@
+"""Broadcast consumption, and the strategies that divide the queues otherwise."""
+
+from __future__ import annotations
+
+import logging
+
+import pytest
+
+import quorate
+from quorate import rebalance
+from tests.support.client.fake_cluster import fake_client
+from tests.support.client.jobs import fill, receive
+from tests.support.client.whole_cluster import whole_cluster
+from tests.support.env import wait_until
+
+
+async def bodies(inbox, count):
+    found = [await receive(inbox) for _ in range(count)]
+    for message in found:
+        message.ack()
+    return sorted(message.body for message in found)
+
+
+@pytest.mark.parametrize("exists", [True, False], ids=["old topic", "new topic"])
+async def test_every_member_gets_what_is_sent_after_it_has_joined(tmp_path, exists):
+    async with whole_cluster(tmp_path) as (mq, namesrv, cluster), quorate.connect(namesrv, env=cluster.env) as other:
+        if exists:
+            await fill(mq, 4, queues=4)
+        async with (
+            mq.subscribe("jobs", group="g", broadcast=True) as first,
+            other.subscribe("jobs", group="g", broadcast=True) as second,
+        ):
+            for body in "abcd":
+                await other.send("jobs", body)
+            assert await bodies(first, 4) == await bodies(second, 4) == [b"a", b"b", b"c", b"d"]
+            assert await first.receive(timeout=6) is None
+            (row,) = await mq.admin.group_lags(["g"])
+            assert (row.is_broadcast, row.members, row.lag) == (True, 2, None)
+        assert not cluster.nodes["n0"].state.offsets.topics_of("g")
+
+
+async def test_each_subscription_begins_at_start(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, _, _):
+        await fill(mq, 2)
+        for _ in range(2):
+            async with mq.subscribe("jobs", group="g", broadcast=True, start="earliest") as inbox:
+                assert await bodies(inbox, 2) == [b"0", b"1"]
+
+
+async def test_a_failed_message_is_skipped(tmp_path, caplog):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        await fill(mq, 2)
+        async with mq.subscribe("jobs", group="g", broadcast=True, start="earliest") as inbox:
+            await (await receive(inbox)).nak(delay=1)
+            await inbox.send_back(await receive(inbox), -1)
+            assert await inbox.receive(timeout=6) is None
+        assert cluster.nodes["n0"].state.queues.max_offset("%RETRY%g", 0) == 0
+        assert not await mq.admin.dead_letters("g")
+    assert sum("skipped" in each.message for each in caplog.records if each.levelno == logging.WARNING) == 2
+
+
+async def test_orderly_members_need_no_locks_and_retry_locally(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, namesrv, cluster), quorate.connect(namesrv, env=cluster.env) as other:
+        await fill(mq, 2)
+        options = {"group": "g", "broadcast": True, "orderly": True, "start": "earliest"}
+        async with mq.subscribe("jobs", **options) as first, other.subscribe("jobs", **options) as second:
+            for inbox in (first, second):
+                await (await receive(inbox)).nak()
+                assert [*await bodies(inbox, 1), *await bodies(inbox, 1)] == [b"0", b"1"]
+
+
+async def test_a_queue_that_returns_to_the_route_continues_at_its_offset(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, _, _):
+        await fill(mq, 2)
+        async with mq.subscribe("jobs", group="g", broadcast=True, start="earliest") as inbox:
+            await bodies(inbox, 2)
+            await mq.admin.create_topic("jobs", queues=1, perm=2)
+            await wait_until(lambda: not inbox.queues, limit=31)
+            await mq.send("jobs", "new")
+            await mq.admin.create_topic("jobs", queues=1)
+            assert (await receive(inbox, within_s=31)).body == b"new"
+
+
+async def test_a_member_continues_after_the_leader_has_stopped(tmp_path):
+    async with whole_cluster(tmp_path, 3) as (mq, _, cluster):
+        await fill(mq, 4)
+        async with mq.subscribe("jobs", group="g", broadcast=True, start="earliest") as inbox:
+            await bodies(inbox, 4)
+            await cluster.kill(await cluster.leader())
+            await mq.send("jobs", "later", timeout=10)
+            assert await bodies(inbox, 1) == [b"later"]
+
+
+@pytest.mark.parametrize("strategy", ["average_by_circle", "consistent_hash", rebalance.average_by_circle])
+async def test_a_strategy_divides_the_queues(tmp_path, strategy):
+    async with whole_cluster(tmp_path) as (mq, namesrv, cluster), quorate.connect(namesrv, env=cluster.env) as other:
+        await mq.admin.create_topic("jobs", queues=8)
+        queues, members = (await mq.admin.route("jobs")).readable, [mq.client_id, other.client_id]
+        divide = strategy if callable(strategy) else getattr(rebalance, strategy)
+        options = {"group": "g", "strategy": strategy, "consume_retries": False}
+        async with mq.subscribe("jobs", **options) as first, other.subscribe("jobs", **options) as second:
+            wanted = [divide(member, queues, members) for member in members]
+            await wait_until(lambda: [first.queues, second.queues] == wanted)
+
+
+@pytest.mark.parametrize(
+    ("options", "text"),
+    [
+        ({"broadcast": True, "pop": True}, "choose one"),
+        ({"strategy": "average", "pop": True}, "leave out strategy"),
+        ({"strategy": "average", "broadcast": True}, "leave out strategy"),
+        ({"strategy": "sticky"}, "average, average_by_circle, consistent_hash or a function"),
+    ],
+)
+async def test_options_that_contradict_each_other_are_rejected(options, text):
+    async with fake_client() as (_, mq):
+        with pytest.raises(quorate.InvalidArgument, match=text):
+            async with mq.subscribe("t", group="g", **options):
+                pass
