@@ -1,4 +1,4 @@
-"""Lists and resends dead letters, the messages that a consumer group has failed to consume.
+"""Lists, resends and dismisses dead letters, the messages that a consumer group has failed to consume.
 
 Dead letters are stored in the topic `%DLQ%<group>`, and resending does not remove them. Resending writes a copy to the
 group's retry topic, so no other group receives the message.
@@ -20,13 +20,13 @@ from urllib.parse import quote, unquote
 from attrs import evolve, frozen
 
 from quorate import _limits as limits
-from quorate._admin.groups import config_of
+from quorate._admin.groups import config_of, require_group
 from quorate._admin.lookup import FOREVER_MS, MessageLookup, stored_reader
 from quorate._admin.requests import AdminRequests, map_concurrently
 from quorate._admin.stored_bodies import head_of
 from quorate._admin.times import nearest_datetime
 from quorate._admin.topics import TopicAdmin
-from quorate._session.arguments import Text, text_of
+from quorate._session.arguments import Text, Time, ms_of, text_of
 from quorate._session.compression import inflate_if_whole
 from quorate.errors import AccessDenied, InvalidArgument, NoTopic, QuorateError, SendRefused
 from quorate.producer import Producer
@@ -66,8 +66,6 @@ PAGE_MESSAGES = 32
 COPIES_LOOKED_AT = 64
 CLOCKS_DIFFER_MS = 60_000
 """Margin for clock skew when searching for a resent copy by time. Another leader may have stored the copy."""
-
-Time = datetime | int
 
 
 @frozen
@@ -189,6 +187,18 @@ class DeadLetterAdmin(AdminRequests):
             raise unsendable[0]
         return sent
 
+    async def dismiss_dead_letters(self, group: str, *, before: Time | None = None) -> int:
+        """Hide a consumer group's dead letters for good, or those that died `before` a time. Return their number.
+
+        They can no longer be listed or resent, and no longer hold the log. Raises NoGroup.
+        """
+        group = text_of("a group", group)
+        try:
+            return await TopicAdmin(self._client).purge_topic(DLQ_TOPIC_PREFIX + group, before=before)
+        except NoTopic:
+            await require_group(self, group)
+            return 0
+
     # ---------------------------------------------------------------------------------------------------------- reading
 
     async def _read(
@@ -203,8 +213,8 @@ class DeadLetterAdmin(AdminRequests):
     ) -> AsyncGenerator[list[MessageExt], None]:
         """Yield pages of the group's matching dead letters. Dead letters that arrive after reading has begun are
         omitted."""
-        begin_ms = None if since is None else _ms_of("since", since)
-        end_ms = None if until is None else _ms_of("until", until)
+        begin_ms = None if since is None else ms_of("since", since)
+        end_ms = None if until is None else ms_of("until", until)
         wanted_key = None if key is None else text_of("a key", key)
         consumer = stored_reader(self)
         queues = await self._readable_queues(group, unavailable)
@@ -457,11 +467,3 @@ def _own_properties(raw: MessageExt) -> dict[str, str]:
         for name, value in raw.properties.items()
         if name not in RESERVED_PROPERTIES and not name.startswith(ADDED_PREFIXES)
     }
-
-
-def _ms_of(what: str, given: Time) -> int:
-    if isinstance(given, datetime):
-        return int(given.timestamp() * 1000)
-    if isinstance(given, int) and not isinstance(given, bool):
-        return given
-    raise InvalidArgument(f"{what} must be a datetime, or milliseconds since 1970, not {given!r}")

@@ -309,7 +309,7 @@ class GroupReader(ClusterReader):
             part = topics.setdefault(
                 queue.topic, TopicReport(topic=queue.topic, produced_rate=None, consumed_rate=None)
             )
-            lag = None if report.is_broadcast else _lag_of(each)
+            lag = None if report.is_broadcast else lag_of(each)
             part.queues.append(
                 QueueReport(queue_id=queue.queue_id, offset=each.consumer_offset, end=each.broker_offset, lag=lag)
             )
@@ -387,7 +387,7 @@ def total_of(figures: Iterable[N | None]) -> N | None:
     return total
 
 
-def _lag_of(reported: OffsetWrapper) -> int | None:
+def lag_of(reported: OffsetWrapper) -> int | None:
     """Return the lag from `reported`, a broker's statistics for one queue.
 
     RocketMQ and older Quorate brokers report no lag. For them, it is the queue's end offset minus the consumer offset.

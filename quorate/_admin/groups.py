@@ -16,9 +16,10 @@ from attrs import Factory, field, frozen
 from quorate._admin.group_progress import GroupLag, GroupProgress, GroupReader, QueueProgress, total_of
 from quorate._admin.requests import AdminRequests, map_concurrently
 from quorate._admin.topics import TopicAdmin
-from quorate._session.arguments import start_of, text_of
+from quorate._session.arguments import Attributes, attributes_of, start_of, text_of
 from quorate.errors import InvalidArgument, NoGroup, QuorateError
 from quorate.pull import PullConsumer
+from quorate.remoting.attributes import GROUP_ATTRIBUTES
 from quorate.remoting.bodies import (
     ConsumerConnection,
     ConsumeStats,
@@ -166,6 +167,7 @@ class GroupAdmin(AdminRequests):
         retry_queues: int | None = None,
         consume_enable: bool | None = None,
         orderly: bool | None = None,
+        attributes: Attributes | None = None,
         cluster: str | None = None,
     ) -> None:
         """Create or update a consumer group on every Raft group, or on those of `cluster`.
@@ -178,20 +180,52 @@ class GroupAdmin(AdminRequests):
         - `consume_enable=False` suspends consumption.
         - `orderly=True` makes gRPC consumers receive each queue's messages in order. Remoting consumers, such as this
           client, choose that for themselves when they subscribe.
+        - `attributes` sets the attributes that it names, as in `{"consume.rate": 100}`. None restores a default.
 
-        Omitted settings are reset to their defaults, even if the group exists.
+        A call with a name and `attributes`, even empty ones, keeps every setting that it omits. Any other call resets
+        omitted settings other than attributes to their defaults, and so resumes a paused group.
         """
-        if isinstance(config, str):
-            config = SubscriptionGroupConfig(group_name=config)
         given = {
             "retry_max_times": max_reconsume_times,
             "retry_queue_nums": retry_queues,
             "consume_enable": consume_enable,
             "consume_message_orderly": orderly,
         }
-        config = msgspec.structs.replace(config, **{name: each for name, each in given.items() if each is not None})
-        body = encode_body(config)
-        await self._on_each_group(RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, None, body, cluster=cluster)
+        changes: dict[str, object] = {name: each for name, each in given.items() if each is not None}
+        if attributes is not None:
+            own = {} if isinstance(config, str) else config.attributes
+            changes["attributes"] = attributes_of(GROUP_ATTRIBUTES, attributes, own)
+
+        async def change(name: str) -> None:
+            old = SubscriptionGroupConfig(group_name=config) if isinstance(config, str) else config
+            if isinstance(config, str) and attributes is not None:
+                accept = (ResponseCode.SUCCESS, ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST)
+                code = RequestCode.GET_SUBSCRIPTIONGROUP_CONFIG
+                response = await self._call_group(name, code, {"group": config}, accept=accept)
+                if response.code == ResponseCode.SUCCESS:
+                    old = decode_body(response.body, SubscriptionGroupConfig)
+            body = encode_body(msgspec.structs.replace(old, **changes))
+            await self._call_group(name, RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, None, body)
+
+        for error in (await self._try_each_group(await self._leaders(cluster), change)).values():
+            raise error
+
+    async def pause_group(self, group: str) -> None:
+        """Make the brokers deliver nothing to a consumer group until `resume_group`. Raises NoGroup.
+
+        The members stay connected, and can finish the messages that they have. The group keeps its other settings.
+        """
+        await self._enable_group(text_of("a group", group), is_enabled=False)
+
+    async def resume_group(self, group: str) -> None:
+        """Let a paused consumer group continue where it stopped. Raises NoGroup."""
+        await self._enable_group(text_of("a group", group), is_enabled=True)
+
+    async def _enable_group(self, group: str, *, is_enabled: bool) -> None:
+        if is_rocketmq_group(group) and not is_enabled:
+            raise InvalidArgument(f"{group} is a system group, which brokers and tools need")
+        await require_group(self, group)
+        await self.create_group(group, consume_enable=is_enabled, attributes={})
 
     async def group_config(self, group: str) -> SubscriptionGroupConfig:
         """Return a consumer group's settings. Raises NoGroup."""
@@ -429,6 +463,12 @@ async def config_of(
     if unavailable:
         hint += f" (Raft groups that were not asked because they are down: {', '.join(sorted(unavailable))})"
     raise NoGroup(f'there is no consumer group "{group}"{hint}')
+
+
+async def require_group(admin: AdminRequests, group: str) -> None:
+    """Raise NoGroup unless a responding Raft group knows the consumer group. This needs no right on the cluster."""
+    reader = GroupReader(admin, {})
+    await reader._reports(group, reader._details)
 
 
 def is_rocketmq_group(name: str) -> bool:

@@ -1,16 +1,23 @@
-"""Administration of topics: listing, creation, deletion, settings and statistics."""
+"""Administration of topics: listing, creation, purging, deletion, settings and statistics."""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Coroutine, Sequence
+from functools import partial, wraps
+from typing import Any, ParamSpec, TypeVar
 
 from msgspec.structs import replace
 
-from quorate._admin.requests import AdminRequests
+from quorate._admin.group_progress import GroupReader, lag_of
+from quorate._admin.requests import AdminRequests, map_concurrently
+from quorate._limits import TOPIC_QUEUES
+from quorate._session.arguments import Attributes, Time, attributes_of, ms_of, text_of
 from quorate._session.routes import TopicRoute
-from quorate.errors import AccessDenied, InvalidArgument, NoRoute, RequestRefused
+from quorate.errors import AccessDenied, InvalidArgument, NoRoute, NoTopic, QuorateError, RequestRefused
+from quorate.remoting.attributes import TOPIC_ATTRIBUTES
 from quorate.remoting.bodies import (
     ClusterInfo,
+    GroupList,
     QueueData,
     TopicConfig,
     TopicList,
@@ -31,8 +38,24 @@ from quorate.remoting.command import Command
 from quorate.remoting.message_types import LITE, LITE_UNSUPPORTED, TOPIC_TYPES, TYPE_ATTRIBUTE
 from quorate.remoting.paging import AFTER, NEXT
 
+P = ParamSpec("P")
+R = TypeVar("R")
+
 QUEUES = 4
 REGISTERED_WITHIN_S = 3.0
+
+
+def _keeping_omitted(create: Callable[P, Coroutine[Any, Any, R]]) -> Callable[P, Coroutine[Any, Any, R]]:
+    """Make None the default of the settings of `create_topic`, except in the calls that release 0.3.0 accepted."""
+
+    @wraps(create)
+    async def call(*args: P.args, **kwargs: P.kwargs) -> R:
+        if any(kwargs.get(name) is not None for name in ("attributes", "read_queues", "write_queues")):
+            for name in ("queues", "perm", "order"):
+                kwargs.setdefault(name, None)
+        return await create(*args, **kwargs)
+
+    return call
 
 
 class TopicAdmin(AdminRequests):
@@ -53,15 +76,18 @@ class TopicAdmin(AdminRequests):
             after = response.ext.get(NEXT)
         return sorted(names)
 
+    @_keeping_omitted
     async def create_topic(
         self,
         topic: str,
         *,
         queues: int | None = QUEUES,
+        read_queues: int | None = None,
+        write_queues: int | None = None,
         perm: int | None = PERM_READ_WRITE,
         order: bool | None = False,
         message_type: str | None = None,
-        attributes: Mapping[str, str | int] | None = None,
+        attributes: Attributes | None = None,
         cluster: str | None = None,
         raft_groups: Sequence[str] | None = None,
     ) -> None:
@@ -72,27 +98,39 @@ class TopicAdmin(AdminRequests):
 
         `message_type` is "mixed" (the default for a new topic), "normal", "fifo", "delay", "transaction" or "priority".
         gRPC producers may send only messages of that type. In a "priority" topic, each queue is one priority level. An
-        existing topic keeps its type if `message_type` is omitted. `attributes` sets the attributes that it names.
+        existing topic keeps its type if `message_type` is omitted.
 
-        Pass None for `queues`, `perm` or `order` to keep an existing topic's value. If the topic loses queues, those
-        that still hold messages stay readable. A later call removes them once retention has deleted their messages.
+        `attributes` sets the attributes that it names, as in `{"hold.unread": True}`. None restores a default.
+
+        Pass None for `queues`, `perm` or `order` to keep an existing topic's value. A call with `attributes`,
+        `read_queues` or `write_queues` also keeps every value that it omits.
+
+        If a lower `queues` removes queues that hold messages, these stay readable. To close them, first lower
+        `write_queues`, the queues that producers use. Then lower `read_queues`, which raises InvalidArgument while a
+        consumer group has messages left in them.
 
         Brokers register the route asynchronously, so this waits up to 3 s for it to reach a name server.
         """
-        given = {"read_queue_nums": queues, "write_queue_nums": queues, "perm": perm, "order": order}
+        read, write = _counts(queues, read_queues, write_queues)
+        given = {"read_queue_nums": read, "write_queue_nums": write, "perm": perm, "order": order}
         changes = {name: value for name, value in given.items() if value is not None}
         patch = _patch(attributes or {}, message_type)
         registered = await self._leaders(cluster)
         names = list(registered) if raft_groups is None else _chosen(raft_groups, registered)
         before = await self._routed_queues(topic)
         wanted: dict[str, TopicConfig] = {}
+        if read_queues is not None:
+            closing = [before[name] for name in names if name in before and before[name].read_queue_nums > read_queues]
+            await map_concurrently(partial(self._check_drained, topic, read_queues), closing)
 
         async def change(name: str) -> None:
-            needs_old = name in before and (changes != given or before[name].read_queue_nums > (queues or 0))
+            needs_old = name in before and (changes != given or before[name].read_queue_nums > (read or 0))
             old = await self._config_in(name, topic, before[name]) if needs_old else None
-            default = TopicConfig(topic_name=topic, read_queue_nums=QUEUES, write_queue_nums=QUEUES)
+            first = read or write or QUEUES
+            default = TopicConfig(topic_name=topic, read_queue_nums=first, write_queue_nums=first)
             new = wanted[name] = replace(old or default, **changes)
-            if old is not None and new.read_queue_nums < old.read_queue_nums:
+            new.read_queue_nums = max(new.read_queue_nums, write or 0)
+            if old is not None and read_queues is None and new.read_queue_nums < old.read_queue_nums:
                 await self._shrink(name, new, old.read_queue_nums, patch)
             else:
                 await self._put_topic(name, new, patch)
@@ -113,6 +151,25 @@ class TopicAdmin(AdminRequests):
             except NoRoute as error:
                 self._client.log.debug("not registered yet", topic=topic, reason=str(error))
             await clock.sleep(self._client.retry_pause())
+
+    async def _check_drained(self, topic: str, kept: int, routed: QueueData) -> None:
+        """Raise InvalidArgument if keeping only `kept` read queues in one Raft group could strand a message."""
+        name, numbers = routed.broker_name, range(kept, routed.read_queue_nums)
+        problem = f"topic {topic} cannot go down to {kept} read queues in {name}"
+        if routed.write_queue_nums > kept:
+            raise InvalidArgument(f"{problem}: first lower its {routed.write_queue_nums} write queues")
+        read = partial(decode_body, kind=GroupList)
+        pages = await self._read_pages(name, RequestCode.QUERY_TOPIC_CONSUME_BY_WHO, {"topic": topic}, read)
+        groups = [group for page in pages for group in page.group_list]
+        for group in groups:
+            offsets = await GroupReader(self, None).offsets_in(group, topic, name)
+            if any(lag_of(each) for queue, each in offsets.items() if queue.queue_id in numbers):
+                raise InvalidArgument(f"{problem}: group {group} has messages left in the others; let it finish them")
+        if not groups:
+            response = await self._call_group(name, RequestCode.GET_TOPIC_STATS_INFO, {"topic": topic})
+            spans = decode_topic_stats(response.body).offset_table.items()
+            if any(span.min_offset < span.max_offset for queue, span in spans if queue.queue_id in numbers):
+                raise InvalidArgument(f"{problem}: nobody has read the messages in the others; consume or purge them")
 
     async def _routed_queues(self, topic: str) -> dict[str, QueueData]:
         """Return the topic's numbers of queues by Raft group, whatever its permission. Empty if it does not exist."""
@@ -169,6 +226,30 @@ class TopicAdmin(AdminRequests):
                 config.read_queue_nums = readable
                 await self._put_topic(name, config, attributes)
                 return
+
+    async def purge_topic(self, topic: str, *, before: Time | None = None) -> int:
+        """Hide a topic's messages from every consumer for good, and return their number. This frees no disk space.
+
+        With `before`, a datetime or Unix time in milliseconds, only messages stored before that time are hidden.
+        Without it, the topic's delayed messages, waiting retries and unacknowledged POP messages are dropped too.
+        Raises NoTopic, or QuorateError if a Raft group cannot purge. The other Raft groups are still purged.
+        """
+        topic = text_of("a topic", topic)
+        fields = {"topic": topic, "beforeMs": None if before is None else ms_of("before", before)}
+        accept = (ResponseCode.SUCCESS, ResponseCode.REQUEST_CODE_NOT_SUPPORTED)
+        counts: list[int] = []
+
+        async def purge(name: str) -> None:
+            response = await self._call_group(name, RequestCode.PURGE_TOPIC, fields, accept=accept)
+            if response.code != ResponseCode.SUCCESS:
+                raise QuorateError(f"Raft group {name} cannot purge {topic}: upgrade it to Quorate 0.4.0 or later")
+            counts.append(int(response.ext["messages"]))
+
+        if not (names := await self._routed_queues(topic)):
+            raise NoTopic(f"no name server knows topic {topic}")
+        for error in (await self._try_each_group(names, purge)).values():
+            raise error
+        return sum(counts)
 
     async def delete_topic(self, topic: str) -> None:
         """Delete a topic and its messages from all brokers, then remove it from all name servers."""
@@ -231,14 +312,23 @@ def _chosen(raft_groups: Sequence[str], registered: Collection[str]) -> list[str
     return list(dict.fromkeys(raft_groups))
 
 
-def _patch(attributes: Mapping[str, str | int], message_type: str | None) -> str | None:
+def _counts(queues: int | None, read_queues: int | None, write_queues: int | None) -> tuple[int | None, int | None]:
+    """Return the wanted numbers of read and write queues. Raises InvalidArgument."""
+    for what, number in (("read_queues", read_queues), ("write_queues", write_queues)):
+        if number is not None and not (isinstance(number, int) and 1 <= number <= TOPIC_QUEUES):
+            raise InvalidArgument(f"{what} must be 1 to {TOPIC_QUEUES}, not {number!r}")
+    read, write = read_queues or queues, write_queues or queues
+    if read is not None and write is not None and write > read:
+        raise InvalidArgument(f"nobody could read {write} write queues with {read} read queues: raise the latter")
+    return read, write
+
+
+def _patch(attributes: Attributes, message_type: str | None) -> str | None:
     """Encode changes of a topic's attributes as `+name=value,...`. Raises InvalidArgument."""
-    texts = {name: str(value) for name, value in attributes.items()}
+    texts = attributes_of(TOPIC_ATTRIBUTES, attributes, {})
     if message_type is not None:
-        texts[TYPE_ATTRIBUTE] = _type_of(message_type)
-    if any("=" in name or "," in name + text for name, text in texts.items()):
-        raise InvalidArgument("a topic attribute cannot contain a comma, nor its name an equals sign")
-    return ",".join(f"+{name}={text}" for name, text in texts.items()) or None
+        texts[f"+{TYPE_ATTRIBUTE}"] = _type_of(message_type)
+    return ",".join(f"{name}={text}" if text else name for name, text in texts.items()) or None
 
 
 def _type_of(message_type: str) -> str:

@@ -1,4 +1,4 @@
-"""`quorate dlq`: list, show and resend the dead letters of a consumer group."""
+"""`quorate dlq`: list, show, resend and dismiss the dead letters of a consumer group."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import click
 from quorate._admin.dead_letters import StoredLetter, letter_document, stored_letter, stored_letters
 from quorate._admin.stored_bodies import head_of, json_pieces, text_of_body
 from quorate.cli.connect import connected, fail_if_incomplete, unregistered_groups
-from quorate.cli.exits import USAGE, Failure, confirm, print_json
+from quorate.cli.exits import USAGE, Failure, confirm, print_json, print_result
 from quorate.cli.lazy import LazyGroup
 from quorate.cli.output import YES_OR_NO, number, print_array, print_pieces, printable, table
 from quorate.cli.target import Decorated, Target, given, remote_command
@@ -27,14 +27,15 @@ Examples:
   quorate dlq show billing 7F00000168F26CEBD046696C7D1C0000
   quorate dlq resend billing 7F00000168F26CEBD046696C7D1C0000
   quorate dlq resend billing --topic orders --yes
+  quorate dlq dismiss billing --before 7d
 `quorate group list` shows which groups have dead letters.
 """,
 )
 def dlq() -> None:
     """Manage dead letters: messages that a consumer group failed to process.
 
-    Dead letters stay in the group's dead-letter queue until retention deletes them. `list` shows which have been
-    resent.
+    Dead letters stay in the group's dead-letter queue until retention deletes them or you dismiss them. `list` shows
+    which have been resent.
     """
 
 
@@ -167,3 +168,25 @@ async def resend(
         click.echo("nothing to resend: no dead letters match, or all were already resent")
     if not message_ids:  # a named dead letter that is not found is an error already
         fail_if_incomplete(unavailable)
+
+
+@dlq.command()
+@group_argument
+@click.option(
+    "--before", type=TIME, help="Only messages dead-lettered before this time: 2026-03-01T14:30, or 2h (ago)."
+)
+@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+@remote_command
+async def dismiss(group: str, before: int | None, yes: bool, target: Target, as_json: bool) -> None:
+    """Dismiss the dead letters of GROUP, for good.
+
+    They can no longer be listed or resent, and no longer hold the log.
+    """
+    what = f"all dead letters of group {group}" + ("" if before is None else f" from before {local_time(before)}")
+    confirm(f"Dismiss {what}?", f"this dismisses {what} for good; pass --yes", yes, as_json)
+    async with connected(target) as mq:
+        unavailable = await unregistered_groups(mq, target)
+        count = await mq.admin.dismiss_dead_letters(group, before=before)
+    text = f"dismissed {number(count)} dead letter{'s' * (count != 1)} of group {group}"
+    print_result({"group": group, "dismissed": count}, text, as_json)
+    fail_if_incomplete(unavailable)

@@ -1,4 +1,4 @@
-"""`quorate group`: create, list, describe and delete consumer groups, and reset their offsets."""
+"""`quorate group`: create, list, describe, pause and delete consumer groups, and reset their offsets."""
 
 from __future__ import annotations
 
@@ -43,6 +43,7 @@ Examples:
   quorate group list
   quorate group create billing --ordered
   quorate group describe billing
+  quorate group pause billing
   quorate group reset billing orders --to 2h --preview
   quorate group reset billing orders --to earliest --yes
   quorate group reset billing orders --to 0=1200 --to 1=1150
@@ -50,7 +51,7 @@ Examples:
 """,
 )
 def group() -> None:
-    """Create, list and delete consumer groups, show their lag, and reset their offsets."""
+    """Create, list, pause and delete consumer groups, show their lag, and reset their offsets."""
 
 
 group_argument = click.argument("name", metavar="GROUP", callback=given)
@@ -82,10 +83,39 @@ async def create(
             old = SubscriptionGroupConfig(group_name=name)
         ordered = old.consume_message_orderly if ordered is None else ordered
         max_retries = old.retry_max_times if max_retries is None else max_retries
-        old.attributes |= attributes
-        await mq.admin.create_group(old, orderly=ordered, max_reconsume_times=max_retries)
+        await mq.admin.create_group(old, orderly=ordered, max_reconsume_times=max_retries, attributes=attributes)
     text = f"group {name}, {'ordered' if ordered else 'unordered'}, at most {max_retries} retries"
-    print_result({"group": name, "ordered": ordered, "max_retries": max_retries}, text, as_json)
+    text += "".join(f", {key}={value}" for key, value in attributes.items()) + ", paused" * (not old.consume_enable)
+    further = {"attributes": attributes} if attributes else {}
+    print_result({"group": name, "ordered": ordered, "max_retries": max_retries, **further}, text, as_json)
+
+
+@group.command()
+@group_argument
+@remote_command
+async def pause(name: str, target: Target, as_json: bool) -> None:
+    """Stop delivering messages to GROUP until it is resumed.
+
+    Its members stay connected, and can finish the messages that they have. If a Raft group is down, the group is not
+    paused there, and the exit code is 3.
+    """
+    await _set_paused(name, True, target, as_json)
+
+
+@group.command()
+@group_argument
+@remote_command
+async def resume(name: str, target: Target, as_json: bool) -> None:
+    """Let the paused group GROUP continue where it stopped."""
+    await _set_paused(name, False, target, as_json)
+
+
+async def _set_paused(name: str, is_paused: bool, target: Target, as_json: bool) -> None:
+    async with connected(target) as mq:
+        unavailable = await unregistered_groups(mq, target)
+        await (mq.admin.pause_group if is_paused else mq.admin.resume_group)(name)
+    print_result({"group": name, "paused": is_paused}, f"{'paused' if is_paused else 'resumed'} group {name}", as_json)
+    fail_if_incomplete(unavailable)
 
 
 @group.command("list")

@@ -1,8 +1,8 @@
-"""`quorate topic`: list, create and delete topics, and show their routes and offsets."""
+"""`quorate topic`: list, create, purge and delete topics, and show their routes and offsets."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from functools import partial
 from typing import Any
 
@@ -11,19 +11,22 @@ import click
 import quorate
 from quorate._admin.drain import takes_sends
 from quorate._admin.topics import cluster_topics
-from quorate.cli.connect import check_reachable, connected, incomplete_text, unregistered_groups
+from quorate.cli.connect import check_reachable, connected, fail_if_incomplete, incomplete_text, unregistered_groups
 from quorate.cli.exits import NOBODY_REACHED, USAGE, Failure, confirm, print_json, print_result
 from quorate.cli.lazy import LazyGroup
-from quorate.cli.output import table
+from quorate.cli.output import number, table
 from quorate.cli.target import Target, attribute_options, remote_command
+from quorate.cli.times import TIME, local_time
 from quorate.cluster.hints import command
 from quorate.remoting.attributes import TOPIC_ATTRIBUTES
-from quorate.remoting.bodies import TopicConfig
+from quorate.remoting.bodies import QueueData, TopicConfig
+from quorate.remoting.codes import PERM_READ, PERM_READ_WRITE, PERM_WRITE
 from quorate.remoting.message_types import TYPE_ATTRIBUTE, topic_type
 from quorate.remoting.names import SYSTEM_NAMES as SYSTEM_NAMES  # a released name
 from quorate.remoting.names import is_system
 
 QUEUES = 4
+PERMISSIONS = {"read-write": PERM_READ_WRITE, "read": PERM_READ, "write": PERM_WRITE, "none": 0}
 
 
 @click.group(
@@ -35,12 +38,14 @@ Examples:
   quorate topic create orders --queues 8
   quorate topic create jobs --type priority --queues 3
   quorate topic create audit --group broker-b
+  quorate topic create tasks --hold-unread
   quorate topic route orders --json
+  quorate topic purge orders --before 2h
   quorate topic delete orders --yes
 """,
 )
 def topic() -> None:
-    """List, create, delete and inspect topics."""
+    """List, create, purge, delete and inspect topics."""
 
 
 @topic.command("list")
@@ -69,6 +74,18 @@ async def list_topics(with_system: bool, target: Target, as_json: bool) -> None:
     metavar="N",
     help="Queues per Raft group [default: 4, or the topic's current number].",
 )
+@click.option("--write-queues", type=click.IntRange(1, 1024), metavar="N", help="Queues that producers use.")
+@click.option(
+    "--read-queues",
+    type=click.IntRange(1, 1024),
+    metavar="N",
+    help="Queues that consumers use. Lower --write-queues first, and let the consumers finish the other queues.",
+)
+@click.option(
+    "--permission",
+    type=click.Choice(list(PERMISSIONS)),
+    help="What clients may do with the topic [default: read-write, or the topic's current permission].",
+)
 @click.option(
     "--type",
     "message_type",
@@ -87,6 +104,9 @@ async def list_topics(with_system: bool, target: Target, as_json: bool) -> None:
 async def create(
     name: str,
     queues: int | None,
+    write_queues: int | None,
+    read_queues: int | None,
+    permission: str | None,
     message_type: str | None,
     groups: Sequence[str],
     target: Target,
@@ -106,41 +126,42 @@ async def create(
         wanted = groups or (await mq.admin.cluster()).broker_addr_table
         lacking = sorted(set(wanted) - set(known)) if known else []
         lacking = [group for group in lacking if groups or await takes_sends(mq.admin, group)]
-        has_changes = bool(queues or message_type or attributes)
+        has_changes = bool(queues or write_queues or read_queues or permission or message_type or attributes)
         is_untouched = bool(known) and not has_changes and not (groups and lacking)
-        change = partial(mq.admin.create_topic, name, message_type=message_type, attributes=attributes)
-        count = queues or max([known[group] for group in groups if group in known] or known.values(), default=QUEUES)
-        if not known:
-            await change(queues=count, raft_groups=groups or None)
-        elif queues and not (groups or lacking):
-            await change(queues=queues, perm=None, order=None)
+        change = partial(
+            mq.admin.create_topic,
+            name,
+            queues=queues,
+            read_queues=read_queues,
+            write_queues=write_queues,
+            perm=PERMISSIONS.get(permission or ""),
+            message_type=message_type,
+            attributes=attributes,
+        )
+        current = [known[group] for group in groups if group in known] or known.values()
+        count = write_queues or queues or max(current, default=read_queues or QUEUES)
+        if not known or (queues and not (groups or lacking)):
+            await change(raft_groups=groups or None)
         elif not is_untouched:
             old = await mq.admin.topic_config(name)
-            kind = topic_type(old.attributes)
-            if groups and message_type is not None and message_type.upper() != kind and set(known) - set(groups):
-                others_text = ", ".join(sorted(set(known) - set(groups)))
-                text = f"topic {name} has the type {kind.lower()} in {others_text}; change its type without --group"
-                raise Failure(text, USAGE)
+            if groups and message_type is not None:
+                _check_same_type(old, message_type, set(known) - set(groups))
             inherited = {**_valid_attributes(old), **attributes}
             if lacking and (groups or queues):
-                await change(queues=count, perm=old.perm, order=old.order, attributes=inherited, raft_groups=lacking)
+                perm = PERMISSIONS.get(permission or "", old.perm)
+                await change(queues=count, perm=perm, order=old.order, attributes=inherited, raft_groups=lacking)
             if (present := sorted(set(wanted) & set(known))) and has_changes:
-                await change(queues=queues, perm=None, order=None, raft_groups=present)
-        after = await mq.admin._routed_queues(name) if known else {}
-    # Removed queues that still hold messages.
-    kept = {
-        group: each.read_queue_nums for group, each in after.items() if each.read_queue_nums > each.write_queue_nums
-    }
+                await change(raft_groups=present)
+        after = await mq.admin._routed_queues(name) if known or read_queues or write_queues else {}
+    shrunk = [each for _, each in sorted(after.items()) if each.read_queue_nums > each.write_queue_nums]
+    kept = {each.broker_name: each.read_queue_nums for each in shrunk}
     typed = {} if message_type is None else {"type": message_type.lower()}
     if as_json:
-        further = {
-            key: value
-            for key, value in (("groups", groups), ("read_queues", kept), ("attributes", attributes))
-            if value
-        }
-        print_json({"topic": name, "queues": count, **typed, **further})
+        further = {"groups": groups, "read_queues": kept, "permission": permission, "attributes": attributes}
+        print_json({"topic": name, "queues": count, **typed, **{key: each for key, each in further.items() if each}})
     else:
         details = f"{count} queues per Raft group" + (f", type {typed['type']}" if typed else "")
+        details += f", permission {permission}" if permission else ""
         details += "".join(f", {key}={value}" for key, value in attributes.items())
         details += f", in {', '.join(groups)}" if groups else ""
         if groups and (others := sorted(set(known) - set(groups))):
@@ -149,12 +170,25 @@ async def create(
         if lacking and is_untouched:
             again = command("topic", "create", name, "--queues", str(count))
             click.echo(f"not in {', '.join(lacking)} yet; `{again}` creates it there too")
-        for group, readable in sorted(kept.items()):
-            again = command("topic", "create", name, "--queues", str(after[group].write_queue_nums), "--group", group)
-            click.echo(
-                f"{group} keeps {readable} queues readable, so that consumers get the messages in the removed ones; "
-                f"once retention has deleted these, `{again}` removes the queues"
-            )
+        _print_removed_queues(name, shrunk)
+
+
+def _check_same_type(old: TopicConfig, message_type: str, others: Collection[str]) -> None:
+    """Raise Failure if a topic would have another type than in the Raft groups `others`."""
+    kind = topic_type(old.attributes)
+    if others and message_type.upper() != kind:
+        text = f"topic {old.topic_name} has the type {kind.lower()} in {', '.join(sorted(others))}"
+        raise Failure(f"{text}; change its type without --group", USAGE)
+
+
+def _print_removed_queues(name: str, shrunk: Sequence[QueueData]) -> None:
+    for each in shrunk:
+        group = each.broker_name
+        again = command("topic", "create", name, "--read-queues", str(each.write_queue_nums), "--group", group)
+        click.echo(
+            f"{group} keeps {each.read_queue_nums} queues readable, so that consumers get the messages in the removed "
+            f"ones; once they have finished these, `{again}` removes the queues"
+        )
 
 
 def _valid_attributes(config: TopicConfig) -> dict[str, str]:
@@ -172,10 +206,37 @@ async def describe(name: str, target: Target, as_json: bool) -> None:
         config = await mq.admin.topic_config(name)
     kind = topic_type(config.attributes).lower()
     text = f"topic {name}, {config.write_queue_nums} queues per Raft group, type {kind}"
+    further: dict[str, object] = {}
+    if config.read_queue_nums != config.write_queue_nums:
+        further["read_queues"] = config.read_queue_nums
+    if (perm := config.perm & PERM_READ_WRITE) != PERM_READ_WRITE:
+        further["permission"] = next(word for word, bits in PERMISSIONS.items() if bits == perm)
+    text += "".join(f", {key.replace('_', ' ')} {value}" for key, value in further.items())
     attributes = {key: value for key, value in config.attributes.items() if key != TYPE_ATTRIBUTE}
     text += "".join(f", {key}={value}" for key, value in _valid_attributes(config).items() if key in attributes)
-    further = {"attributes": attributes} if attributes else {}
+    further |= {"attributes": attributes} if attributes else {}
     print_result({"topic": name, "queues": config.write_queue_nums, "type": kind, **further}, text, as_json)
+
+
+@topic.command()
+@click.argument("name")
+@click.option("--before", type=TIME, help="Only messages stored before this time: 2026-03-01T14:30, or 2h (ago).")
+@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+@remote_command
+async def purge(name: str, before: int | None, yes: bool, target: Target, as_json: bool) -> None:
+    """Hide the messages of topic NAME from every consumer, for good.
+
+    Without --before, this also drops the topic's delayed messages, waiting retries and unacknowledged POP messages.
+    It frees no disk space. If a Raft group is down, its messages stay, and the exit code is 3.
+    """
+    what = f"all messages of topic {name}" + ("" if before is None else f" from before {local_time(before)}")
+    confirm(f"Purge {what}?", f"this hides {what} for good; pass --yes", yes, as_json)
+    async with connected(target) as mq:
+        unavailable = await unregistered_groups(mq, target)
+        count = await mq.admin.purge_topic(name, before=before)
+    text = f"purged {number(count)} message{'s' * (count != 1)} of topic {name}"
+    print_result({"topic": name, "purged": count}, text, as_json)
+    fail_if_incomplete(unavailable)
 
 
 @topic.command()

@@ -158,6 +158,7 @@ class ChangeableSettings:
         "messageDelayLevel",
         _delay_levels,
     )
+    slave_read_enable: bool = setting(False, "redirect consumers that are far behind to a follower", "slaveReadEnable")
 
 
 @define(kw_only=True, slots=False)
@@ -185,7 +186,6 @@ class RuntimeSettings:
     notify_consumer_ids_changed: bool = setting(
         True, "notify consumers immediately when their group's members change", "notifyConsumerIdsChangedEnable"
     )
-    slave_read_enable: bool = setting(False, "redirect consumers that are far behind to a follower", "slaveReadEnable")
     store_replies: bool = setting(
         True, "store replies in addition to pushing them to the requester", "storeReplyMessageEnable"
     )

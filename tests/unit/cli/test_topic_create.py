@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -123,3 +124,55 @@ async def test_an_attribute_is_kept_by_other_changes_and_reaches_a_new_raft_grou
             assert capsys.readouterr().out.endswith("type mixed, max.message.bytes=100\n")
             with pytest.raises(quorate.QuorateError, match="limit 100B"):
                 await mq.send("jobs", bytes(101))
+
+
+@pytest.mark.parametrize("pop", [False, True])
+async def test_queues_are_closed_only_after_they_are_drained(tmp_path, pop):
+    async with whole_cluster(tmp_path) as (mq, namesrv, _):
+        await fill(mq, 8, queues=8)
+        lower = partial(invoke_async, "topic", "create", "jobs", "-n", namesrv, "--read-queues=2")
+        with pytest.raises(quorate.InvalidArgument, match="first lower its 8 write queues"):
+            await lower()
+        await invoke_async("topic", "create", "jobs", "-n", namesrv, "--write-queues=2")
+        with pytest.raises(quorate.InvalidArgument, match="nobody has read"):
+            await lower()
+        async with mq.subscribe("jobs", group="g", start="first", pop=pop) as inbox:
+            messages = [await receive(inbox) for _ in range(8)]
+            with pytest.raises(quorate.InvalidArgument, match="group g has messages left"):
+                await lower()
+            assert await queues_of(mq) == (8, 2)
+            for message in messages:
+                message.ack()
+        await lower()
+        assert await queues_of(mq) == (2, 2)
+        await mq.admin.create_topic("jobs", write_queues=3)
+        assert await queues_of(mq) == (3, 3)
+
+
+async def test_a_new_topic_gets_separate_counts_and_a_permission(tmp_path, capsys):
+    async with whole_cluster(tmp_path) as (_, namesrv, _):
+        flags = ("--read-queues=6", "--write-queues=3", "--permission=read")
+        await invoke_async("topic", "create", "jobs", "-n", namesrv, *flags)
+        await invoke_async("topic", "describe", "jobs", "-n", namesrv)
+        assert capsys.readouterr().out.endswith("3 queues per Raft group, type mixed, read queues 6, permission read\n")
+
+
+async def test_a_call_with_attributes_keeps_what_it_does_not_name(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, _, _):
+        await mq.admin.create_topic("jobs", queues=8, perm=PERM_READ, order=True, attributes={"max.message.bytes": 9})
+        before = await mq.admin.topic_config("jobs")
+        for wrong, text in [
+            ({"attributes": {"max.message.bytes": -1}}, "max.message.bytes must be 0 to"),
+            ({"attributes": {"max_bytes": 1}}, "no attribute 'max_bytes'"),
+            ({"write_queues": 0}, "write_queues must be 1 to"),
+            ({"read_queues": 9, "write_queues": 10}, "nobody could read"),
+        ]:
+            with pytest.raises(quorate.InvalidArgument, match=text):
+                await mq.admin.create_topic("jobs", **wrong)
+        assert await mq.admin.topic_config("jobs") == before
+        await mq.admin.create_topic("jobs", attributes={"max.message.bytes": None})
+        before.attributes = {}
+        assert await mq.admin.topic_config("jobs") == before
+        await mq.admin.create_topic("jobs")
+        reset = await mq.admin.topic_config("jobs")
+        assert (reset.write_queue_nums, reset.perm, reset.order) == (4, PERM_READ | PERM_WRITE, False)
