@@ -65,6 +65,8 @@ class GroupSummary:
     """The number of messages that retention deleted before the group had finished them, or None if it is unknown."""
     expired_since_ms: int | None = field(default=None, eq=False, kw_only=True)
     """The Unix time from which `expired` is complete. Earlier losses may be missing."""
+    is_paused: bool = field(default=False, eq=False, kw_only=True)
+    """Whether the group is paused in any Raft group."""
 
 
 @frozen
@@ -280,13 +282,15 @@ class GroupAdmin(AdminRequests):
         existing = frozenset(await topics.topics() if any(row.members is None for row in rows) else ())
 
         async def summarize(row: GroupLag) -> GroupSummary:
-            dead_letters = row.dead_letters or 0
+            dead_letters, is_paused = row.dead_letters or 0, not row.is_enabled
             if row.members is None:  # a broker without GROUP_LAGS has to be asked about each group
                 row, dlq, dead_letters = await reader.standard_totals(row.group), DLQ_TOPIC_PREFIX + row.group, 0
                 if dlq in existing:
                     dead_letters, _ = await topics._size(dlq, unavailable)
             figures = row.members or 0, row.lag, row.retries or 0, dead_letters
-            return GroupSummary(row.group, *figures, expired=row.expired, expired_since_ms=row.expired_since_ms)
+            return GroupSummary(
+                row.group, *figures, expired=row.expired, expired_since_ms=row.expired_since_ms, is_paused=is_paused
+            )
 
         return await map_concurrently(summarize, rows)
 

@@ -141,6 +141,7 @@ async def list_groups(target: Target, as_json: bool) -> None:
                     "members": each.members,
                     **_totals(own, unavailable),
                     "expired_since_ms": each.expired_since_ms,
+                    "paused": each.is_paused,
                 }
                 for each, own in zip(found, totals, strict=True)
             ]
@@ -151,10 +152,17 @@ async def list_groups(target: Target, as_json: bool) -> None:
             for each, own in zip(found, totals, strict=True)
         ]
         click.echo(table(("group", "members", "lag", "retries", "dead letters", "expired"), rows))
+        for each in found:
+            _print_limits(each.group, each.is_paused)
         _print_coverage(max(each.expired_since_ms or 0 for each in found))
     elif not unavailable:
         click.echo("no consumer groups yet")
     fail_if_incomplete(unavailable)
+
+
+def _print_limits(name: str, is_paused: bool) -> None:
+    if is_paused:
+        click.echo(f"group {name} is paused; to continue: {command('group', 'resume', name)}")
 
 
 def _print_coverage(since_ms: int | None) -> None:
@@ -187,14 +195,16 @@ async def describe(name: str, target: Target, as_json: bool) -> None:
     expired, by_topic, since_ms = next(
         ((row.expired, dict(row.expired_by_topic), row.expired_since_ms) for row in rows), (None, {}, None)
     )
+    is_paused = any(not row.is_enabled for row in rows)
     if as_json:
         totals = _totals({"lag": found.lag, "retries": found.retries, "expired": expired}, unavailable)
-        totals = {**totals, "expired_by_topic": by_topic, "expired_since_ms": since_ms}
+        totals = {**totals, "expired_by_topic": by_topic, "expired_since_ms": since_ms, "paused": is_paused}
         members = [attrs.asdict(member) for member in found.members]
         queues = [attrs.asdict(queue) for queue in found.queues]
         print_json({"group": found.group, **totals, "members": members, "queues": queues})
     else:
         _print_description(found, unavailable)
+        _print_limits(name, is_paused)
         for topic, count in by_topic.items():
             click.echo(f"expired: retention deleted {number(count)} unread message{'s' * (count > 1)} of {topic}")
         if by_topic:

@@ -273,8 +273,9 @@ def credentials_for(files: Files, config: ClusterConfig | None) -> Credentials:
 def attribute_options(declared: Declared) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
     """Add an option for each attribute that declares one. The command gets the given values as `attributes`."""
 
-    def collect(attribute: Attribute[Any], context: click.Context, _option: click.Parameter, text: str | None) -> None:
+    def collect(attribute: Attribute[Any], context: click.Context, _option: click.Parameter, given: object) -> None:
         attributes = context.params.setdefault("attributes", {})
+        text = None if given is None else str(given).lower()
         if text is not None and attribute.parse(text) is None:
             raise click.BadParameter(f"use {attribute.values_text}")
         if text is not None:
@@ -283,8 +284,14 @@ def attribute_options(declared: Declared) -> Callable[[Callable[..., Any]], Call
     def decorate(function: Callable[..., Any]) -> Callable[..., Any]:
         for each in reversed([each for each in declared if each.option]):
             text = f"{each.help_text.removesuffix('.')} [default: {each.default}, or the current value]."
+            flags = f"{each.option}/--no-{each.option[2:]}" if each.default == "false" else each.option
             option = click.option(
-                each.option, metavar="N", help=text, expose_value=False, callback=partial(collect, each)
+                flags,
+                default=None,
+                metavar=None if "/" in flags else "N",
+                help=text,
+                expose_value=False,
+                callback=partial(collect, each),
             )
             function = option(function)
         return function

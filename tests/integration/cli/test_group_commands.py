@@ -54,6 +54,7 @@ async def test_a_group_is_listed_described_and_moved(tmp_path: Path) -> None:
         await give_up(mq, 4)
         (row,) = json.loads((await command("group", "list", "--json")).stdout)
         assert row.pop("expired_since_ms") > 0
+        assert row.pop("paused") is False
         assert row == {"group": "billing", "members": 0, "lag": 2, "retries": 0, "dead_letters": 4, "expired": 0}
         assert "billing" in (await command("group", "list")).stdout
 

@@ -116,6 +116,12 @@ async def test_a_worker_gets_what_is_sent_and_ends_well(worker: str, printed: st
             await running.stop()
 
 
+async def test_a_broadcast_reaches_its_sender(tmp_path: Path) -> None:
+    async with fake_cluster(make_env()) as cluster, run(cluster, tmp_path, "invalidate.py") as running:
+        await running.print_out("forget the price of apples")
+        await running.end()
+
+
 async def test_many_messages_are_counted(tmp_path: Path) -> None:
     async with fake_cluster(make_env()) as cluster:
         async with run(cluster, tmp_path, "many.py") as sender:

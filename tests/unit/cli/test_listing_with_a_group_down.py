@@ -63,7 +63,14 @@ async def test_group_list_shows_lower_bounds(
     assert (raised.value.exit_code, raised.value.fields) == (NOBODY_REACHED, {"unavailable": ["broker-b"]})
     known = {"lag": 2, "retries": 0, "dead_letters": 1, "expired": 0}
     assert json.loads(capsys.readouterr().out) == [
-        {"group": "g", "members": 0, **dict.fromkeys(known), "at_least": known, "expired_since_ms": ANY}
+        {
+            "group": "g",
+            "members": 0,
+            **dict.fromkeys(known),
+            "at_least": known,
+            "expired_since_ms": ANY,
+            "paused": False,
+        }
     ]
 
 
