@@ -26,7 +26,9 @@ from broker.consume.offset_history import OffsetHistory
 from broker.consume.offsets import OffsetService
 from broker.consume.pop_waits import PopWaits
 from broker.consume.pull import COLD_READERS, PullService
+from broker.consume.rates import ConsumeRates
 from broker.consume.sessions import SessionTable
+from broker.consume.topic_retention import TopicRetention
 from broker.counters import PathCounts, SendCounters
 from broker.jobs import Jobs
 from broker.loop import NodeLoop
@@ -146,14 +148,16 @@ class BrokerContext:
         self.expired = ExpiredMessages(state)
         self.long_poll = LongPollTable()
         self.pop_waits = PopWaits(state, loop)
+        self.rates = ConsumeRates(state, loop)
+        self.topic_retention = TopicRetention(state, self.jobs)
         self.consumers = groups = GroupService(state, settings, self.pop_waits, access, self.log)
         self.clients = groups.clients
         self.sessions = SessionTable(state, loop, groups, access)
         self.lost_pulls = LostPulls(state, groups, self.registration.route)
         self.offsets = OffsetService(state, settings, self.clients, self.long_poll, self.pop_waits, self.jobs)
-        host = self.config.advertised[0]
+        host, stats = self.config.advertised[0], self.stats
         self.pulls = PullService(
-            state, loop, settings, groups, self.offsets, self.long_poll, self.forwarder, self.stats, access, host
+            state, loop, settings, groups, self.offsets, self.long_poll, self.rates, self.forwarder, stats, access, host
         )
         self.group_drain = GroupDrain(state, self.clients)
 
@@ -179,9 +183,9 @@ class BrokerContext:
     def _build_popping(self) -> None:
         state, loop, waits, jobs, access = self.state, self.loop, self.pop_waits, self.jobs, self.authorizer
         self.pop_batcher = batcher = PopBatcher(state, loop)
-        host = self.config.advertised[0]
+        host, groups, rates = self.config.advertised[0], self.consumers, self.rates
         self.pops = PopService(
-            state, loop, self.settings, self.consumers, self.offsets, batcher, waits, self.stats, jobs, access, host
+            state, loop, self.settings, groups, self.offsets, batcher, waits, rates, self.stats, jobs, access, host
         )
         self.acks = AckService(state, batcher, waits)
         self.leases = LeaseService(state, self.pops, self.acks, batcher, waits, jobs, access, self.sessions.is_alive)
@@ -192,8 +196,8 @@ class BrokerContext:
     def service_tasks(self) -> Iterator[Task]:
         """Yield the services' background tasks. Start them once the Raft group runs."""
         readers = self.delays, self.timers, self.check_back_scheduler, self.reviver, self.retry_migration, self.expired
-        yield from (_stopping_on_disk_errors(service.run) for service in readers)
-        yield from (self.check_backs.run, self.leases.run)
+        yield from (_stopping_on_disk_errors(service.run) for service in (*readers, self.topic_retention))
+        yield from (self.check_backs.run, self.leases.run, self.rates.run)
         yield from (self.forwarder.run, self.replies.relay.run, self.lost_pulls.run)
         yield from [self.pulls.run_cold_reader] * COLD_READERS
 
@@ -265,9 +269,11 @@ class BrokerContext:
 
     def _groups_changed(self, names: list[str]) -> None:
         for name in names:
-            if self.state.groups.get(name) is None:
+            config = self.state.groups.get(name)
+            if config is None:
                 self.stats.forget_group(name)
                 self.offset_history.forget_group(name)
+            if config is None or not config.consume_enable:
                 self.pop_waits.end_of(name)
 
     def sweep(self, now: float) -> None:

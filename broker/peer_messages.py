@@ -37,6 +37,8 @@ GRPC_KINDS: Final = range(48, 64)
 HEALTH_QUERY: Final = 64
 HEALTH_REPORT: Final = 65
 """Message kinds with which a node asks its peers whether they are ready or stopping (`broker.cluster.health`)."""
+DELIVERED: Final = 80
+"""Message kind: how many messages a node has delivered to consumer groups with a rate (`broker.consume.rates`)."""
 
 
 def first_request_id(ids: Ids) -> int:

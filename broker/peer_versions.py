@@ -6,7 +6,10 @@ that such a member cannot read. `dledger/transport/wire.py` has the current vers
 
 from __future__ import annotations
 
-from typing import Final
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from dledger.group import RaftGroup
 
 # Release 0.2.0
 GROUP_SETTINGS_SINCE: Final = 3  # storing all settings of a consumer group
@@ -26,3 +29,13 @@ LEADER_CHECKS_SINCE: Final = 4  # responding to the checks of `consume/leader_ch
 LEASES_SINCE: Final = 4  # the table of POP leases
 RETRY_LIMITS_SINCE: Final = 4  # the table of retry limits
 TIMER_CLOCK_SINCE: Final = 4  # the `timer_clock` operation
+
+# Release 0.4.0
+ATTRIBUTES_SINCE: Final = 5  # honouring the attributes for holds, retention times and rates
+FLOORS_SINCE: Final = 5  # the tables of floors and purges
+
+
+def upgrade_problem(raft: RaftGroup, version: int, action: str) -> str | None:
+    """Return an error message if a member is too old to do `action`, which needs the protocol `version`."""
+    older = raft.older_members(version)
+    return f"{', '.join(older)} cannot {action} yet: upgrade all nodes of the raft group first" if older else None

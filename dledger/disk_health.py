@@ -95,6 +95,8 @@ class DiskMonitor:
         self.usage = Usage()
         self.is_refusing = False
         """Whether disk usage is so high (above the last of `disk_watermarks`) that new client messages are rejected."""
+        self.full_peer: str | None = None
+        """A follower whose disk is so full that this node, as the leader, rejects new client messages."""
         self._hysteresis = Hysteresis(STABLE_SECONDS)
         _, forced, refuse = config.disk_watermarks
         self._calm_share = (forced + refuse) / 2

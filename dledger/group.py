@@ -511,6 +511,13 @@ class RaftGroup:
         Raises NotLeader."""
         self._leading().delete_expired()
 
+    def retention_time_ms(self, newest_ms: int | None) -> int | None:
+        """Return the wall-clock time without forward jumps, or None while the clock is too doubtful to expire messages.
+
+        `newest_ms` is the store time of the newest message.
+        """
+        return None if self._driver is None else self._driver.retention.time_ms(newest_ms)
+
     def _leading(self) -> Driver:
         driver = self._driver
         if driver is None or driver.role is not Role.LEADER:

@@ -10,7 +10,8 @@ Each checkpoint records the trimmed position, because replay skips the TRIM entr
 
 A follower whose disk is nearly full asks the leader for a trim, since the leader's disk may be larger. If there is no
 leader, or no space to store a TRIM entry, the follower trims its own log. It records this on disk, and does not become
-leader until the group has trimmed as far.
+leader until the group has trimmed as far. Without `delete_when_full`, neither trim happens, and the leader rejects new
+client messages for as long as a follower asks.
 
 Near the log's size limit, or on a nearly full disk, a node saves a checkpoint each time a segment fills up. Deletions
 then do not have to wait for the next periodic checkpoint.
@@ -57,6 +58,8 @@ ALONE_AFTER_SECONDS = 10.0
 PRESSURE_DECIDE_SECONDS = 2.0
 """The shorter interval between retention checks that applies while the disk is nearly full. It also applies while
 undelivered delayed messages are being copied out of expired segments."""
+REFUSAL_SECONDS = 3 * PRESSURE_DECIDE_SECONDS
+"""How long after a follower's last request for space the leader rejects client messages, if it may not delete."""
 ALONE_LEADS_AFTER_SECONDS = 30.0
 """How long the group must be without a leader before a node that deleted segments on its own may become leader. Without
 this limit, a group in which every node deleted segments on its own would never elect a leader."""
@@ -146,7 +149,7 @@ def decide(config: GroupConfig, now: Situation, *, is_manual: bool = False) -> P
         return None
     early, forced, _ = config.disk_watermarks
     usage = now.disk.share
-    if usage > forced:
+    if usage > forced and config.delete_when_full:
         excess = now.disk.excess(forced)
         position = segments[0].end
         for segment in segments:
@@ -236,6 +239,7 @@ class Retention:
         """Whether the state machine is copying still-needed messages to the end of the log, so that a trim can
         proceed."""
         self._wanted: dict[str, int] = {}
+        self._refusing_until = 0.0
         self._checkpoints = (0, 0)
         self._leaderless_since: float | None = env.clock.monotonic()
         self._full_since: float | None = None
@@ -351,9 +355,21 @@ class Retention:
 
     def wanted_by(self, peer: str, position: int) -> None:
         """Handle a follower's request to delete the log before `position`. The follower's disk is nearly full."""
-        if self.is_leader:
+        if not self.is_leader:
+            return
+        if self._config.delete_when_full:
             self._wanted[peer] = position
-            self._decide_soon()
+        else:
+            if self._disk.full_peer is None:
+                self._log.warning("the disk of a follower is nearly full: client messages are refused", peer=peer)
+            self._disk.full_peer, self._is_manual = peer, True
+            self._refusing_until = self._env.clock.monotonic() + REFUSAL_SECONDS
+        self._decide_soon()
+
+    def time_ms(self, newest_ms: int | None) -> int | None:
+        """Return the wall-clock time from which ages count, or None while it is doubtful. See `LogAges`."""
+        now_ms = self._ages.now_ms()
+        return now_ms if self._ages.are_certain(newest_ms, self._config.retention_hours * _HOUR_MS) else None
 
     def ask(self) -> None:
         """Start deleting all expired segments now, without waiting for the configured `delete_hour`."""
@@ -384,7 +400,7 @@ class Retention:
             if self._is_due or clock.monotonic() >= decide_at:
                 self._is_due = False
                 await self._decide()
-                is_soon = self._disk.is_under_pressure or self._is_reappending
+                is_soon = self._disk.is_under_pressure or self._is_reappending or self._disk.full_peer is not None
                 decide_at = clock.monotonic() + (PRESSURE_DECIDE_SECONDS if is_soon else DECIDE_SECONDS)
             await self._persist_local_trim()
             if self._is_removal_due:
@@ -407,6 +423,8 @@ class Retention:
         is_manual, self._is_manual = self._is_manual, False
         wanted, self._wanted = self._wanted, {}
         await self._disk.refresh_usage()
+        if self._env.clock.monotonic() >= self._refusing_until:
+            self._disk.full_peer = None
         now_ms = self._ages.now_ms()
         if not self.is_leader:
             await self._trim_locally()
@@ -467,6 +485,10 @@ class Retention:
         The leader would not notice otherwise, because it monitors only its own disk.
         """
         if not self._disk.is_under_pressure or self._leaderless_since is not None:
+            return
+        if not self._config.delete_when_full:
+            if self._disk.is_refusing or self._disk.is_full:
+                self._request_trim(0)  # not even a leader with the other setting deletes anything for this
             return
         segments = [
             Closed(segment.base, segment.base + self._segment_bytes, None)
@@ -559,7 +581,7 @@ class Retention:
         if self.is_unfit and leaderless > ALONE_LEADS_AFTER_SECONDS:
             self.is_unfit = False
         alone = max(leaderless, disk_full_for)
-        if alone < ALONE_AFTER_SECONDS:
+        if alone < ALONE_AFTER_SECONDS or not self._config.delete_when_full:
             return
         usage = self._disk.usage
         forced = self._config.disk_watermarks[1]

@@ -148,12 +148,12 @@ class AccessService:
             yield any_of, Kind.GROUP, owner
             yield any_of, Kind.TOPIC, origin
             return
-        if group and owner.startswith(f"{group}_") and not holds_pull_retries(self._state, topic):
+        if group and owner.startswith(f"{group}_") and not holds_pull_retries(self._state.tables, topic):
             yield any_of, Kind.GROUP, group
             yield any_of, Kind.TOPIC, owner[len(group) + 1 :]
         else:
             yield any_of, Kind.GROUP, owner
-        for reader in pop_readers_of(self._state, topic):
+        for reader in pop_readers_of(self._state.tables, topic):
             yield any_of, Kind.GROUP, reader
 
     def group_rights(self, any_of: Action, group: str, topics: Iterable[str] = ()) -> Iterator[Right]:
@@ -181,7 +181,7 @@ class AccessService:
         yield from self.topic_rights(Action.PUB, topic)
         if template != SYSTEM_TOPIC_TEMPLATE and state.topics.get(topic) is None and state.topics.get(template):
             yield from self.topic_rights(INSPECT, template)
-        if topic.startswith(RETRY_TOPIC_PREFIX) and not holds_pull_retries(state, topic):
+        if topic.startswith(RETRY_TOPIC_PREFIX) and not holds_pull_retries(state.tables, topic):
             # Until a group with this very name exists, other groups may take the topic for their POP retry topic.
             for group, origin in split_names(topic):
                 if state.groups.get(group) is not None and state.topics.get(origin) is not None:

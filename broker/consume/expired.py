@@ -1,4 +1,4 @@
-"""Counts the messages that retention deleted before a consumer group had finished them.
+"""Counts the messages that retention deleted before a consumer group had finished them. Purges do not count.
 
 Every member of a Raft group counts for itself, from the log that it applies, so an election changes nothing. The counts
 are kept in memory. After a restart, a node knows only of the losses that no group's offset has passed yet.
@@ -52,6 +52,8 @@ class ExpiredMessages:
         self._unlogged: Counter[tuple[str, str]] = Counter()
         self._scanned_to: int | None = None
         """The start of the log at the last scan, or None before the first."""
+        self._scanned_floors = 0
+        """The value of `QueueTable.floor_changes` at the last scan."""
         self._scanned: dict[str, dict[int, int]] = {}
         """By topic and queue id, the offset up to which all groups have been counted."""
         self._ahead: dict[str, dict[int, dict[str, int]]] = {}
@@ -67,10 +69,15 @@ class ExpiredMessages:
         """
         return self._state.raft.is_serving and self._state.queues.trimmed_to <= self._state.raft.agreed_trim_position
 
+    @property
+    def _is_scan_due(self) -> bool:
+        queues = self._state.queues
+        return queues.trimmed_to > (self._scanned_to or 0) or queues.floor_changes != self._scanned_floors
+
     def of(self, group: str, topic: str) -> int:
         """Return the number of the topic's messages that have expired for the group, without waiting for a scan."""
         queues = self._state.queues
-        if queues.trimmed_to > (self._scanned_to or 0) and self._is_in_log_order:
+        if self._is_scan_due and self._is_in_log_order:
             for queue_id in queues.queues_of(topic):
                 self._count_up_to(queues.min_offset(topic, queue_id), group, topic, queue_id)
         return self.counts[topic][group] if topic in self.counts else 0
@@ -79,7 +86,7 @@ class ExpiredMessages:
 
     def _offset_moving(self, group: str, topic: str, queue_id: int, _distance: int, _by_pop: bool) -> None:
         state = self._state
-        if state.queues.trimmed_to <= (self._scanned_to or 0) or not self._is_in_log_order:
+        if not self._is_scan_due or not self._is_in_log_order:
             return
         is_new = not state.offsets.has_offsets(group, topic)
         for each in state.queues.queues_of(topic) if is_new else (queue_id,):
@@ -97,11 +104,12 @@ class ExpiredMessages:
             has_begun = self._scanned_to is not None and offsets.has_offsets(group, topic)
             offset = 0 if has_begun or group == _owner_of(topic) else low
         ahead = self._ahead.setdefault(topic, {}).setdefault(queue_id, {})
-        self._add(group, topic, low - max(offset, scanned, ahead.get(group, 0)))
+        purged = self._state.tables.floors.purged_to(topic, queue_id)
+        self._add(group, topic, low - max(offset, scanned, purged, ahead.get(group, 0)))
         ahead[group] = max(low, ahead.get(group, 0))
 
     def _count_in_flight(self) -> None:
-        """Count the deleted messages that were popped and not acknowledged. Only a forced trim deletes any."""
+        """Count the deleted messages that were popped and not acknowledged. Retention rarely deletes any."""
         state, table = self._state, self._state.tables.pop
         if not self._is_in_log_order:
             return
@@ -112,7 +120,8 @@ class ExpiredMessages:
                     queue, low = (group, topic, queue_id), state.queues.min_offset(topic, queue_id)
                     if first < low:
                         # After a reset, the messages from the group's offset on are counted as waiting.
-                        deleted = range(counted.get(queue, 0), min(low, state.offsets.query(*queue) or 0))
+                        start = max(counted.get(queue, 0), state.tables.floors.purged_to(topic, queue_id))
+                        deleted = range(start, min(low, state.offsets.query(*queue) or 0))
                         batches = (each for each in table.of_topic(group, topic) if each[0].queue_id == queue_id)
                         offsets = (offset for key, batch in batches for offset in offsets_of(key.start, batch.bits))
                         self._add(group, topic, sum(offset in deleted for offset in offsets))
@@ -131,7 +140,8 @@ class ExpiredMessages:
         while True:
             # Wait until the queues have found their minimum offsets in the background, because that reads files.
             runs, position, begun_s = state.runs, state.queues.all_settled_to, clock.monotonic()
-            if position != self._scanned_to and (position or not state.queues.trimmed_to) and self._is_in_log_order:
+            has_changed = position != self._scanned_to or state.queues.floor_changes != self._scanned_floors
+            if has_changed and (position or not state.queues.trimmed_to) and self._is_in_log_order:
                 for done, _ in enumerate(self._scan(position), 1):
                     if not done % OFFSETS_AT_ONCE:
                         await trio.lowlevel.checkpoint()
@@ -144,8 +154,9 @@ class ExpiredMessages:
     def _scan(self, position: int) -> Iterator[None]:
         """Count all groups in the queues that have lost messages. The tables may change while this is suspended."""
         queues, query = self._state.queues, self._state.offsets.query
+        floor_changes = queues.floor_changes
         self._count_in_flight()
-        for topic in queues.topics() if position else ():
+        for topic in queues.topics() if position != (self._scanned_to or 0) else sorted(queues.floors):
             for queue_id in queues.queues_of(topic):
                 if (queue := queues.get(topic, queue_id)) is None:
                     continue
@@ -161,7 +172,7 @@ class ExpiredMessages:
                         if queue.min_offset == low:
                             self._ahead.get(topic, {}).pop(queue_id, None)
                 yield
-        self._scanned_to = position
+        self._scanned_to, self._scanned_floors = position, floor_changes
 
     def _groups_of(self, topic: str) -> Iterator[str]:
         yield from self._state.offsets.groups_of(topic)

@@ -43,7 +43,7 @@ def consumed_topics(state: BrokerState, clients: ClientTable, group: str, with_o
     """
     connected = clients.consumer_group(group)
     topics = list(connected.subscriptions if connected is not None and connected.subscriptions else with_offsets)
-    retries = [name for topic in topics for name in retry_topics_of(state, group, topic)]
+    retries = [name for topic in topics for name in retry_topics_of(state.tables, group, topic)]
     if connected is None or connected.message_model != "BROADCASTING":
         retries.append(retry_topic(group))
     return sorted(name for name in {*topics, *retries} if state.topics.get(name) is not None)

@@ -125,8 +125,11 @@ class LongPollTable:
     def wake_topic(self, topic: str) -> None:
         """Resume all pulls that wait on `topic`. Call this after deleting the topic or resetting its offsets."""
         for key in [key for key in self._queues if key[0] == topic]:
-            for parked in self._queues.pop(key):
-                self._release(parked)
+            self.wake_queue(key)
+
+    def wake_queue(self, key: tuple[str, int]) -> None:
+        for parked in self._queues.pop(key, ()):
+            self._release(parked)
 
     def sweep(self, now: float) -> None:
         """Resume the pulls whose wait has expired, and drop those whose caller has disconnected."""

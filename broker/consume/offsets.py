@@ -17,7 +17,7 @@ from broker.service import BUSY, DISK_FULL, Callback, Caller, Done, ErrorCode, F
 from broker.settings import BrokerSettings
 from broker.state.machine import BrokerState
 from broker.state.offsets import OffsetRow
-from broker.storage.records import UNIT, store_timestamp_of
+from broker.storage.records import UNIT
 from broker.storage.store_times import LOWER, NotCached, search_by_time
 from quorate.remoting.bodies import TopicConfig
 from quorate.remoting.names import validate_group
@@ -271,33 +271,18 @@ class OffsetService:
     ) -> None:
         """Run `attempt`, which searches a queue by timestamp, without blocking on the disk.
 
-        `attempt` receives a dict from log position to message store time, and raises NotCached if it needs another
-        store time from disk. A background job then adds that time to the dict and calls `attempt` again. `done` is
-        called only to report a failure.
+        See `MessageReader.with_store_times`. `done` is called only to report a failure.
         """
+
+        async def from_disk(missing: NotCached) -> None:
+            if not await self._state.reader.with_store_times(attempt, missing):
+                done(LOG_UNAVAILABLE)
+
         try:
             attempt({})
         except NotCached as missing:
-            if not self._jobs.start(partial(self._read_store_times, missing, attempt, done), done, caller.peer_text):
+            if not self._jobs.start(partial(from_disk, missing), done, caller.peer_text):
                 done(TOO_MANY_READS)
-
-    async def _read_store_times(
-        self, missing: NotCached, attempt: Callable[[dict[int, int]], None], done: Callback[_Result]
-    ) -> None:
-        log = self._state.raft
-        known: dict[int, int] = {}
-        while True:
-            head = await log.read_cold(missing.physical_offset, missing.nbytes)
-            if head is None and (not log.is_serving or missing.physical_offset >= log.first_position):
-                done(LOG_UNAVAILABLE)
-                return
-            # A message that was trimmed meanwhile counts as older than any time.
-            known[missing.physical_offset] = -1 if head is None else store_timestamp_of(head)
-            try:
-                attempt(known)
-                return
-            except NotCached as another:
-                missing = another
 
     # ---------------------------------------------------------------------------------------------------- resetting
 

@@ -132,18 +132,20 @@ class PopWaits:
     def _retry_woken(self) -> None:
         woken, self._woken = self._woken, {}
         for key in woken:
-            waiters = self._by_key.get(key)
-            if waiters is None:
-                continue
-            while waiters.waiting:
-                first = waiters.waiting[0]
-                if not first.caller.is_closed and not self._try(first):
-                    break
-                waiters.waiting.popleft()
-                self._count -= 1
-                self._slots -= first.slots
-            if not waiters.waiting:
-                self._remove(key)
+            self.retry(key)
+
+    def retry(self, key: WaitKey) -> None:
+        """Run the requests that wait for `key` again, oldest first, until one must keep waiting."""
+        if (waiters := self._by_key.get(key)) is None:
+            return
+        while waiters.waiting:
+            first = waiters.waiting[0]
+            if not first.caller.is_closed and not self._try(first):
+                return
+            waiters.waiting.popleft()
+            self._count -= 1
+            self._slots -= first.slots
+        self._remove(key)
 
     def _try(self, waiting: Waiting) -> bool:
         with self._loop.failures.request("waiting pop", waiting.caller.peer_text):

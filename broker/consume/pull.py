@@ -22,6 +22,7 @@ from broker.consume.groups import GroupService
 from broker.consume.leader_checks import WAIT_MS_MAX, LeaderChecks, Move, Position
 from broker.consume.long_poll import SHORT_POLLING_MS, SUSPEND_MAX_MS, LongPollTable, Parked
 from broker.consume.offsets import LOG_UNAVAILABLE, OffsetService
+from broker.consume.rates import ConsumeRates
 from broker.consume.subscriptions import ALL, Subscription, is_tag_type, tag_hashes, validate_filter, waiting_slots
 from broker.loop import NodeLoop
 from broker.service import Callback, Caller, ErrorCode, Failure
@@ -144,6 +145,8 @@ class _Pull(Struct):
     zero_copy: ZeroCopy | None
     principal: Principal | None
     sql92: Filter | None = None
+    messages_max: int = 0
+    """What the request asks for, as far as its group's rate allows."""
     low: int = 0
     high: int = 0
     """The queue's minimum and maximum offset at the start of the current attempt."""
@@ -160,6 +163,7 @@ class PullService:
         groups: GroupService,
         offsets: OffsetService,
         long_poll: LongPollTable,
+        rates: ConsumeRates,
         forwarder: Forwarder,
         stats: BrokerStats,
         access: AccessService,
@@ -174,6 +178,7 @@ class PullService:
         self._groups = groups
         self._offsets = offsets
         self._long_poll = long_poll
+        self._rates = rates
         self._stats = stats
         self._access = access
         self._host = host
@@ -357,6 +362,10 @@ class PullService:
         elif not may_read and low <= offset <= high:
             return
         elif low <= offset < high:
+            if not (allowed := self._rates.allowance(group)):
+                self._wait_for_turn(pull)
+                return
+            pull.messages_max = max(1, min(request.messages_max, allowed))
             try:
                 if pull.sql92 is None:
                     self._read(pull)
@@ -375,13 +384,20 @@ class PullService:
             resume = offsets.resume_offset(group, topic, queue_id, low, high)
             pull.done(self._empty(pull, PullStatus.MOVED, "OFFSET_OVERFLOW_BADLY", resume))
 
-    def _wait(self, pull: _Pull, reason: str) -> None:
+    def _wait_for_turn(self, pull: _Pull) -> None:
+        """Make the pull wait until its group's rate allows a message."""
+        request = pull.request
+        queue = f"{request.topic}@{request.group}", request.queue_id  # no new message wakes the pulls under this key
+        self._rates.wait(request.group, queue, partial(self._long_poll.wake_queue, queue))
+        self._wait(pull, "OFFSET_OVERFLOW_ONE", queue)
+
+    def _wait(self, pull: _Pull, reason: str, queue: tuple[str, int] | None = None) -> None:
         """Make the pull wait for a new message. If it may not wait, complete it with an empty result."""
         request = pull.request
         wait_s, request.wait_ms = self.seconds_to_wait(request.wait_ms), None  # a pull waits only once
         if wait_s is not None:
             deadline = self._monotonic() + wait_s
-            queue = request.topic, request.queue_id
+            queue = queue or (request.topic, request.queue_id)
             parked = Parked(pull.caller, queue, request.offset, deadline, partial(self._resume, pull))
             parked.slots = waiting_slots(request.expression)
             if pull.sql92 is None:
@@ -409,7 +425,7 @@ class PullService:
     def _read(self, pull: _Pull) -> None:
         """Read the messages for a pull without an SQL92 filter. A message must exist at the pull's offset."""
         request, zero_copy, settings = pull.request, pull.zero_copy, self._settings
-        wanted = max(1, request.messages_max)
+        wanted = pull.messages_max
         codes = tag_hashes(request.expression)
         messages_max = min(wanted, settings.pull_max_messages)
         # If most messages match a filter, few units are needed. So read them in growing steps.
@@ -491,7 +507,7 @@ class PullService:
     # ------------------------------------------------------------------------------------------------ SQL92 filters
 
     def _read_filtered(self, pull: _Pull, sql92: Filter) -> None:
-        messages_max = min(max(1, pull.request.messages_max), self._settings.pull_max_messages)
+        messages_max = min(pull.messages_max, self._settings.pull_max_messages)
         scan = self._start_scan(pull.request, sql92, messages_max, self._settings.pull_max_bytes)
         if scan.run(self._raft.read_cached) or scan.found:
             pull.done(self._scanned(pull, scan))
@@ -569,6 +585,7 @@ class PullService:
         has_choice = self._settings.slave_read_enable and next_offset < pull.high
         suggested = self._suggested_broker_id(request, next_offset) if has_choice else 0
         self._stats.count_get(request.topic, request.group, count, nbytes)
+        self._rates.charge(request.group, count)
         return PullResult(PullStatus.FOUND, "FOUND", next_offset, pull.low, pull.high, nbytes, parts, units, suggested)
 
     def _suggested_broker_id(self, request: PullRequest, next_offset: int) -> int:

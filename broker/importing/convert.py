@@ -33,7 +33,7 @@ from dledger.errors import LogDamaged
 from dledger.store.checkpoint import write_checkpoint
 from dledger.store.manifest import Manifest
 from dledger.tools.backup import BACKUP_FILE, Backup, finish_backup
-from quorate.remoting.attributes import TOPIC_ATTRIBUTES, validate_attributes
+from quorate.remoting.attributes import RESERVE_TIME, TOPIC_ATTRIBUTES, validate_attributes
 from quorate.remoting.bodies import DataVersion, SetMessageRequestModeRequestBody, SubscriptionGroupConfig, TopicConfig
 from quorate.remoting.codes import PERM_INHERIT, RETRY_TOPIC_PREFIX, SCHEDULE_TOPIC, TIMER_TOPIC
 from quorate.remoting.message import PROPERTIES_LIMIT_BYTES
@@ -393,6 +393,8 @@ class _Conversion:
                 continue
             for key, value in list(config.attributes.items()):
                 reason = validate_attributes(TOPIC_ATTRIBUTES, {key: value}, {})
+                if key == RESERVE_TIME.name and value != str(RESERVE_TIME.default):
+                    reason = f"{key} would hide messages that Apache's local store keeps; set it after the import"
                 if reason is not None:
                     del config.attributes[key]
                     self._warn(f"not imported: an attribute of topic {name}: {reason}")

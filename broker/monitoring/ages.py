@@ -21,12 +21,9 @@ class MessageAges:
 
     def position(self, topic: str, queue_id: int, offset: int) -> int | None:
         """Return the log position of a queue's first retained message from `offset` on, or None if it is unknown."""
-        queues = self._broker.state.queues
+        broker = self._broker
         try:
-            queue = queues.get(topic, queue_id) if self._broker.raft.is_serving else None
-            if queue is None or max(offset, queue.min_offset) >= queue.max_offset:
-                return None
-            return queues.files.unit(queue, max(offset, queue.min_offset))[0]
+            return broker.state.queues.first_position(topic, queue_id, offset) if broker.raft.is_serving else None
         except OSError:
             return None  # the queue is being rebuilt, or no file descriptor is available
 

@@ -15,6 +15,7 @@ from broker.consume.subscriptions import ALL, Subscription, split_tags
 from broker.monitoring.ages import MessageAges
 from broker.stats import TOPIC_PUT_NUMS
 from dledger.retention import retention_used
+from quorate.remoting.attributes import RESERVE_TIME
 from quorate.remoting.codes import DLQ_TOPIC_PREFIX, PERM_READ, RETRY_TOPIC_PREFIX, TAG
 from quorate.remoting.group_reports import GroupReport, LagQuery, MemberReport, QueueReport, TopicReport
 
@@ -96,9 +97,16 @@ class GroupReporter:
         for report, position in self._oldest:
             report.age_ms = self.ages.age_ms(position)
             if isinstance(report, TopicReport) and position is not None:
-                written = self._broker.raft.end_position - position
-                report.retention_used = retention_used(self._broker.config.group, report.age_ms or 0, written)
+                report.retention_used = self._retention_used(report.topic, report.age_ms or 0, position)
         return self._reports
+
+    def _retention_used(self, topic: str, age_ms: int, position: int) -> float:
+        if topic in self._state.holds:
+            return 0.0
+        config = self._state.topics.get(topic)
+        hours = RESERVE_TIME.of({} if config is None else config.attributes)
+        written = self._broker.raft.end_position - position
+        return max(retention_used(self._broker.config.group, age_ms, written), age_ms / (hours * 3_600_000))
 
     def _group_report(self, group: str) -> GroupReport:
         config, connected = self._state.groups.get(group), self._broker.clients.consumer_group(group)

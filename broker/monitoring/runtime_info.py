@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from broker.state.topics import dlq_topic
+from dledger.retention import retention_used
 from quorate.remoting.codes import SCHEDULE_TOPIC, TIMER_TOPIC, VERSION, version_name
 
 if TYPE_CHECKING:
@@ -139,6 +141,7 @@ def _raft(broker: BrokerContext) -> dict[str, str]:
         "raftCommittedPosition": str(statistics.committed_position),
         "raftEndPosition": str(statistics.end_position),
         "raftPeers": msgspec.json.encode(peers).decode(),
+        "raftHeldBy": msgspec.json.encode(held_by(broker)).decode(),
         "raftState": statistics.state,
         "raftWaitsFor": statistics.waits_for,
         "raftMembers": ";".join(statistics.members),
@@ -170,3 +173,21 @@ def _duration(seconds: int) -> str:
     hours, minute = divmod(minutes, 60)
     days, hour = divmod(hours, 24)
     return f"[ {days} days, {hour} hours, {minute} minutes, {second} seconds ]"
+
+
+def held_by(broker: BrokerContext) -> dict[str, Any] | None:
+    """Describe the oldest message that `hold.unread` keeps, with the fields of `quorate.cluster.raft_groups.HeldBy`."""
+    if broker.state.holds.oldest is None:
+        return None
+    (position, topic, group), store_ms = broker.state.holds.oldest
+    nbytes = max(0, broker.raft.end_position - position)
+    age_ms = None if store_ms is None else max(0, broker.env.clock.wall_ms() - store_ms)
+    used = retention_used(broker.config.group, age_ms or 0, nbytes)
+    return {
+        "group": group,
+        "topic": topic,
+        "bytes": nbytes,
+        "age_ms": age_ms,
+        "has_dead_letters": topic == dlq_topic(group or ""),
+        "is_overdue": used >= 1,
+    }

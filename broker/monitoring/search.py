@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import trio
 
 from broker.access.service import WAITING_TOPICS, destination_topic
+from broker.produce.reappend import is_findable
 from broker.storage.key_index import index_key
 from broker.storage.records import (
     STORE_TIMESTAMP_END,
@@ -100,7 +101,7 @@ class Search:
                     return
             elif position < examined:  # a message can have the same key twice
                 data = await state.reader.read_anywhere(position)
-                if data is not None and self._matches(decode_record(data)):
+                if data is not None and self._matches(decode_record(data)) and is_findable(state, data):
                     if not self._add(data):
                         return
                     examined = position

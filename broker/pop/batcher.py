@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from broker.peer_versions import POPS_SINCE
+from broker.peer_versions import POPS_SINCE, upgrade_problem
 from broker.service import GROUP_DELETED, TOPIC_DELETED, ErrorCode, Failure
 from broker.state.pop_batches import NO_OFFSET, Batch, BatchKey, QueueKey
 
@@ -75,11 +75,8 @@ class PopBatcher:
 
     def upgrade_needed(self) -> Failure | None:
         """Return a failure if a member of the Raft group is too old for POP, as during a rolling upgrade."""
-        older = self._state.raft.older_members(POPS_SINCE)
-        if not older:
-            return None
-        message = f"{', '.join(older)} cannot keep popped messages yet: upgrade all nodes of the raft group first"
-        return Failure(ErrorCode.UNAVAILABLE, message)
+        problem = upgrade_problem(self._state.raft, POPS_SINCE, "keep popped messages")
+        return None if problem is None else Failure(ErrorCode.UNAVAILABLE, problem)
 
     def next_offset(self, group: str, topic: str, queue_id: int) -> int | None:
         """Return the first offset not yet delivered to the group, or None if the group has no offset in this queue."""
@@ -93,8 +90,8 @@ class PopBatcher:
 
     def remaining(self, group: str, topic: str, queue_id: int) -> int:
         """Return the number of messages in the queue that have not been delivered to the group."""
-        next_offset = self.next_offset(group, topic, queue_id) or 0
-        return max(0, self._state.queues.max_offset(topic, queue_id) - next_offset)
+        low, high = self._state.queues.offsets_of(topic, queue_id)
+        return max(0, high - max(low, self.next_offset(group, topic, queue_id) or 0))
 
     def in_flight(self, key: BatchKey) -> int:
         """Return a bitmap of the unacknowledged messages in the popped batch `key`.

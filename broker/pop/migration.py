@@ -100,7 +100,9 @@ class RetryMigration:
                 continue
             for topic in group.subscriptions:
                 # Java consumers subscribe to the V1 topic themselves when the broker assigns them pull queues.
-                names = [name for name in retry_topics_of(state, group.name, topic) if name not in group.subscriptions]
+                names = [
+                    name for name in retry_topics_of(state.tables, group.name, topic) if name not in group.subscriptions
+                ]
                 queues = [queue for name in names for queue in self._backlogs(group.name, name)]
                 if queues and group.has_subscriber(topic, retry_topic(group.name)):
                     is_pop_mode = state.tables.request_modes.get(topic, group.name) is not None
@@ -172,7 +174,7 @@ class RetryMigration:
         """
         record = decode_record(data)
         pairs = properties_dict(record.properties)
-        if b"RETRY_TOPIC" in pairs and holds_pull_retries(self._state, topic):
+        if b"RETRY_TOPIC" in pairs and holds_pull_retries(self._state.tables, topic):
             return None
         pairs[b"RETRY_TOPIC"] = normal_topic(group, topic).encode()
         properties = join_properties(pairs)
@@ -187,7 +189,7 @@ class RetryMigration:
         """
         state, record = self._state, decode_record(data)
         origin = properties_dict(record.properties).get(b"RETRY_TOPIC")
-        if origin is None and pop_readers_of(state, topic):
+        if origin is None and pop_readers_of(state.tables, topic):
             return None
         target = pop_retry_queue(state, group, (origin or b"").decode(errors="replace"), record.properties, needed)
         if target is None:

@@ -137,13 +137,14 @@ class PopReviver:
         """Propose one log entry that copies messages to their retry or dead-letter topics, and marks the originals as
         finished."""
         state = self._state
-        # During the disk reads, messages may have been acknowledged, or their topic or group deleted.
+        # During the disk reads, messages may have been acknowledged, or their topic or group deleted or purged.
         redeliveries = [
             redelivery
             for redelivery in redeliveries
             if self._batcher.in_flight(redelivery.key) & redelivery.bit
             and not state.topics.is_being_deleted(redelivery.key.topic)
             and not state.groups.is_being_deleted(redelivery.key.group)
+            and not self._is_purged(redelivery)
         ]
         if not redeliveries:
             return
@@ -161,6 +162,11 @@ class PopReviver:
             propose_reappends(state, messages, ops, count)
             for redelivery in redeliveries:
                 self._batcher.supersede(redelivery.key, redelivery.bit)
+
+    def _is_purged(self, redelivery: _Redelivery) -> bool:
+        origin = normal_topic(redelivery.key.group, redelivery.key.topic)
+        is_purging = self._state.tables.purges.is_pending  # once the purge is committed, the message is unreadable
+        return is_purging(origin) or self._state.is_hidden(redelivery.message.record)
 
     def _addressed(self, redelivery: _Redelivery, needed: dict[str, TopicConfig]) -> Reappend:
         """Choose the queue of a copy. Topics that must be created or enlarged for it are put into `needed`."""

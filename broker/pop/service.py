@@ -18,6 +18,7 @@ from broker.consume.groups import GroupService
 from broker.consume.long_poll import SHORT_POLLING_MS, SUSPEND_MAX_MS
 from broker.consume.offsets import OffsetService
 from broker.consume.pop_waits import ANY_QUEUE, PopWaits, Waiting, WaitKey
+from broker.consume.rates import ConsumeRates
 from broker.consume.subscriptions import is_tag_type, tag_hashes, validate_filter, waiting_slots
 from broker.jobs import Jobs
 from broker.loop import NodeLoop
@@ -140,6 +141,7 @@ class PopService:
         offsets: OffsetService,
         batcher: PopBatcher,
         waits: PopWaits,
+        rates: ConsumeRates,
         stats: BrokerStats,
         jobs: Jobs,
         access: AccessService,
@@ -152,6 +154,7 @@ class PopService:
         self._groups = groups
         self._batcher = batcher
         self._waits = waits
+        self._rates = rates
         self._stats = stats
         self._jobs = jobs
         self._access = access
@@ -254,13 +257,18 @@ class PopService:
 
     def _attempt(self, pop: _Pop) -> bool:
         """Select messages and record the pop in the log. Return False if no message is available."""
-        capacity = self._batcher.capacity(pop.request.group)
+        group = pop.request.group
+        if not (allowed := self._rates.allowance(group)):
+            key = group, pop.request.topic, pop.request.queue_id
+            self._rates.wait(group, key, partial(self._waits.retry, key))
+            return False
+        capacity = self._batcher.capacity(group)
         if capacity <= 0:
-            message = f"group[{pop.request.group}] has too many messages that it has not acknowledged"
+            message = f"group[{group}] has too many messages that it has not acknowledged"
             pop.done(Failure(ErrorCode.TOO_MANY_POLLS, message))
             return True
         try:
-            selections = self._select(pop, min(pop.request.messages_max, capacity))
+            selections = self._select(pop, min(pop.request.messages_max, capacity, allowed))
         except DiskNeeded as needed:
             if self._jobs.start(partial(self._search_cold, pop, needed), pop.done, pop.caller.peer_text):
                 self._batcher.held.add(needed.queue)  # other pops may run before the job starts
@@ -316,12 +324,12 @@ class PopService:
         return [(topic, number) for number in range(config.read_queue_nums if config is not None else 0)]
 
     def _retry_queues(self, group: str, topic: str) -> list[tuple[str, int]]:
-        return [queue for name in retry_topics_of(self._state, group, topic) for queue in self._queues_of(name)]
+        return [queue for name in retry_topics_of(self._state.tables, group, topic) for queue in self._queues_of(name)]
 
     def _select_from(self, pop: _Pop, topic: str, queue_id: int, messages_max: int, bytes_max: int) -> Selection | None:
         request = pop.request
         where = request.group, topic, queue_id
-        is_shared = topic != request.topic and holds_pull_retries(self._state, topic)
+        is_shared = topic != request.topic and holds_pull_retries(self._state.tables, topic)
         limits = _POP_RETRIES if is_shared else pop.wanted, messages_max, bytes_max
         if request.is_ordered:
             return self._ordered.select(*where, *limits, attempt_id=request.attempt_id)
@@ -343,6 +351,7 @@ class PopService:
 
     def _log(self, pop: _Pop, selections: list[Selection]) -> None:
         request, batcher = pop.request, self._batcher
+        self._rates.charge(request.group, sum(len(selection.messages) for selection in selections))
         pop_ms = batcher.pop_ms([(selection.queue, selection.start) for selection in selections])
         logged = partial(self._logged, pop, selections, pop_ms)
         lease = self._lease_operations(pop, selections, pop_ms)

@@ -6,58 +6,9 @@ A send that exceeds a quota fails with OVERLOADED. Clients then slow down or try
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Final
 
 from broker.service import Caller, ErrorCode, Failure
-
-BURST_S: Final = 1.0
-"""The size of a permitted burst: a client or topic may use this many seconds' worth of its quota at once."""
-KEYS_MAX: Final = 100_000
-"""Maximum number of clients or topics that one rate limiter tracks. Beyond it, the limiter forgets all usage."""
-UNLIMITED: Final = 2**62
-"""The allowance where no quota is set. It fits the integers of the C extension."""
-
-
-class Rate:
-    """A token-bucket rate limiter, with a separate bucket for each key (a client or a topic)."""
-
-    __slots__ = ("_paid_until", "per_second")
-
-    def __init__(self) -> None:
-        self.per_second = 0
-        """The allowed messages or bytes per second. 0 means unlimited."""
-        self._paid_until: dict[object, float] = {}
-        """For each key, the time at which its token bucket will be full again."""
-
-    def __len__(self) -> int:
-        return len(self._paid_until)
-
-    def allows(self, key: object, units: int, now: float) -> bool:
-        """Return whether `key` may send `units` more messages or bytes now.
-
-        A full token bucket allows any amount, even more than the burst size.
-        """
-        if not self.per_second:
-            return True
-        owed = self._paid_until.get(key, now) - now
-        return owed <= 0 or owed + units / self.per_second <= BURST_S + 1e-9
-
-    def allowance(self, key: object, now: float) -> int:
-        """Return how many more messages or bytes `key` may send now, in any number of sends."""
-        if not self.per_second:
-            return UNLIMITED
-        owed = max(0.0, self._paid_until.get(key, now) - now)
-        return min(int((BURST_S + 1e-9 - owed) * self.per_second), UNLIMITED)
-
-    def take(self, key: object, units: int, now: float) -> None:
-        if self.per_second:
-            if len(self._paid_until) >= KEYS_MAX:
-                self._paid_until.clear()
-            self._paid_until[key] = max(now, self._paid_until.get(key, now)) + units / self.per_second
-
-    def evict(self, now: float) -> None:
-        """Forget the keys whose token bucket is full again."""
-        self._paid_until = {key: until for key, until in self._paid_until.items() if until > now}
+from broker.token_buckets import Rate
 
 
 class Quotas:

@@ -15,7 +15,7 @@ from broker.produce.spent_properties import with_spent_delay
 from broker.service import Done
 from broker.storage.records import SYS_TRANSACTION_MASK, Record, decode_record, find_property
 from quorate._native import hot
-from quorate.remoting.codes import RETRY_TOPIC_PREFIX
+from quorate.remoting.codes import RETRY_TOPIC_PREFIX, SCHEDULE_TOPIC, TIMER_TOPIC
 from quorate.remoting.message_codec import encode_record, record_size
 
 if TYPE_CHECKING:
@@ -90,9 +90,18 @@ def as_sent(record: Record, topic: bytes, queue_id: int) -> Reappend:
 
 
 def is_fenced(state: BrokerState, waiting: Record) -> bool:
-    """Return whether the destination topic of the delayed message `waiting` was deleted after the message was sent."""
+    """Return whether the destination of the delayed message `waiting` was deleted or purged after it was sent."""
     topic = find_property(waiting.properties, b"REAL_TOPIC\x01") or b""
-    return state.tables.fences.is_fenced(topic, waiting.properties, waiting.physical_offset)
+    return state.tables.is_dropped(topic, waiting.properties, waiting.physical_offset)
+
+
+def is_findable(state: BrokerState, data: bytes | memoryview) -> bool:
+    """Return whether a query by key or id may return a stored message, which neither a floor nor a purge hides."""
+    record = decode_record(data)
+    is_delayed = record.topic.decode(errors="replace") in (SCHEDULE_TOPIC, TIMER_TOPIC)
+    destination = find_property(record.properties, b"REAL_TOPIC\x01") if is_delayed else None
+    is_purged = destination and state.tables.purges.is_fenced(destination, record.properties, record.physical_offset)
+    return not is_purged and not state.is_hidden(record)
 
 
 def due_message(state: BrokerState, data: bytes | memoryview) -> Reappend | None:
@@ -125,19 +134,20 @@ def release(
     drafts: list[Draft | None] = [None] * len(records)
     if hot is not None:
         drafts = hot.release_held(records, is_commit, store_ms, store_host)
-    fences, queue_to_write = state.tables.fences, state.topics.queue_to_write
+    is_dropped = state.tables.fences.is_fenced if is_commit else state.tables.is_dropped
+    queue_to_write = state.topics.queue_to_write
     unchanged: set[tuple[bytes, int]] = set()
     fenced: set[tuple[bytes, int]] = set()
     queues = dict(filter(None, drafts))
     for topic, queue_id in queues:
         if queue_to_write(topic.decode(), queue_id) == queue_id:
-            (fenced if fences.is_fenced(topic, b"", 0) else unchanged).add((topic, queue_id))
+            (fenced if is_dropped(topic, b"", 0) else unchanged).add((topic, queue_id))
     if len(unchanged) == len(queues) and all(drafts):
         return drafts
     for number, draft in enumerate(drafts):
         if draft is not None and (
             draft[0] in unchanged
-            or (draft[0] in fenced and not fences.is_fenced(draft[0][0], b"", _origin(records[number], is_commit)))
+            or (draft[0] in fenced and not is_dropped(draft[0][0], b"", _origin(records[number], is_commit)))
         ):
             continue
         copy = copy_of(number)

@@ -241,8 +241,8 @@ class SendBackService:
         The group's retry or dead-letter topic is created if needed.
         """
         state, name = self._state, request.group
-        if state.tables.fences.is_fenced(record.topic, record.properties, request.position):
-            done(None)  # its topic was deleted
+        if state.tables.is_dropped(record.topic, record.properties, request.position):
+            done(None)  # its topic was deleted or purged
             return
         denied = self._access.check_stored(principal, Action.SUB, record, name)
         if denied is not None:

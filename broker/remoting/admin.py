@@ -13,8 +13,9 @@ import msgspec
 
 from broker.cluster.topics import ages_in
 from broker.monitoring.runtime_info import runtime_info
+from broker.peer_versions import ATTRIBUTES_SINCE, upgrade_problem
 from broker.remoting.incremental import Listing, LongResponses
-from broker.remoting.responses import Client, failure_response, respond_when_logged
+from broker.remoting.responses import Client, failure_response, respond_when_logged, respond_with
 from broker.service import Failure
 from broker.state.deletions import delete_group, delete_topic
 from broker.state.groups import check_upgraded
@@ -23,7 +24,15 @@ from broker.state.topics import is_system_topic
 from broker.storage.store_times import store_time_at
 from quorate._limits import GROUP_CONFIG_BYTES, REQUEST_CHANGES, TOPIC_CONFIG_BYTES, TOPIC_QUEUES
 from quorate.access.describe import describe_access
-from quorate.remoting.attributes import GROUP_ATTRIBUTES, TOPIC_ATTRIBUTES, validate_attributes
+from quorate.remoting.attributes import (
+    CONSUME_RATE,
+    GROUP_ATTRIBUTES,
+    HOLD_UNREAD,
+    RESERVE_TIME,
+    TOPIC_ATTRIBUTES,
+    Declared,
+    validate_attributes,
+)
 from quorate.remoting.bodies import (
     BrokerStatsData,
     ConnectionInfo,
@@ -65,6 +74,8 @@ if TYPE_CHECKING:
     from broker.consume.clients import ConsumerGroup, Member
     from broker.consume.subscriptions import Subscription
     from broker.context import BrokerContext
+
+_Config = TopicConfig | SubscriptionGroupConfig
 
 IN_SYNC_LAG_BYTES: Final = 256 * 1024 * 1024
 """A follower that lags by more than this is reported as out of sync, like RocketMQ's haMaxGapNotInSync."""
@@ -235,13 +246,46 @@ class AdminProcessor:
                 )
                 return self._reject(request, ResponseCode.NO_PERMISSION, remark)
             problem = validate_growth(old, config, TOPIC_CONFIG_BYTES)
-            problem = problem or validate_attributes(TOPIC_ATTRIBUTES, config.attributes, old.attributes if old else {})
+            problem = problem or self._attribute_problem(TOPIC_ATTRIBUTES, config, old)
             if problem is not None:
                 return self._reject(request, ResponseCode.INVALID_PARAMETER, problem)
             if config != old:
                 ops.append(("topic_put", config))
+            ops += self._broker.topic_retention.enabling_operations(config, is_changed=config != old)
             is_new |= self._state.topics.is_pending(config.topic_name)
         return self._propose_all(request, conn, ops, routed=bool(ops) or is_new)
+
+    def _attribute_problem(self, declared: Declared, config: _Config, old: _Config | None) -> str | None:
+        """Return an error message if a changed attribute is invalid, or would have no effect in this Raft group."""
+        before = {} if old is None else old.attributes
+        if (problem := validate_attributes(declared, config.attributes, before)) is not None:
+            return problem
+        for each in (HOLD_UNREAD, RESERVE_TIME, CONSUME_RATE):
+            if each not in declared or each.of(config.attributes) in (each.default, each.of(before)):
+                continue
+            hours = self._broker.config.group.retention_hours
+            if each is RESERVE_TIME and RESERVE_TIME.of(config.attributes) > hours:
+                return (
+                    f"{each.name}={config.attributes[each.name]} is not supported: use at most {hours:g} hours, or -1. "
+                    "All topics of a Raft group share one log. To keep messages longer, raise retention_hours and give "
+                    f"the other topics a {each.name}, use another Raft group, or set {HOLD_UNREAD.name}"
+                )
+            problem = upgrade_problem(self._broker.raft, ATTRIBUTES_SINCE, f"honour {each.name}")
+        return problem
+
+    def purge_topic(self, request: Command, conn: Client) -> bytes | None:
+        """Handle PURGE_TOPIC: hide a topic's messages, or those stored before `beforeMs`, and return their number."""
+        name = require(request.ext, "topic", str)
+        if is_system_topic(name, self._broker.config):
+            remark = f"The topic[{name}] is conflict with system topic."
+            return self._reject(request, ResponseCode.INVALID_PARAMETER, remark)
+
+        def response(messages: int) -> bytes:
+            return encode_response(request, ResponseCode.SUCCESS, {"messages": messages})
+
+        done = respond_with(self._broker.loop, request, conn, response)
+        self._broker.topic_retention.purge(conn, name, optional(request.ext, "beforeMs", int, None), done)
+        return None
 
     def delete_topic(self, request: Command, conn: Client) -> bytes | None:
         """Handle DELETE_TOPIC_IN_BROKER. Deleting an unknown topic succeeds."""
@@ -338,7 +382,7 @@ class AdminProcessor:
             old = self._state.groups.get_pending(config.group_name)
             config.attributes = attributes_after(old.attributes if old is not None else {}, config.attributes)
             problem = validate_growth(old, config, GROUP_CONFIG_BYTES)
-            problem = problem or validate_attributes(GROUP_ATTRIBUTES, config.attributes, old.attributes if old else {})
+            problem = problem or self._attribute_problem(GROUP_ATTRIBUTES, config, old)
             if problem is not None:
                 return self._reject(request, ResponseCode.INVALID_PARAMETER, problem)
             if config != old:

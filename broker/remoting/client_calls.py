@@ -9,6 +9,7 @@ import trio
 
 from broker.access.service import READ
 from broker.consume.clients import Session
+from broker.produce.reappend import is_findable
 from broker.remoting.responses import Client, failure_response, start_job
 from broker.service import Caller
 from broker.storage.records import decode_record
@@ -94,7 +95,7 @@ class ClientCallProcessor:
         offset: int,
         record: bytes | memoryview | None,
     ) -> bytes | None:
-        if record is None:
+        if record is None or not is_findable(self._broker.state, record):
             remark = f"can not find message by the offset, {offset}"
             return encode_response(request, ResponseCode.SYSTEM_ERROR, remark=remark)
         denied = self._broker.authorizer.check_stored(

@@ -303,6 +303,7 @@ CREATE_TOPICS: Final = Permission(
     lambda a: f"topics={','.join(_listed_topics(a))}",
 )
 DELETE_TOPIC: Final = on_topic(Action.DELETE).audited("topic")
+PURGE_TOPIC: Final = on_topic(Action.DELETE).audited("topic", "beforeMs")
 CREATE_GROUP: Final = _create_groups(
     "Create on G", lambda a: [decode_request(a.request.body, SubscriptionGroupConfig).group_name]
 )

@@ -11,7 +11,8 @@ With access control, the signature differs too, and the C extension checks it (s
 On a plaintext connection, the C extension also reads from and writes to the socket. Over TLS, it reads from the TLS
 stream, and passes copies of the responses to the stream to be encrypted.
 
-The cache is invalidated when topics, groups, settings, clients, users or rules change, or when offsets are reset.
+The cache is invalidated when topics, groups, settings, clients, users or rules change, when offsets are reset, and when
+retention or a purge removes messages.
 """
 
 from __future__ import annotations
@@ -99,7 +100,7 @@ class NativePulls:
         self._queues = state.queues
         self._tables = state.topics, state.groups, broker.settings, broker.clients, broker.offsets.resets, state.queues
         self._topics = self._groups = self._settings = self._epoch = object()
-        self._clients = self._resets = self._trimmed_to = self._rules = -1
+        self._clients = self._resets = self._trimmed_to = self._floors = self._rules = -1
         self._control = broker.access
         self._access = NativeAccess(broker.authorizer) if broker.access.is_on else None
         self._served = self._epoch
@@ -124,6 +125,7 @@ class NativePulls:
             or clients.changes != self._clients
             or resets.count != self._resets
             or queues.trimmed_to != self._trimmed_to
+            or queues.floor_changes != self._floors
             or self._control.version != self._rules
         ):
             self._topics = topics.data_version
@@ -131,7 +133,7 @@ class NativePulls:
             self._settings = settings.version
             self._clients = clients.changes
             self._resets = resets.count
-            self._trimmed_to = queues.trimmed_to
+            self._trimmed_to, self._floors = queues.trimmed_to, queues.floor_changes
             self._rules = self._control.version
             self._epoch = object()
         return self._epoch
@@ -282,8 +284,9 @@ class NativePulls:
         if not broker.raft.is_ready_leader:
             return "follower"
         group, topic, queue_id = queue_key = request.group, request.topic, request.queue_id
-        # A new group is not logged yet, and pulls of a recreated topic must be checked every time.
+        # A new group is not logged yet. Pulls of a recreated topic, and those with a rate, are checked every time.
         is_stable = group in state.groups.committed and not state.offsets.was_recreated(topic)
+        is_stable = is_stable and not broker.rates.of(group)
         queue = self._queues.get(topic, queue_id)
         found = hot.pull_key(frame[0], frame[1])
         if not is_stable or broker.settings.slave_read_enable or queue is None or found is None or frame[2]:

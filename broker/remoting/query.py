@@ -10,6 +10,7 @@ from broker.access.service import READ
 from broker.jobs import TOO_MANY_READS
 from broker.monitoring.pending import PendingMessages
 from broker.monitoring.search import LOG_END, Query, Search
+from broker.produce.reappend import is_findable
 from broker.remoting.responses import (
     Client,
     failure_response,
@@ -90,7 +91,7 @@ class QueryProcessor:
         return self._view_response(request, *what, await self._state.reader.read_message_cold(what[1]))
 
     def _view_response(self, request: Command, principal: Principal | None, offset: int, record: bytes | None) -> bytes:
-        if record is None:
+        if record is None or not is_findable(self._state, record):
             remark = f"can not find message by the offset, {offset}"
             return encode_response(request, ResponseCode.SYSTEM_ERROR, remark=remark)
         access = self._broker.authorizer
@@ -130,6 +131,7 @@ class QueryProcessor:
         return self._query_response(request, _as_many_as_fit(filter(None, records)))
 
     def _query_response(self, request: Command, found: list[bytes]) -> bytes:
+        found = [record for record in found if is_findable(self._state, record)]
         if self._broker.authorizer.is_on:
             # The index compares only hashes, so a chosen key can match the messages of any topic.
             found = [record for record in found if decode_record(record).topic == request.ext["topic"].encode()]

@@ -302,6 +302,7 @@ def _administration(admin: AdminProcessor) -> Routes:
         RequestCode.DELETE_TOPIC_IN_BROKER: Route(
             admin.delete_topic, LEADER, CONFIRMED, LOG, CHANGES, needs.DELETE_TOPIC
         ),
+        RequestCode.PURGE_TOPIC: Route(admin.purge_topic, LEADER, CONFIRMED, LOG, CHANGES, needs.PURGE_TOPIC),
         RequestCode.GET_ALL_TOPIC_CONFIG: Route(admin.all_topic_configs, ANY, CONFIRMED, LOG, READS, needs.GET_CLUSTER),
         RequestCode.GET_TOPIC_CONFIG: Route(admin.topic_config, ANY, CONFIRMED, LOG, READS, needs.INSPECT_TOPIC),
         RequestCode.GET_TOPIC_STATS_INFO: Route(admin.topic_stats, ANY, CONFIRMED, LOG, READS, needs.INSPECT_TOPIC),

@@ -354,6 +354,7 @@ class Checkpoints:
             if first_index - 1 == self.covered_index:
                 self._finish()
             return first_index - 1
+        self._indexes.queues.floors_changed(self._indexes.queues.floors)
         return self.covered_index
 
     def _contents_of(self, checkpoint: bytes | None, first_index: int) -> dict[str, Any] | None:
@@ -386,6 +387,7 @@ class Checkpoints:
         """
         for queue, parts in staged.by_queue.items():
             self._indexes.queues.append(queue, b"".join(parts))
+            queue.settled_to = -1  # the new messages may lie below the checkpoint's floor
         if staged.hashes:
             self._indexes.keys.extend(staged.hashes, staged.positions, staged.store_ms)
         self._tables.apply_covered(staged, term)
@@ -395,5 +397,6 @@ class Checkpoints:
     def _finish(self) -> None:
         assert self._rebuild_bounds is not None
         self._indexes.queues.finish_rebuild(self._rebuild_bounds)
+        self._indexes.queues.floors_changed(self._indexes.queues.floors)
         self._rebuild_bounds = None
         self._log.info("queues, key index and dedup window rebuilt from the log", up_to=self.covered_index)

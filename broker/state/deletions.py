@@ -19,9 +19,7 @@ if TYPE_CHECKING:
 
 def delete_topic(state: BrokerState, name: str, done: Done) -> None:
     """Propose the deletion of a topic, along with the retry topics that POP consumers use for it."""
-    suffix = f"+{name}"
-    topics = [name, *(topic for topic in _topics_starting(state, RETRY_TOPIC_PREFIX) if topic.endswith(suffix))]
-    topics += _own_v1_topics(state, ((group, name) for group in state.offsets.groups_of(name)))
+    topics = [name, *pop_retry_topics_of(state, name)]
     group = name.removeprefix(RETRY_TOPIC_PREFIX)
     if group != name and state.groups.get_pending(group) is None:
         # `mqadmin deleteSubGroup` deletes the group and then its retry topic, but knows no POP retry topics.
@@ -36,6 +34,12 @@ def delete_group(state: BrokerState, name: str, done: Done, *, clean: bool) -> N
     """
     topics = [retry_topic(name), *_pop_retry_topics(state, name)] if clean else []
     _propose(state, [("group_del", name, clean)], topics, done)
+
+
+def pop_retry_topics_of(state: BrokerState, topic: str) -> list[str]:
+    """Return the retry topics that POP consumers of any group use for `topic` alone."""
+    v2 = [name for name in _topics_starting(state, RETRY_TOPIC_PREFIX) if name.endswith(f"+{topic}")]
+    return v2 + _own_v1_topics(state, ((group, topic) for group in state.offsets.groups_of(topic)))
 
 
 def _topics_starting(state: BrokerState, prefix: str) -> list[str]:
@@ -54,7 +58,9 @@ def _own_v1_topics(state: BrokerState, consumed: Iterable[tuple[str, str]]) -> l
     That scheme can give different groups the same retry topic. Such shared topics are left out.
     """
     names = ((group, pop_retry_topic(group, topic, RETRY)) for group, topic in consumed)
-    return [name for group, name in names if state.topics.get_pending(name) and not is_shared(state, group, name)]
+    return [
+        name for group, name in names if state.topics.get_pending(name) and not is_shared(state.tables, group, name)
+    ]
 
 
 def _propose(state: BrokerState, ops: list[tuple[Any, ...]], topics: list[str], done: Done) -> None:

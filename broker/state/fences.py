@@ -4,6 +4,8 @@ Delayed, timer, retry and half messages wait in system topics until they are del
 may be deleted and recreated meanwhile. A message stored before the fence is then not delivered to the new topic.
 
 A fence is logged as a separate operation, so that `topic_del` entries in older logs replay unchanged.
+
+A second such table records purges. They drop the same messages, except for the half messages of open transactions.
 """
 
 from __future__ import annotations
@@ -22,7 +24,11 @@ _RETRY_PREFIX: Final = RETRY_TOPIC_PREFIX.encode()
 class TopicFences(PendingTable[str, int]):
     """Maps each deleted topic's name to the log position of its latest deletion. The oldest deletion comes first."""
 
-    __slots__ = ()
+    __slots__ = ("_operation",)
+
+    def __init__(self, operation: str = "topic_fence") -> None:
+        super().__init__()
+        self._operation = operation
 
     def is_fenced(self, topic: bytes, properties: bytes, position: int) -> bool:
         """Return whether `topic` was deleted after the message at log `position` was stored.
@@ -37,9 +43,9 @@ class TopicFences(PendingTable[str, int]):
         )
 
     def operations(self) -> dict[str, Operation]:
-        """Return the handler of `topic_fence`, the operation that records the log position of a topic deletion."""
+        """Return the handler of the operation that records a topic and a log position."""
         return {
-            "topic_fence": Operation(
+            self._operation: Operation(
                 stage=self.stage,
                 apply=lambda _term, topic, _position: self._apply_fence(topic),
                 discard=lambda topic, _position: self.discard(topic),

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from broker.peer_versions import GROUP_SETTINGS_SINCE
+from broker.peer_versions import GROUP_SETTINGS_SINCE, upgrade_problem
 from broker.state.table import ConfigTable, Operation
 from broker.state.topics import TopicTable, retry_topic, unit_flag
 from quorate.remoting.bodies import GroupRetryPolicy, SubscriptionGroupConfig, TopicConfig
@@ -45,13 +45,8 @@ def check_upgraded(config: SubscriptionGroupConfig, raft: RaftGroup) -> str | No
     policy = config.group_retry_policy
     if config.subscription_data_set is None and policy == GroupRetryPolicy(type=policy.type):
         return None
-    older = raft.older_members(GROUP_SETTINGS_SINCE)
-    if not older:
-        return None
-    return (
-        f"{', '.join(older)} cannot keep the retry policy or the subscriptions of group[{config.group_name}] yet: "
-        "upgrade all nodes of the raft group first"
-    )
+    action = f"keep the retry policy or the subscriptions of group[{config.group_name}]"
+    return upgrade_problem(raft, GROUP_SETTINGS_SINCE, action)
 
 
 def validate_retry_topic(name: str) -> str | None:

@@ -20,6 +20,7 @@ from broker.errors import InvariantBroken
 from broker.service import OUTCOME_UNKNOWN, TRUNCATED, Done, Failure
 from broker.state.changes import Changes
 from broker.state.checkpoints import Checkpoints
+from broker.state.holds import Holds
 from broker.state.locks import LockRow
 from broker.state.proposer import Proposer
 from broker.state.reader import MessageReader
@@ -34,6 +35,7 @@ from broker.storage.records import (
     STORE_TIMESTAMP_END,
     UNIT_BYTES,
     PropertyFacts,
+    Record,
     store_timestamp_of,
 )
 from broker.storage.store_files import StoreFiles
@@ -131,6 +133,8 @@ class BrokerState:
         """
         self.on_topics_changed.append(self._warn_of_unread)
         self.on_topics_changed.append(self._forget_files)
+        self.tables.floors.on_raised.append(self._trimmed)
+        self.holds = Holds(self.tables, self.queues, raft)
 
     # ------------------------------------------------------------------------------------------------------ status
 
@@ -313,6 +317,7 @@ class BrokerState:
         self._reset()
         self.store_files.opened()
         replay_from = self.checkpoints.restore(checkpoint, first_index)
+        self.holds.reload()
         self.trim(first_position)
         return replay_from
 
@@ -346,18 +351,26 @@ class BrokerState:
         is_further = first_position > self.queues.trimmed_to
         self.indexes.trim(first_position)
         if is_further:
-            self._callback_boundary.call_each(self.on_trim)
+            self._trimmed()
+
+    def _trimmed(self) -> None:
+        self._callback_boundary.call_each(self.on_trim)
+
+    def is_hidden(self, record: Record) -> bool:
+        """Return whether a stored message lies below its queue's floor."""
+        return record.queue_offset < self.queues.floor(record.topic.decode(errors="replace"), record.queue_id)
 
     def trim_floor(self) -> int:
         """Return the log position of the oldest message that retention must keep."""
-        return retention_floor(self.tables, self.queues)
+        return retention_floor(self.tables, self.queues, self.holds)
 
     def reappend_before(self, position: int) -> None:
         """Request that undelivered timer messages be copied to the end of the log, if any lie before `position`.
 
         Retention can then delete the log up to that position without losing them.
         """
-        self.reappend_to = max(self.reappend_to, position)
+        held = self.holds.oldest  # copying what follows a held message would free nothing
+        self.reappend_to = max(self.reappend_to, position if held is None else min(position, held[0].position))
 
     def store_time_ms(self, entry: EntryView) -> int | None:
         """Return the store time of the entry's first record, or None if it has no records."""

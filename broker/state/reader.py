@@ -3,11 +3,20 @@
 from __future__ import annotations
 
 import struct
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from operator import itemgetter
 from typing import TYPE_CHECKING, Final
 
-from broker.storage.records import HEAD_BYTES, MAGIC_V1, MAGIC_V2, Record, RecordError, decode_record
+from broker.storage.records import (
+    HEAD_BYTES,
+    MAGIC_V1,
+    MAGIC_V2,
+    Record,
+    RecordError,
+    decode_record,
+    store_timestamp_of,
+)
+from broker.storage.store_times import NotCached
 
 if TYPE_CHECKING:
     from broker.storage.consume_queue import QueueTable
@@ -85,6 +94,29 @@ class MessageReader:
         if data is None and position < self._raft.first_position:
             return b""
         return data
+
+    async def with_store_times(
+        self, attempt: Callable[[dict[int, int]], None], missing: NotCached | None = None
+    ) -> bool:
+        """Run a search by time, and read the store times that it misses from the disk. Return False if that fails.
+
+        `attempt` receives a dict from log position to store time, and raises NotCached if it needs another one.
+        `missing` is what an earlier attempt raised.
+        """
+        raft = self._raft
+        known: dict[int, int] = {}
+        while True:
+            if missing is not None:
+                head = await raft.read_cold(missing.physical_offset, missing.nbytes)
+                if head is None and (not raft.is_serving or missing.physical_offset >= raft.first_position):
+                    return False
+                # A message that was trimmed meanwhile counts as older than any time.
+                known[missing.physical_offset] = -1 if head is None else store_timestamp_of(head)
+            try:
+                attempt(known)
+                return True
+            except NotCached as another:
+                missing = another
 
     def read_records(self, physical_offset: int, count: int) -> list[Record] | None:
         """Decode `count` consecutive committed records. Return None if fewer can be read."""

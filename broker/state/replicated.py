@@ -19,6 +19,7 @@ import msgspec
 
 from broker.errors import InvariantBroken, StartupError
 from broker.state.fences import TopicFences
+from broker.state.floors import TopicFloors
 from broker.state.groups import GroupTable
 from broker.state.locks import ProposeLocks, QueueLocks
 from broker.state.offsets import OffsetTable
@@ -83,6 +84,7 @@ class ReplicatedTables:
         self._operations = {name: [operation] for name, operation in self._queue_operations.items()}
         self._timestamped: set[str] = set()
 
+        self.config = config
         self.topics = self.add("topics", TopicTable(config))
         self.groups = self.add("groups", GroupTable(config))
         self.offsets = self.add("offsets", OffsetTable())
@@ -98,6 +100,8 @@ class ReplicatedTables:
         self.pop_retry_limits = self.add("pop_retry_limits", PopRetryLimits())
         self.fences = self.add("fences", TopicFences())
         self.pop_leases = self.add("pop_leases", leases)
+        self.floors = self.add("floors", TopicFloors(queues))
+        self.purges = self.add("purges", TopicFences("topic_purge"))
 
         self.applied_index = 0
         """Index of the last entry that was applied to the tables."""
@@ -122,6 +126,11 @@ class ReplicatedTables:
             if operation.has_timestamp:
                 self._timestamped.add(kind)
         return table
+
+    def is_dropped(self, topic: bytes, properties: bytes, position: int) -> bool:
+        """Return whether `topic` was deleted or purged after the message at a log position was stored."""
+        fenced = self.fences.is_fenced(topic, properties, position)
+        return fenced or self.purges.is_fenced(topic, properties, position)
 
     # ------------------------------------------------------------------------------------------------------ operations
 

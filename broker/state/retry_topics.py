@@ -18,10 +18,10 @@ from quorate.remoting.codes import RETRY_TOPIC_PREFIX
 from quorate.remoting.pop_info import RETRY, RETRY_V2, pop_retry_topic
 
 if TYPE_CHECKING:
-    from broker.state.machine import BrokerState
+    from broker.state.replicated import ReplicatedTables
 
 
-def retry_topics_of(state: BrokerState, group: str, topic: str) -> list[str]:
+def retry_topics_of(tables: ReplicatedTables, group: str, topic: str) -> list[str]:
     """Return the existing retry topics that hold POP messages of `topic` for redelivery to `group`.
 
     `%RETRY%<group>_<topic>`, the older form of the name, comes before `%RETRY%<group>+<topic>`.
@@ -30,24 +30,24 @@ def retry_topics_of(state: BrokerState, group: str, topic: str) -> list[str]:
         return []
     v1, v2 = pop_retry_topic(group, topic, RETRY), pop_retry_topic(group, topic, RETRY_V2)
     names = []
-    if state.topics.get(v1) is not None:
+    if tables.topics.get(v1) is not None:
         # A shared topic may hold another user's messages.
-        may_share = state.config.access.mode is not AccessMode.ENFORCE and _has_offset(state, group, v1)
-        if may_share or not is_shared(state, group, v1):
+        may_share = tables.config.access.mode is not AccessMode.ENFORCE and _has_offset(tables, group, v1)
+        if may_share or not is_shared(tables, group, v1):
             names.append(v1)
-    if state.topics.get(v2) is not None:
+    if tables.topics.get(v2) is not None:
         names.append(v2)
     return names
 
 
-def is_shared(state: BrokerState, group: str, name: str) -> bool:
+def is_shared(tables: ReplicatedTables, group: str, name: str) -> bool:
     """Return whether `name`, a POP retry topic of `group`, is also a retry topic of another group.
 
     This can happen because names of the form `%RETRY%<group>_<topic>` are ambiguous.
     """
     if "+" in name:
         return False
-    return holds_pull_retries(state, name) or any(other != group for other in pop_readers_of(state, name))
+    return holds_pull_retries(tables, name) or any(other != group for other in pop_readers_of(tables, name))
 
 
 def split_names(name: str) -> list[tuple[str, str]]:
@@ -63,22 +63,22 @@ def possible_owners(name: str) -> set[str]:
     return {name.removeprefix(RETRY_TOPIC_PREFIX).partition("+")[0], *(group for group, _topic in split_names(name))}
 
 
-def pop_readers_of(state: BrokerState, name: str) -> list[str]:
+def pop_readers_of(tables: ReplicatedTables, name: str) -> list[str]:
     """Return the consumer groups that use the topic `name` for POP retries.
 
     A group counts if `name` has the form `%RETRY%<group>_<topic>` and the group has a consumer offset in that topic.
     """
-    return [group for group, _topic in split_names(name) if _has_offset(state, group, name)]
+    return [group for group, _topic in split_names(name) if _has_offset(tables, group, name)]
 
 
-def holds_pull_retries(state: BrokerState, name: str) -> bool:
+def holds_pull_retries(tables: ReplicatedTables, name: str) -> bool:
     """Return whether the POP retry topic `name` is also the retry topic of some group's pull consumers.
 
     Such a topic can hold both POP retries and pull retries. Only the pull retries have the property RETRY_TOPIC.
     """
     owner = name.removeprefix(RETRY_TOPIC_PREFIX)
-    return state.groups.get_pending(owner) is not None or _has_offset(state, owner, name)
+    return tables.groups.get_pending(owner) is not None or _has_offset(tables, owner, name)
 
 
-def _has_offset(state: BrokerState, group: str, topic: str) -> bool:
-    return state.offsets.query(group, topic, 0) is not None
+def _has_offset(tables: ReplicatedTables, group: str, topic: str) -> bool:
+    return tables.offsets.query(group, topic, 0) is not None

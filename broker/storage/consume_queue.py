@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import heapq
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from itertools import islice
 from typing import Any, Final, Protocol
 
@@ -97,6 +97,9 @@ class QueueTable:
         self.log = log
         self.trimmed_to = 0
         """The log position up to which retention has trimmed. Messages before it can no longer be read."""
+        self.floors: dict[str, dict[int, int]] = {}
+        """By topic and queue id, the offset below which messages are hidden (`broker.state.floors`)."""
+        self.floor_changes = 0
         self.all_settled_to = 0
         """The last value of `trimmed_to` for which every queue has updated its minimum offset."""
         self._shrunk: dict[QueueState, None] = {}
@@ -228,6 +231,13 @@ class QueueTable:
         if end <= tail_offset:
             return self._read_ahead(queue, from_offset, end)
         return self._read_ahead(queue, from_offset, tail_offset) + queue.tail[: (end - tail_offset) * UNIT_BYTES]
+
+    def first_position(self, topic: str, queue_id: int, from_offset: int) -> int | None:
+        """Return the log position of a queue's first visible message from an offset on, or None. Raises OSError."""
+        queue = self.get(topic, queue_id)
+        if queue is None or max(from_offset, queue.min_offset) >= queue.max_offset:
+            return None
+        return self.files.unit(queue, max(from_offset, queue.min_offset))[0]
 
     def _read_ahead(self, queue: QueueState, start: int, end: int) -> bytes:
         """Read the index entries for the queue offsets [start, end) from disk or from the read-ahead cache."""
@@ -425,23 +435,34 @@ class QueueTable:
         """Treat the messages before log position `first_position` as deleted, in all queues."""
         self.trimmed_to = max(self.trimmed_to, first_position)
 
-    def _settle(self, queue: QueueState) -> None:
-        """Raise a queue's minimum offset to the first message that retention has not deleted.
+    def floors_changed(self, topics: Iterable[str]) -> None:
+        """Have the queues of `topics` update their minimum offsets when they are next accessed."""
+        for topic in topics:
+            self.floor_changes += 1
+            for queue in self._topics.get(topic, {}).values():
+                queue.settled_to = -1
 
-        The update is postponed while the queue is being repaired or no file descriptor is available.
+    def floor(self, topic: str, queue_id: int) -> int:
+        return self.floors[topic].get(queue_id, 0) if topic in self.floors else 0
+
+    def _settle(self, queue: QueueState) -> None:
+        """Raise a queue's minimum offset to the first message that is neither deleted nor below its floor.
+
+        The search for deleted messages is postponed during a repair of the queue, or without a free file descriptor.
         """
         first_position = self.trimmed_to
-        low, high = queue.min_offset, queue.max_offset
+        high = queue.max_offset
+        low = max(queue.min_offset, min(high, self.floor(queue.topic, queue.queue_id)))
         try:
-            low = first_untrimmed(first_position, low, high, lambda offset: self.files.unit(queue, offset)[0])
+            if first_position:
+                low = first_untrimmed(first_position, low, high, lambda offset: self.files.unit(queue, offset)[0])
+            queue.settled_to = first_position
         except OSError as error:
             if not isinstance(error, UnitsLost) and error.errno not in TRANSIENT_ERRNOS:
                 raise
-            return
         if low > queue.min_offset:
             queue.min_offset = low
             self._shrunk[queue] = None
-        queue.settled_to = first_position
 
     async def settle(self, run_in_thread: Callable[..., Awaitable[Any]]) -> None:
         """Update the minimum offset of every queue, and repair unreadable queue files. Raises OSError.

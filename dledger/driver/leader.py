@@ -322,6 +322,8 @@ class Leadership:
 
     def check_disk_usage(self) -> DiskFull | None:
         """Return an error if the disk is too full for new client messages. Consumers can still drain it."""
+        if self._disk.full_peer is not None:
+            return DiskFull(f"the disk of {self._disk.full_peer} is nearly full; free some disk space")
         return DiskFull(self._disk.rejection) if self._disk.is_refusing else None
 
     def _open_batch(self) -> None:

@@ -15,9 +15,9 @@ Each node announces a range of protocol versions, and a connection uses the newe
 - 1: Raft messages, App, Ping and Pong.
 - 2: adds `AppendReply.disk_ok`, SegmentsOffer, Fetch and Fetched (`dledger.recovery.fetch`), and TrimWanted.
 - 3: Append and AppendReply have fixed-length headers (`append_header`).
-- 4: no new messages.
+- 4 and 5: no new messages.
 
-Versions 3 and 4 also signal that the node's state machine supports more log operations (`Peers.older_members`).
+Versions 3 to 5 also signal that the node's state machine supports more log operations (`Peers.older_members`).
 
 For compatibility with version 1 nodes, a hello begins with the sender's oldest version. The newest version comes after
 the nonce, where those nodes ignore it.
@@ -52,7 +52,7 @@ from dledger.core.messages import (
 from dledger.core.types import BODY_BYTES_MAX, BadFrame, Buffer, Entry, parse_entry
 from quorate._native import hot
 
-PROTOCOL_VERSION = 4
+PROTOCOL_VERSION = 5
 PROTOCOL_VERSION_MIN = 1
 FIXED_HEADERS_VERSION = 3
 NONCE_BYTES = 16

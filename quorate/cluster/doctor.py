@@ -10,7 +10,7 @@ from attrs import asdict, frozen
 
 from quorate.cluster.config import VIP_PORT_BELOW, ClusterConfig, GroupSection, is_loopback, promise_of
 from quorate.cluster.hints import command
-from quorate.cluster.raft_groups import GroupView, NodeView, RaftReport, with_cause
+from quorate.cluster.raft_groups import GroupView, HeldBy, NodeView, RaftReport, with_cause
 from quorate.cluster.status import NodeStatus
 from quorate.runtime.hosts import split_address
 from quorate.runtime.limits import OPEN_FILES_RECOMMENDED, OPEN_FILES_RESERVED, can_lock_memory
@@ -226,6 +226,8 @@ def check_group(group: GroupView, section: GroupSection | None, *, is_supervised
             raft = node.raft
             text = f"{raft.role}, committed {raft.commit_index:,}, disk {raft.disk_usage:.0%}"
             yield from list(_node_problems(node.name, raft)) or [Finding(node.name, "ok", text)]
+    if best.raft.held_by is not None:
+        yield _hold(group.name, best.raft.held_by, best.raft)
     if voters:
         yield from _check_guarantee(group, voters, section)
     yield from _check_clocks(group, best)
@@ -236,6 +238,19 @@ def check_group(group: GroupView, section: GroupSection | None, *, is_supervised
     if section is not None:
         yield from _check_settings(group, section, is_supervised)
         yield from _check_members(group, best.raft, section)
+
+
+def _hold(about: str, held: HeldBy, report: RaftReport) -> Finding:
+    """Name what holds the log, and warn once the hold keeps more than retention would, or the disk is filling up."""
+    if not held.is_overdue and report.disk_usage < report.disk_watermarks[0]:
+        return Finding(about, "ok", held.text)
+    if held.group is None:
+        step = f"start a consumer, or: {command('topic', 'purge', held.topic)}"
+    elif held.has_dead_letters:
+        step = f"resend those that you need, then: {command('dlq', 'dismiss', held.group)}"
+    else:
+        step = f"start or add consumers, or if the group is unused: {command('group', 'delete', held.group)}"
+    return Finding(about, "warning", held.text, step)
 
 
 def check_group_address(group: GroupView, reached: NodeView) -> Finding:
@@ -406,6 +421,8 @@ def _node_problems(about: str, report: RaftReport) -> Iterator[Finding]:
         yield Finding(
             about, "bad", f"disk {usage:.0%} full: sends are rejected", "free up disk space or lower retention_hours"
         )
+    elif usage >= forced and report.settings.get("delete_when_full") is False:
+        yield Finding(about, "bad", f"disk {usage:.0%} full: sends are rejected at {refuse:.0%}", "free up disk space")
     elif usage >= forced:
         yield Finding(
             about,

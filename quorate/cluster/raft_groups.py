@@ -14,9 +14,35 @@ from attrs import field, frozen
 
 import quorate
 from quorate._admin.requests import map_all
+from quorate._admin.units import duration, size
 from quorate.runtime.env import Env
 
 ASK_WITHIN_S = 2.0
+
+
+class HeldBy(msgspec.Struct, kw_only=True, frozen=True):
+    """The oldest message that the topic attribute `hold.unread` keeps, and with it the rest of the log."""
+
+    group: str | None
+    """The consumer group that has yet to finish it, or None if no group reads its topic."""
+    topic: str
+    bytes: int
+    """The size of the log from that message on."""
+    age_ms: int | None
+    has_dead_letters: bool
+    """Whether the message is a dead letter of the group."""
+    is_overdue: bool
+    """Whether retention would otherwise delete it."""
+
+    @property
+    def text(self) -> str:
+        if self.group is None:
+            who, what = f"topic {self.topic}", "messages that no consumer group reads"
+        else:
+            who = f"consumer group {self.group}"
+            what = "its dead letters" if self.has_dead_letters else f"unread messages in {self.topic}"
+        since = "" if self.age_ms is None else f", the oldest stored {duration(self.age_ms)} ago"
+        return f"{who} holds {size(self.bytes)} of the log with {what}{since}"
 
 
 class RaftReport(msgspec.Struct, kw_only=True, frozen=True):
@@ -67,6 +93,7 @@ class RaftReport(msgspec.Struct, kw_only=True, frozen=True):
     wall_ms: int | None = None
     open_files_max: int | None = None
     draining: bool = False
+    held_by: HeldBy | None = None
     tables: dict[str, int] = {}
     delivered_messages: int | None = None
     settings: dict[str, Any] = {}

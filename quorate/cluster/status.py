@@ -17,7 +17,7 @@ from attrs import evolve, frozen
 import quorate
 from quorate._admin.requests import map_all
 from quorate.cluster.layout import RunningNode
-from quorate.cluster.raft_groups import ASK_WITHIN_S, RaftReport, with_cause
+from quorate.cluster.raft_groups import ASK_WITHIN_S, HeldBy, RaftReport, with_cause
 from quorate.runtime.env import Env
 
 CATCHING_UP_BYTES = 64 << 20
@@ -77,6 +77,7 @@ class NodeStatus:
     """The number of messages stored since the node started."""
     messages_out: int | None = None
     group_uuid: str | None = None
+    held_by: HeldBy | None = None
     is_ready: bool = True
     """False until a node with the role of leader has applied the first log entry of its term."""
 
@@ -123,6 +124,7 @@ def _report_in(info: Mapping[str, str]) -> RaftReport:
     }
     fields |= {key: fields.get(key, "").replace(";", " ").split() for key in ("members", "learners")}
     peers = msgspec.json.decode(fields.get("peers", "{}"))
+    fields["held_by"] = msgspec.json.decode(fields.get("held_by", "null"))
     fields["connected"] = {name: peer["connected"] for name, peer in peers.items()}
     fields["handshake_errors"] = {name: peer.get("handshake_error") for name, peer in peers.items()}
     return msgspec.convert(fields, RaftReport, strict=False)
@@ -148,6 +150,7 @@ def _from_runtime_info(node: RunningNode, info: Mapping[str, str]) -> NodeStatus
         messages_in=int(info["msgPutTotalTodayNow"]),
         messages_out=int(info["msgGetTotalTodayNow"]),
         group_uuid=raft.group_uuid,
+        held_by=raft.held_by,
     )
     if not raft.members:
         return status

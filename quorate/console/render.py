@@ -20,12 +20,11 @@ import msgspec
 from jinja2.runtime import Context
 
 from quorate._admin.times import format_time
+from quorate._admin.units import duration, size
 from quorate.console.page import Data, Visit, url
 from quorate.runtime.escaping import printable
 
 UNKNOWN: Final = "–"
-_DURATION_UNITS: Final = (("d", 86_400_000, 2), ("h", 3_600_000, 2), ("min", 60_000, 2), ("s", 1000, 10))
-"""Each unit's name, its length in milliseconds, and the smallest count for which it is used."""
 
 
 def number(value: float) -> str:
@@ -34,22 +33,6 @@ def number(value: float) -> str:
 
 def rate(per_second: float) -> str:
     return f"{per_second:.1f}/s" if 0 < per_second < 10 else f"{per_second:,.0f}/s"
-
-
-def size(nbytes: float) -> str:
-    """Format a number of bytes with a binary unit."""
-    for unit, factor in (("TiB", 1 << 40), ("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)):
-        if nbytes >= factor:
-            return f"{nbytes / factor:,.1f} {unit}"
-    return f"{nbytes:.0f} B"
-
-
-def duration(ms: float) -> str:
-    """Format milliseconds in one unit, such as "250 ms", "1.5 s" or "12 min"."""
-    for unit, length, least in _DURATION_UNITS:
-        if ms >= least * length:
-            return f"{ms // length:,.0f} {unit}"
-    return f"{round(ms / 1000, 1):g} s" if ms >= 1000 else f"{ms:.0f} ms"
 
 
 def plural(count: int, noun: str, nouns: str = "") -> str:

@@ -5,6 +5,7 @@ The broker's validation, the options of `topic create` and `group create`, and t
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping, Sequence
 from typing import Final, Generic, TypeVar
 
@@ -12,7 +13,7 @@ from attrs import frozen
 
 from quorate.remoting.message_types import LITE, LITE_UNSUPPORTED, MIXED, TOPIC_TYPES, TYPE_ATTRIBUTE
 
-T = TypeVar("T", int, str)
+T = TypeVar("T", int, float, str)
 _DIGITS_MAX: Final = 18
 
 
@@ -51,6 +52,20 @@ class Attribute(Generic[T]):
         return self.default if value is None else value
 
 
+@frozen
+class Hours(Attribute[float]):
+    """A time in hours, which may have decimals. The default is the only other value."""
+
+    @property
+    def values_text(self) -> str:
+        return f"hours above 0, or {self.default}"
+
+    def parse(self, text: str) -> float | None:
+        if text == str(self.default):
+            return self.default
+        return (float(text) or None) if re.fullmatch(r"[0-9]{1,9}(\.[0-9]{1,18})?", text) else None
+
+
 PRIORITY_FACTOR: Final = Attribute(
     "priority.factor",
     100,
@@ -66,9 +81,32 @@ MAX_MESSAGE_BYTES: Final = Attribute(
     "The largest body of a message or batch. The Raft group's limit applies too, and alone with 0.",
     "--max-message-bytes",
 )
+HOLD_UNREAD: Final = Attribute(
+    "hold.unread",
+    "false",
+    ("false", "true"),
+    "Whether retention keeps messages, retries and dead letters until every consumer group has finished them.",
+    "--hold-unread",
+)
+RESERVE_TIME: Final = Hours(
+    "reserve.time",
+    -1,
+    (),
+    "The hours after which messages are hidden, up to the Raft group's retention_hours, which alone applies with -1.",
+    "--retention-hours",
+)
+CONSUME_RATE: Final = Attribute(
+    "consume.rate",
+    0,
+    range(1 << 31),
+    "The messages a second that each Raft group delivers to the consumer group at most. 0 means no limit.",
+    "--rate",
+)
 
 TOPIC_ATTRIBUTES: Final = (
     MAX_MESSAGE_BYTES,
+    HOLD_UNREAD,
+    RESERVE_TIME,
     Attribute(
         TYPE_ATTRIBUTE,
         MIXED,
@@ -78,13 +116,6 @@ TOPIC_ATTRIBUTES: Final = (
         rejected=(LITE,),
     ),
     Attribute(
-        "reserve.time",
-        "-1",
-        ("-1",),
-        "Accepted only with its default.",
-        limitation="all topics of a group share one log, whose retention_hours applies to each of them",
-    ),
-    Attribute(
         "cleanup.policy",
         "DELETE",
         ("DELETE",),
@@ -92,8 +123,8 @@ TOPIC_ATTRIBUTES: Final = (
         limitation="messages are deleted by age and size only, not by key",
     ),
 )
-GROUP_ATTRIBUTES: Final = (PRIORITY_FACTOR,)
-Declared = Sequence[Attribute[int] | Attribute[str]]
+GROUP_ATTRIBUTES: Final = (PRIORITY_FACTOR, CONSUME_RATE)
+Declared = Sequence[Attribute[int] | Attribute[float] | Attribute[str]]
 
 
 def validate_attributes(declared: Declared, new: Mapping[str, str], old: Mapping[str, str]) -> str | None:

@@ -79,6 +79,11 @@ class LogSettings:
         "diskMaxUsedSpaceRatio",
         _ascending_ratios,
     )
+    delete_when_full: bool = setting(
+        True,
+        "delete unexpired and held messages above the second disk watermark; if false, the third rejects sends",
+        "cleanFileForciblyEnable",
+    )
     scrub_bytes_per_second: int = setting(
         8 << 20, "read rate of the background scan for damaged segments; 0: disabled", rule=Range(0)
     )

@@ -8,7 +8,8 @@ from typing import Final
 from attrs import frozen
 
 from quorate._admin.group_progress import GroupProgress, QueueProgress
-from quorate.console.render import duration, plural
+from quorate._admin.units import duration
+from quorate.console.render import plural
 from quorate.remoting.codes import RETRY_TOPIC_PREFIX
 
 STALLED_MS: Final = 30_000

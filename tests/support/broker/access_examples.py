@@ -248,6 +248,11 @@ CHANGES = {
         after(lambda n: create_topic(f"{T}-{n}"), lambda n, _: Request(0, {"topic": f"{T}-{n}"})),
         True,
     ),
+    Code.PURGE_TOPIC: Example(
+        "manager topic-owner",
+        after(lambda n: create_topic(f"{T}-{n}"), lambda n, _: Request(0, {"topic": f"{T}-{n}"})),
+        True,
+    ),
     Code.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP: Example(
         "manager group-owner", fresh(lambda n: create_group(f"{G}-{n}")), True
     ),

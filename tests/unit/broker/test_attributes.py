@@ -20,7 +20,9 @@ def set_attribute(rig, change):
     ("change", "named"),
     [
         ("message.type=LITE", "FIFO"),
-        ("reserve.time=5", "retention_hours"),
+        ("reserve.time=73", "retention_hours"),
+        ("reserve.time=0", "hours above 0, or -1"),
+        ("hold.unread=yes", "true"),
         ("max.message.bytes=1MB", "0 to 2147483647"),
     ],
 )

@@ -93,7 +93,7 @@ async def test_attributes_without_effect_may_stay(rig: ProcessorRig) -> None:
         "topicFilterType": "SINGLE_TAG", "order": "false", "attributes": "+cleanup.policy=DELETE,+reserve.time=60000",
     }  # fmt: skip
     assert rig.ask(RequestCode.UPDATE_AND_CREATE_TOPIC, ext).code == ResponseCode.SUCCESS
-    answer = rig.ask(RequestCode.UPDATE_AND_CREATE_TOPIC, {**ext, "attributes": "+reserve.time=1"})
+    answer = rig.ask(RequestCode.UPDATE_AND_CREATE_TOPIC, {**ext, "attributes": "+reserve.time=100"})
     assert answer.code == ResponseCode.INVALID_PARAMETER and "share one log" in (answer.remark or "")
 
 

@@ -7,7 +7,8 @@ from typing import Any
 
 import pytest
 
-from broker.produce.quotas import Rate, count_messages
+from broker.produce.quotas import count_messages
+from broker.token_buckets import Rate
 from quorate.remoting.codes import RequestCode, ResponseCode
 from quorate.remoting.message_codec import encode_batch_item
 from tests.support.broker.processor_rig import ProcessorRig, RigConnection

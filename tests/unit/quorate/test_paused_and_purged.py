@@ -30,7 +30,6 @@ async def test_a_paused_consumer_warns_once_and_continues(tmp_path, caplog, kind
         async with mq.subscribe("jobs", group="g", start="first", **kind) as inbox:
             assert len(await drain(inbox)) == 4
             await mq.admin.pause_group("g")
-            await trio.sleep(16 if "pop" in kind else 0)  # the pops that are already waiting end
             for _ in range(4):
                 await mq.send("jobs", "waits")
             assert await inbox.receive(timeout=25) is None
