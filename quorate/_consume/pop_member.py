@@ -23,7 +23,7 @@ from quorate.errors import AccessDenied, NoRoute, PullFailed, RequestRefused, Un
 from quorate.pull import matches, query_offset, update_offset
 from quorate.remoting.bodies import GetConsumerStatusBody, SubscriptionData, encode_body
 from quorate.remoting.errors import ConnectFailed, ConnectionLost, RequestTimeout
-from quorate.remoting.message import MessageQueue
+from quorate.remoting.message import MessageExt, MessageQueue
 
 if TYPE_CHECKING:
     from quorate._consume.source import Demand, MessageSource
@@ -103,7 +103,7 @@ class PopPoller:
             if not count:
                 await self._demand.wait()
                 continue
-            pause = await self._pop(count)
+            pause = await self.pop(count)
             if pause:
                 try:
                     await client.routes.refresh(self.topic)
@@ -117,7 +117,7 @@ class PopPoller:
         self.is_stopped = True
         self._demand.grows()
 
-    async def _pop(self, count: int) -> float:
+    async def pop(self, count: int, suspend_s: float = SUSPEND_S) -> float:
         """Send one POP request for up to `count` messages, and return the seconds to wait before the next request.
 
         If the result is not 0, the caller also refreshes the topic's route.
@@ -140,7 +140,7 @@ class PopPoller:
                 self.subscription,
                 max_messages=count,
                 invisible_ms=self._invisible_ms,
-                suspend_s=SUSPEND_S,
+                suspend_s=suspend_s,
                 attempt_id=self._attempt_id,
                 max_reconsume_times=self._max_reconsume_times,
             )
@@ -342,6 +342,22 @@ class PopMember(Member):
         return len(locked) == len(new)
 
     # --------------------------------------------------------------------------------------------------------- messages
+
+    async def pop_once(self, suspend_s: float) -> bool:
+        """Ask the Raft groups in turn for one message, whatever the demand. Return whether one has delivered it."""
+        for poller in list(self._pollers.values()):
+            ready = self.demand.ready
+            await poller.pop(1, suspend_s)
+            if self.demand.ready > ready:
+                return True
+        return False
+
+    async def requeue(self, batch: PopBatch, message: MessageExt) -> None:
+        """Make a delivered message visible again, without counting an attempt. If that fails, its lease expires."""
+        batch.in_flight -= 1
+        for lease in [lease for lease in batch.leases if lease.popped.message is message]:
+            await self._release(batch, lease)
+            batch.forget(lease)
 
     def _take(self, poller: PopPoller, found: Sequence[Popped]) -> None:
         ends_at = self._deadline(self._invisible_s)

@@ -1,0 +1,24 @@
+"""A Celery (kombu) transport. docs/guides/celery.md is its manual.
+
+```python
+app.conf.broker_url = "quorate://127.0.0.1:9876"
+app.conf.broker_transport = "quorate.celery:Transport"
+```
+
+    _transport.py   kombu's transport and channel: routing, envelopes and delivery, in the program's threads
+    _session.py     one connection's trio thread: topics, sends, and the readers of broadcasts
+    _receiver.py    one channel's POP consumers, in that thread
+    _worker.py      the checks at the start of a worker
+"""
+
+from celery.signals import worker_init
+from kombu.transport import TRANSPORT_ALIASES
+
+from quorate.celery._transport import Transport
+from quorate.celery._worker import prepare_worker
+
+__all__ = ["Transport"]
+
+# kombu looks the scheme up whenever it parses a URL again, as in a failover or in `celery report`.
+TRANSPORT_ALIASES["quorate"] = "quorate.celery:Transport"
+worker_init.connect(prepare_worker)

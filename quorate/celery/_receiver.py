@@ -1,0 +1,196 @@
+"""Pops the messages of a kombu channel's queues, as far as its prefetch count allows."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, suppress
+from typing import Final, cast
+
+import trio
+from attrs import Factory, define
+
+from quorate._consume.message import DEAD_LETTER, ReceivedMessage
+from quorate._consume.pop import PopBatch
+from quorate._consume.pop_member import PopMember
+from quorate._consume.source import MAX_PER_POP, Demand
+from quorate.celery._session import DUE_MS, SEND_S, Session
+from quorate.client import Client, background_nursery
+from quorate.consumer import Inbox
+from quorate.errors import QuorateError, Unavailable
+
+REDELIVERIES: Final = 100
+"""A killed worker costs each message that it holds an attempt, so the usual limit of 16 is too low."""
+TURN_S: Final = 0.02
+"""A pop that has not returned by then is waiting for messages, and no longer keeps other queues from popping."""
+EXCESS_S: Final = 0.5
+"""How long a message is kept that arrived when the channel had no room for it."""
+REQUEUE_S: Final = 1.0
+"""How long a broker may take to make a requeued message visible."""
+
+
+@define(eq=False)
+class Feed:
+    """The consumer of one queue. The channel's thread takes messages from `waiting`, and sets `is_wanted`."""
+
+    inbox: Inbox
+    waiting: deque[tuple[ReceivedMessage, float]] = Factory(deque)
+    """The messages that the channel has not delivered, each with the monotonic time of its arrival."""
+    is_wanted: bool = False
+    requeued_at: float = -REQUEUE_S
+
+    @property
+    def member(self) -> PopMember:
+        return cast(PopMember, self.inbox._membership)
+
+
+class Receiver:
+    """The POP consumers of one channel. Except for `feeds`, it is used only in the session's thread.
+
+    It has its own client, because a client can join a consumer group only once.
+    """
+
+    def __init__(self, session: Session, allowance: Callable[[], int], invisible_s: float | None) -> None:
+        """`allowance` returns how many more messages the channel may deliver."""
+        self.feeds: dict[str, Feed] = {}
+        self._session = session
+        self._allowance = allowance
+        self._invisible_s = invisible_s
+        self._turns = trio.Lock()
+        self._turn_ends_at = 0.0
+        self._changed = trio.lowlevel.ParkingLot()
+        self.client: Client
+        self._nursery: trio.Nursery
+
+    @asynccontextmanager
+    async def open(self) -> AsyncIterator[None]:
+        """Run the consumers. At the exit, other consumers get all unacknowledged messages, at no cost of an attempt."""
+        async with self._session.connect() as self.client, background_nursery() as self._nursery:
+            self._nursery.start_soon(self._release_excess)
+            yield
+
+    async def add(self, queue: str, topic: str) -> None:
+        await self._session.prepare(topic, is_queue=True)
+        await self._nursery.start(self._consume, queue, topic)
+
+    async def _consume(self, queue: str, topic: str, *, task_status: trio.TaskStatus[None]) -> None:
+        async with self.client.subscribe(
+            topic,
+            group=topic,
+            pop=True,
+            start="first",
+            consume_retries=False,
+            invisible_time=self._invisible_s,
+            max_reconsume_times=REDELIVERIES,
+        ) as inbox:
+            feed = self.feeds[queue] = Feed(inbox)
+            feed.member.demand = _Turns(self, feed)
+            task_status.started()
+            try:
+                while True:
+                    await self._accept(feed, await inbox.receive_batch())
+            finally:
+                feed.is_wanted = False
+
+    async def _accept(self, feed: Feed, messages: list[ReceivedMessage]) -> None:
+        now = self.client.clock.monotonic()
+        for message in messages:
+            if DUE_MS not in message.properties or not await self._postpone(message):
+                feed.waiting.append((message, now))
+        self._turn_ends_at = 0.0
+        self.reconsider()
+        self._session.notify()
+
+    async def _postpone(self, message: ReceivedMessage) -> bool:
+        """Send a task again that is due too late for one delay. If that fails, the worker must wait for it."""
+        try:
+            due_ms, key = int(message.properties[DUE_MS]), next(iter(message.keys), None)
+            await self._session.put(message.topic, message.body, key, message.priority or 0, due_ms)
+        except (QuorateError, ValueError) as error:
+            self.client.log.warning("task not postponed", message_id=message.message_id, reason=str(error))
+            return False
+        message.ack()
+        return True
+
+    async def pop_once(self, feed: Feed) -> None:
+        """Add a message to `feed.waiting` if the queue has one now. Raises Unavailable."""
+        clock = self.client.clock
+        with clock.move_on_after(SEND_S):
+            await feed.inbox.assigned.wait()
+            if await feed.member.pop_once(max(0.0, feed.requeued_at + REQUEUE_S - clock.monotonic())):
+                await self._accept(feed, await feed.inbox.receive_batch(timeout=0))
+            return
+        raise Unavailable(f"no broker of {feed.inbox.group} responded within {SEND_S:g} s", maybe_done=False)
+
+    # -------------------------------------------------------------------------------------------------------- finishing
+
+    async def requeue(self, feed: Feed, message: ReceivedMessage) -> None:
+        feed.inbox._close(message)
+        await feed.member.requeue(cast(PopBatch, message._assignment), message.raw)
+        feed.requeued_at = self.client.clock.monotonic()
+        self.reconsider()
+
+    async def discard(self, feed: Feed, message: ReceivedMessage) -> None:
+        await feed.inbox.send_back(message, DEAD_LETTER)
+
+    async def _release_excess(self) -> None:
+        """Give other consumers the messages that pops brought after the channel had become full, or had cancelled."""
+        clock = self.client.clock
+        while True:
+            await clock.sleep(EXCESS_S)
+            for feed in list(self.feeds.values()):
+                with suppress(IndexError):  # nothing is waiting
+                    while feed.waiting[-1][1] < clock.monotonic() - EXCESS_S:
+                        if feed.is_wanted and self._room() >= 0:
+                            break
+                        await self.requeue(feed, feed.waiting.pop()[0])
+
+    # --------------------------------------------------------------------------------------------------------- prefetch
+
+    def reconsider(self) -> None:
+        """Wake the pollers, because the channel may want more messages."""
+        self._changed.unpark_all()
+
+    def _room(self) -> int:
+        return self._allowance() - sum(len(feed.waiting) for feed in self.feeds.values() if feed.is_wanted)
+
+    async def take_turn(self, feed: Feed) -> int:
+        """Wait until a poller of `feed` may pop, and return for how many messages. 0 means that it must ask again.
+
+        The pollers of all queues and Raft groups take turns, so that they share the prefetch count and none starves.
+        """
+        clock = self.client.clock
+        if not feed.is_wanted:
+            await self._changed.park()
+            return 0
+        async with self._turns:
+            while feed.is_wanted:
+                if clock.monotonic() < self._turn_ends_at:
+                    with clock.move_on_at(self._turn_ends_at):
+                        await self._changed.park()
+                elif (room := self._room() - feed.member.demand.ready) > 0:
+                    self._turn_ends_at = clock.monotonic() + TURN_S
+                    return min(room, MAX_PER_POP)
+                else:
+                    await self._changed.park()
+        return 0
+
+
+class _Turns(Demand):
+    """Replaces a consumer's estimate of how many messages to pop with `Receiver.take_turn`."""
+
+    def __init__(self, receiver: Receiver, feed: Feed) -> None:
+        super().__init__(receiver.client.clock, trio.lowlevel.ParkingLot(), MAX_PER_POP)
+        self._receiver = receiver
+        self._feed = feed
+        self._granted = 0
+
+    def count(self) -> int:
+        granted, self._granted = self._granted, 0
+        return granted
+
+    def grows(self) -> None:
+        self._receiver.reconsider()
+
+    async def wait(self) -> None:
+        self._granted = await self._receiver.take_turn(self._feed)

@@ -1,0 +1,40 @@
+"""Prepares a Celery worker for the transport, and stops one whose settings cannot work with it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+from celery.backends.rpc import RPCBackend
+
+from quorate.celery._transport import Transport
+
+
+def prepare_worker(sender: Any, **_: object) -> None:
+    """Handle Celery's signal `worker_init`. Raises SystemExit, because Celery ignores a handler's other errors."""
+    from celery.worker.consumer import Gossip, Mingle
+
+    with sender.app.connection_for_read() as connection:
+        if not isinstance(connection.transport, Transport):
+            return
+    for problem in _problems(sender):
+        raise SystemExit(f"Quorate does not support {problem}")
+    # Without these, a new worker would not learn which tasks have been revoked.
+    Mingle.compatible_transports.add(Transport.driver_type)
+    Gossip.compatible_transports.add(Transport.driver_type)
+
+
+def _problems(worker: Any) -> Iterator[str]:
+    app = worker.app
+    pool = getattr(worker.pool_cls, "__module__", worker.pool_cls)
+    for name in ("gevent", "eventlet"):
+        if name in pool:
+            yield f"the {name} pool, because its client needs a real thread: use --pool threads or --pool prefork"
+    if isinstance(app.backend, RPCBackend):
+        yield "the result backend rpc://, which needs a queue for each client: use Redis, a database or none"
+    for setting in ("control_queue_durable", "event_queue_durable"):
+        if app.conf.get(setting):
+            yield f"{setting}, because commands and events reach only the processes that are running: remove it"
+    for queue in app.amqp.queues.consume_from.values():
+        if queue.auto_delete and not queue.durable and queue.exchange.type != "fanout":
+            yield f"the temporary task queue {queue.name}: declare it with durable=True"
