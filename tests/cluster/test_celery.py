@@ -143,5 +143,5 @@ def test_a_task_of_10_minutes_and_a_countdown_of_10_minutes_each_run_once(runnin
         wait_for(lambda: runs(tmp_path)["late"], 600 + WAIT_S, "the countdown", every_s=0.2)
         assert time.time() >= sent_at + 600
         # Without lag, no message is left that could be delivered again.
-        wait_for(lambda: running.run_json("group", "show", "celery-queue-celery")["lag"] == 0, WAIT_S, "no lag", 1)
+        wait_for(lambda: running.run_json("group", "describe", "celery-queue-celery")["lag"] == 0, WAIT_S, "no lag", 1)
     assert runs(tmp_path) == {"long": 1, "late": 1}

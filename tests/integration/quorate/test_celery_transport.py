@@ -1,0 +1,209 @@
+"""The kombu transport against a real cluster, without workers."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import time
+from datetime import UTC, datetime, timedelta
+
+import pytest
+from kombu import Connection, Consumer, Exchange, Producer, Queue
+from kombu.exceptions import OperationalError
+
+import quorate.blocking
+from quorate.celery import _session
+from quorate.celery._transport import _settings_of
+from quorate.runtime.system.ports import take_ports
+from tests.support.celery_app import url_of
+from tests.support.cluster.harness import wait_for
+from tests.support.env import HANG_S
+
+JOBS = Queue("jobs.1")
+
+
+@pytest.fixture
+def url(quorate_cluster, quorate_topic):
+    return url_of(quorate_cluster.namesrv, "n" + quorate_topic[-16:].replace("-", "_"))
+
+
+@pytest.fixture
+def connection(url):
+    with Connection(url) as opened:
+        yield opened
+
+
+@pytest.fixture
+def mq(quorate_cluster):
+    with quorate.blocking.connect(quorate_cluster.namesrv) as client:
+        yield client
+
+
+def topic_of(connection, queue=JOBS):
+    return connection.transport.topic("queue", queue.name)
+
+
+def put(connection, *bodies, queue=JOBS, **options):
+    for body in bodies:
+        Producer(connection).publish(body, routing_key=queue.name, declare=[queue], **options)
+
+
+def size(connection, queue=JOBS):
+    return queue(connection).queue_declare(passive=True).message_count
+
+
+def get(connection, queue=JOBS):
+    return wait_for(queue(connection).get, HANG_S, "a message")
+
+
+def consume(connection, *queues, **options):
+    """Start a consumer, and return a function that waits for its next message."""
+    found = []
+    Consumer(connection, list(queues), on_message=found.append, **options).consume()
+
+    def receive():
+        connection.drain_events(timeout=HANG_S)
+        return found.pop()
+
+    return receive
+
+
+def test_a_queue_is_a_held_topic_that_delivers_by_priority_and_then_in_order(connection, mq):
+    put(connection, "a", "b")
+    put(connection, "urgent", priority=200)
+    put(connection, "soon", priority=3)
+    assert mq.admin.topic_config(topic_of(connection)).attributes["hold.unread"] == "true"
+    assert size(connection) == 4
+    assert [get(connection).payload for _ in range(4)] == ["urgent", "soon", "a", "b"]
+    assert JOBS(connection).get() is None
+
+
+def test_a_consumer_leaves_what_exceeds_its_prefetch_count_to_others(connection, url):
+    put(connection, *range(5))
+    receive = consume(connection, JOBS, prefetch_count=2)
+    first, _ = receive(), receive()
+    with Connection(url) as other:
+        assert [get(other).payload for _ in range(2)] == [2, 3]
+        first.ack()
+        assert receive().payload == 4
+
+
+def test_queues_share_the_prefetch_count_in_turn(connection):
+    other = Queue("other")
+    put(connection, *"a" * 50)
+    put(connection, "b", queue=other)
+    receive = consume(connection, JOBS, other, prefetch_count=1)
+    wait_for(
+        lambda: all(feed.member.queues for feed in connection.default_channel._receiver.feeds.values()), HANG_S, ""
+    )
+    bodies = []
+    while "b" not in bodies:
+        (message := receive()).ack()
+        bodies.append(message.payload)
+    assert len(bodies) < 10
+
+
+def test_a_message_that_reaches_a_full_consumer_goes_to_another(connection, url):
+    other = Queue("other")
+    receive = consume(connection, JOBS, other, prefetch_count=1)
+    with pytest.raises(TimeoutError):
+        connection.drain_events(timeout=0.2)
+    put(connection, "long")
+    receive()
+    put(connection, "next", queue=other)
+    with Connection(url) as second:
+        assert get(second, other).payload == "next"
+
+
+def test_requeues_and_closed_connections_cost_no_attempt(connection, url, mq):
+    put(connection, "a")
+    get(connection).requeue()
+    with Connection(url) as other:
+        assert get(other).delivery_info["redelivered"]
+    topic = topic_of(connection)
+    with mq.subscribe(topic, group=topic, pop=True, start="first") as inbox:
+        assert inbox.receive(HANG_S).reconsume_times == 0
+
+
+def test_rejected_and_foreign_messages_become_dead_letters(connection, mq):
+    put(connection, "a")
+    get(connection).reject()
+    mq.send(topic_of(connection), "not an envelope", priority=0)
+    put(connection, "b")
+    assert get(connection).payload == "b"
+    assert mq.admin.group_progress(topic_of(connection)).totals.dead_letters == 2
+
+
+def test_the_broker_holds_a_task_until_its_eta_even_beyond_the_longest_delay(connection, monkeypatch):
+    monkeypatch.setattr(_session, "NEAR_MS", 0)
+    monkeypatch.setattr(_session, "FAR_MS", 300)
+    receive = consume(connection, JOBS)
+    eta = datetime.now(UTC) + timedelta(seconds=1)
+    put(connection, "late", headers={"eta": eta.isoformat()})
+    assert receive().payload == "late"
+    assert time.time() >= eta.timestamp() - 0.001
+
+
+def test_a_purge_counts_only_waiting_messages(connection):
+    assert JOBS(connection).purge() == 0
+    put(connection, "done", "a", "b")
+    get(connection).ack()
+    assert JOBS(connection).purge() == 2
+    put(connection, "new")
+    assert get(connection).payload == "new"
+
+
+def test_temporary_queues_of_other_connections_get_what_their_patterns_match(connection, url, mq):
+    events = Exchange("events", "topic")
+    with Connection(url) as first, Connection(url) as second:
+        receivers = [
+            consume(each, Queue("own", events, key, durable=False, auto_delete=True), no_ack=True)
+            for each, key in ((first, "#"), (second, "task.done"))
+        ]
+        for key in ("worker.up", "task.begun", "task.done"):
+            Producer(connection, events).publish(key, routing_key=key)
+        assert [receivers[0]().payload for _ in range(3)] == ["worker.up", "task.begun", "task.done"]
+        assert receivers[1]().payload == "task.done"
+    attributes = mq.admin.topic_config(connection.transport.topic("exchange", "events")).attributes
+    assert attributes["reserve.time"] == "1" and "hold.unread" not in attributes
+
+
+def test_a_task_that_matches_no_queue_is_an_error(connection):
+    with pytest.raises(quorate.InvalidArgument, match="no queue is bound to exchange news with routing key sport"):
+        Producer(connection, Exchange("news", "topic")).publish("a", routing_key="sport", headers={"task": "run"})
+
+
+@pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")
+def test_a_connection_publishes_from_a_coroutine_and_from_a_forked_child(connection):
+    async def view():
+        put(connection, "async")
+
+    asyncio.run(view())
+    if not (pid := os.fork()):
+        try:
+            put(connection, "child")
+        finally:
+            os._exit(0)
+    os.waitpid(pid, 0)
+    assert [get(connection).payload for _ in range(2)] == ["async", "child"]
+
+
+def test_any_name_server_of_the_url_will_do(url):
+    with take_ports() as unused:
+        with pytest.raises(OperationalError, match=str(unused)), Connection(f"quorate://127.0.0.1:{unused}") as alone:
+            alone.ensure_connection(max_retries=0)
+        with Connection(f"quorate://127.0.0.1:{unused};{url}") as connection:
+            assert connection.connect()
+
+
+def test_the_first_url_has_the_keys_the_namespace_and_tls():
+    connection = Connection("quorate://me:s%2Fs@a:1/shop?ssl_ca_certs=ca.crt;quorate://[::1]")
+    connection.maybe_switch_next()
+    options = {"namesrv": ["a:1", "[::1]:9876"], "access_key": "me", "secret_key": "s/s", "tls": True, "ca": "ca.crt"}
+    assert _settings_of(connection) == ("shop", options)
+
+
+@pytest.mark.parametrize(("rest", "problem"), [("a.b", "only letters"), ("?ssl_cert_reqs=none", "always verified")])
+def test_an_invalid_url_is_explained(rest, problem):
+    with pytest.raises(quorate.InvalidArgument, match=problem):
+        _settings_of(Connection(f"quorate://a:1/{rest}"))
