@@ -116,7 +116,7 @@ def measure(path: str, tasks: int, producers: int, flags: Sequence[str]) -> dict
 
 def _measure_in_process(url: str, *arguments: object) -> dict[str, float]:
     program = f"import json; from {MODULE} import measure; print(json.dumps(measure(*{arguments!r})))"
-    environment = {**os.environ, "CELERY_BROKER_URL": url, "C_FORCE_ROOT": "1"}
+    environment = {**os.environ, "CELERY_BROKER_URL": url, "PYTHONWARNINGS": "ignore"}
     found: dict[str, float] = json.loads(subprocess.check_output([sys.executable, "-c", program], env=environment))
     return found
 

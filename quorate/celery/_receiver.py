@@ -23,6 +23,10 @@ REDELIVERIES: Final = 100
 """A killed worker costs each message that it holds an attempt, so the usual limit of 16 is too low."""
 TURN_S: Final = 0.02
 """A pop that has not returned by then is waiting for messages, and no longer keeps other queues from popping."""
+GATHER_S: Final = 0.005
+"""The pause after a pop that has emptied its queue, so that a steady flow of messages is popped in batches."""
+ACKS_S: Final = 0.02
+"""How long acknowledgements are collected for one request. Each request is a write to the log."""
 EXCESS_S: Final = 0.5
 """How long a message is kept that arrived when the channel had no room for it."""
 REQUEUE_S: Final = 1.0
@@ -36,12 +40,18 @@ class Feed:
     inbox: Inbox
     waiting: deque[tuple[ReceivedMessage, float]] = Factory(deque)
     """The messages that the channel has not delivered, each with the monotonic time of its arrival."""
+    finished: list[ReceivedMessage] = Factory(list)
+    """The messages whose acknowledgements have yet to be sent."""
     is_wanted: bool = False
     requeued_at: float = -REQUEUE_S
 
     @property
     def member(self) -> PopMember:
         return cast(PopMember, self.inbox._membership)
+
+    def send_acks(self) -> None:
+        while self.finished:
+            self.finished.pop().ack()
 
 
 class Receiver:
@@ -58,6 +68,8 @@ class Receiver:
         self._invisible_s = invisible_s
         self._turns = trio.Lock()
         self._turn_ends_at = 0.0
+        self._asked = 0
+        """How many messages the latest pop asked for."""
         self._changed = trio.lowlevel.ParkingLot()
         self.client: Client
         self._nursery: trio.Nursery
@@ -91,13 +103,14 @@ class Receiver:
                     await self._accept(feed, await inbox.receive_batch())
             finally:
                 feed.is_wanted = False
+                feed.send_acks()
 
     async def _accept(self, feed: Feed, messages: list[ReceivedMessage]) -> None:
         now = self.client.clock.monotonic()
         for message in messages:
             if DUE_MS not in message.properties or not await self._postpone(message):
                 feed.waiting.append((message, now))
-        self._turn_ends_at = 0.0
+        self._turn_ends_at = now + GATHER_S if len(messages) < self._asked else 0.0
         self.reconsider()
         self._session.notify()
 
@@ -123,6 +136,17 @@ class Receiver:
         raise Unavailable(f"no broker of {feed.inbox.group} responded within {SEND_S:g} s", maybe_done=False)
 
     # -------------------------------------------------------------------------------------------------------- finishing
+
+    def acknowledge(self, feed: Feed, message: ReceivedMessage) -> None:
+        if not feed.finished:
+            self._session.start_soon(self._send_acks_later, feed)
+        feed.finished.append(message)
+        self.reconsider()
+
+    async def _send_acks_later(self, feed: Feed) -> None:
+        await self.client.clock.sleep(ACKS_S)
+        if not feed.inbox.is_stopped:
+            feed.send_acks()
 
     async def requeue(self, feed: Feed, message: ReceivedMessage) -> None:
         feed.inbox._close(message)
@@ -170,7 +194,8 @@ class Receiver:
                         await self._changed.park()
                 elif (room := self._room() - feed.member.demand.ready) > 0:
                     self._turn_ends_at = clock.monotonic() + TURN_S
-                    return min(room, MAX_PER_POP)
+                    self._asked = min(room, MAX_PER_POP)
+                    return self._asked
                 else:
                     await self._changed.park()
         return 0

@@ -304,8 +304,8 @@ class Channel(virtual.Channel):
 
     def _settle(self, tag: int) -> None:
         source, message = self._held.pop(tag, (None, None))
-        if message is not None and not isinstance(source, _Listener):
-            self.connection.session.post(message.ack)  # type: ignore[union-attr]
+        if source is not None and not isinstance(source, _Listener) and self._receiver is not None:
+            self.connection.session.post(self._receiver.acknowledge, source, message)
 
     def _reject(self, tag: int, *, requeue: bool) -> None:
         source, message = self._held.pop(tag, (None, None))
