@@ -117,8 +117,8 @@ class Receiver:
     async def _postpone(self, message: ReceivedMessage) -> bool:
         """Send a task again that is due too late for one delay. If that fails, the worker must wait for it."""
         try:
-            due_ms, key = int(message.properties[DUE_MS]), next(iter(message.keys), None)
-            await self._session.put(message.topic, message.body, key, message.priority or 0, due_ms)
+            due_ms = int(message.properties[DUE_MS])
+            await self._session.put(message.topic, message.body, message.priority or 0, due_ms)
         except (QuorateError, ValueError) as error:
             self.client.log.warning("task not postponed", message_id=message.message_id, reason=str(error))
             return False

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import re
 import socket
-from collections import deque
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager, suppress
 from datetime import UTC, datetime
+from heapq import heappush
+from itertools import count
 from typing import Final
 
 import trio
@@ -17,7 +18,8 @@ from quorate._bridge.thread_side import ThreadPortal
 from quorate._consume.queue_puller import REFUSED_PULL_S, SUSPEND_S
 from quorate.client import Client
 from quorate.errors import AccessDenied, InvalidArgument, NoTopic, QuorateError, RequestRefused
-from quorate.remoting.message import MessageQueue
+from quorate.remoting.message import PROPERTY_PRIORITY, MessageQueue
+from quorate.remoting.message_types import parse_priority
 from quorate.remoting.pop_info import pop_retry_topic
 from quorate.runtime.delay_levels import LONGEST_DAYS
 from quorate.runtime.forks import close_in_children
@@ -35,6 +37,9 @@ DUE_MS: Final = "CELERY_DUE_MS"
 """The property with the due time of such a task."""
 BROADCAST_HOURS: Final = 1
 BROADCASTS_BUFFERED: Final = 1_000
+
+Broadcast = tuple[int, int, bytes]
+"""An entry of a heap: the negated priority, the number of its arrival, and the body."""
 
 
 def escaped(text: str) -> str:
@@ -62,6 +67,7 @@ class Session(ThreadPortal[Client]):
             each.setblocking(False)
             close_in_children(each)
         self._prepared: set[str] = set()
+        self._arrival_numbers = count()
 
     def notify(self) -> None:
         """Wake the thread that delivers messages. Any thread may call this."""
@@ -146,7 +152,7 @@ class Session(ThreadPortal[Client]):
 
     # ------------------------------------------------------------------------------------------------------------ sends
 
-    async def put(self, topic: str, body: bytes, key: str | None, priority: int, due_ms: int) -> None:
+    async def put(self, topic: str, body: bytes, priority: int, due_ms: int) -> None:
         """Store a message in a queue. The broker holds it until the Unix time `due_ms`, unless that is near."""
         await self.prepare(topic, is_queue=True)
         now_ms = self.value.clock.wall_ms()
@@ -154,21 +160,20 @@ class Session(ThreadPortal[Client]):
         await self.value.send(
             topic,
             body,
-            key=key,
             priority=priority,
             at=datetime.fromtimestamp(at_ms / 1000, UTC) if due_ms > now_ms + NEAR_MS else None,
             properties={DUE_MS: str(due_ms)} if at_ms < due_ms else None,
             timeout=SEND_S,
         )
 
-    async def broadcast(self, topic: str, body: bytes, tag: str) -> None:
+    async def broadcast(self, topic: str, body: bytes, tag: str, priority: int) -> None:
         await self.prepare(topic, is_queue=False)
-        await self.value.send(topic, body, tag=tag, timeout=SEND_S)
+        await self.value.send(topic, body, tag=tag, priority=priority or None, timeout=SEND_S)
 
     # ------------------------------------------------------------------------------------------------------- broadcasts
 
-    async def listen(self, topic: str, tag: str, found: deque[bytes]) -> trio.CancelScope:
-        """Append each message with `tag` that is stored from now on to `found`, until the result is cancelled."""
+    async def listen(self, topic: str, tag: str, found: list[Broadcast]) -> trio.CancelScope:
+        """Push each message with `tag` that is stored from now on to the heap `found`. The result stops that."""
         await self.prepare(topic, is_queue=False)
         consumer = self.value.pull_consumer(topic)
         starts = {queue: await consumer.max_offset(queue) for queue in await consumer.queues(topic)}
@@ -179,7 +184,7 @@ class Session(ThreadPortal[Client]):
         return scope
 
     async def _listen(
-        self, topic: str, tag: str, found: deque[bytes], starts: dict[MessageQueue, int], scope: trio.CancelScope
+        self, topic: str, tag: str, found: list[Broadcast], starts: dict[MessageQueue, int], scope: trio.CancelScope
     ) -> None:
         # A pull consumer joins no group, so any number of listeners can come and go without a rebalance.
         reading: set[MessageQueue] = set()
@@ -192,7 +197,7 @@ class Session(ThreadPortal[Client]):
                         nursery.start_soon(self._read, queue, starts.get(queue, 0), tag, found)
                     await self.value.clock.sleep(SUSPEND_S)
 
-    async def _read(self, queue: MessageQueue, offset: int, tag: str, found: deque[bytes]) -> None:
+    async def _read(self, queue: MessageQueue, offset: int, tag: str, found: list[Broadcast]) -> None:
         client, consumer = self.value, self.value.pull_consumer(queue.topic)
         is_failing = False
         while True:
@@ -207,6 +212,8 @@ class Session(ThreadPortal[Client]):
                 await client.clock.sleep(REFUSED_PULL_S)
                 continue
             offset, is_failing = result.next_offset, False
+            for message in result.messages:
+                priority = parse_priority(message.properties.get(PROPERTY_PRIORITY)) or 0
+                heappush(found, (-priority, next(self._arrival_numbers), message.body))
             if result.messages:
-                found.extend(message.body for message in result.messages)
                 self.notify()

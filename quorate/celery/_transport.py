@@ -9,10 +9,10 @@ from __future__ import annotations
 import re
 import ssl
 import weakref
-from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import ExitStack
 from functools import partial
+from heapq import heappop, heappush
 from importlib.metadata import version
 from queue import Empty
 from threading import get_ident
@@ -35,7 +35,7 @@ if TYPE_CHECKING:  # trio cannot be imported under gevent, and a worker must get
 
     from quorate._consume.message import ReceivedMessage
     from quorate.celery._receiver import Feed, Receiver
-    from quorate.celery._session import Session
+    from quorate.celery._session import Broadcast, Session
 
 R = TypeVar("R")
 Envelope = dict[str, Any]
@@ -53,7 +53,7 @@ logger = get_logger("quorate.celery")
 class _Listener:
     """A queue that exists only in this connection."""
 
-    bodies: deque[bytes] = Factory(deque)
+    waiting: list[Broadcast] = Factory(list)
     readers: list[trio.CancelScope] = Factory(list)
 
 
@@ -68,7 +68,7 @@ class Channel(virtual.Channel):
         super().__init__(connection, **options)
         self._receiver: Receiver | None = None
         self._closing = ExitStack()
-        self._held: dict[int, tuple[Feed, ReceivedMessage] | tuple[_Listener, bytes]] = {}
+        self._held: dict[int, tuple[Feed, ReceivedMessage] | tuple[_Listener, Broadcast]] = {}
         """The unacknowledged messages, by delivery tag."""
         self._without_acks: set[str] = set()
 
@@ -111,19 +111,19 @@ class Channel(virtual.Channel):
             session, listener = transport.session, transport.listeners.setdefault(queue, _Listener())
             topic, tag = transport.topic("exchange", exchange), "*" if is_any else _tag_of(routing_key)
             try:
-                listener.readers.append(transport.call(session.listen, topic, tag, listener.bodies))
+                listener.readers.append(transport.call(session.listen, topic, tag, listener.waiting))
             except BaseException:
                 self.queue_unbind(queue, exchange, routing_key)  # otherwise kombu would skip the next attempt
                 raise
 
     def _size(self, queue: str) -> int:
         if (listener := self.connection.listeners.get(queue)) is not None:
-            return len(listener.bodies)
+            return len(listener.waiting)
         return self.connection.call(self.connection.session.size, self._topic(queue))
 
     def _purge(self, queue: str) -> int:
         if (listener := self.connection.listeners.get(queue)) is not None:
-            return len([listener.bodies.popleft() for _ in range(len(listener.bodies))])
+            return len([heappop(listener.waiting) for _ in range(len(listener.waiting))])
         return self.connection.call(self.connection.session.purge, self._topic(queue))
 
     def queue_delete(self, queue: str, if_unused: bool = False, if_empty: bool = False, **_: Any) -> None:
@@ -165,8 +165,9 @@ class Channel(virtual.Channel):
         for queue in queues:
             self._put(queue, message)
         if not queues or queues != matched:
-            topic = transport.topic("exchange", exchange)
-            transport.call(transport.session.broadcast, topic, dumps(message).encode(), _tag_of(routing_key))
+            topic, body = transport.topic("exchange", exchange), dumps(message).encode()
+            priority = self._get_message_priority(message)
+            transport.call(transport.session.broadcast, topic, body, _tag_of(routing_key), priority)
 
     def _bind_task_queues(self, exchange: str) -> None:
         """Declare what the application's settings bind to `exchange`, because the cluster stores no bindings."""
@@ -176,11 +177,9 @@ class Channel(virtual.Channel):
                     (bound if bound.type == "fanout" else queue)(self).declare()
 
     def _put(self, queue: str, message: Envelope, **_: Any) -> None:
-        transport, headers = self.connection, message["headers"]
-        task_id = headers.get("id")
-        key = task_id if isinstance(task_id, str) and re.fullmatch(r"[!-~]{1,128}", task_id) else None
+        transport, due_ms = self.connection, _due_ms(message["headers"])
         body, priority = dumps(message).encode(), self._get_message_priority(message)
-        transport.call(transport.session.put, self._topic(queue), body, key, priority, _due_ms(headers))
+        transport.call(transport.session.put, self._topic(queue), body, priority, due_ms)
 
     # -------------------------------------------------------------------------------------------------------- consuming
 
@@ -239,8 +238,9 @@ class Channel(virtual.Channel):
             tag = next(self._delivery_tags)
             try:
                 if isinstance(source, _Listener):
-                    body, is_again = source.bodies.popleft(), False
-                    self._held[tag] = source, body
+                    broadcast = heappop(source.waiting)
+                    self._held[tag] = source, broadcast
+                    body, is_again = broadcast[-1], False
                 else:
                     message = source.waiting.popleft()[0]
                     self._held[tag] = source, message
@@ -263,12 +263,8 @@ class Channel(virtual.Channel):
         queues, listeners = self._active_queues, self.connection.listeners
         for place, queue in enumerate(queues):
             no_ack = queue in self._without_acks
-            if queue in listeners:
-                has_arrived = bool(listeners[queue].bodies)
-            else:
-                feed = self._receiver and self._receiver.feeds.get(queue)
-                has_arrived = bool(feed and feed.waiting)
-            if has_arrived and (no_ack or self.qos.can_consume()):
+            source = listeners.get(queue) or (self._receiver and self._receiver.feeds.get(queue))
+            if source and source.waiting and (no_ack or self.qos.can_consume()):
                 try:
                     envelope = self._get(queue)
                 except Empty:
@@ -310,8 +306,8 @@ class Channel(virtual.Channel):
     def _reject(self, tag: int, *, requeue: bool) -> None:
         source, message = self._held.pop(tag, (None, None))
         if isinstance(source, _Listener):
-            if requeue and isinstance(message, bytes):
-                source.bodies.appendleft(message)
+            if requeue and isinstance(message, tuple):
+                heappush(source.waiting, message)
                 self.connection.session.notify()
         elif source is not None and self._receiver is not None:
             self.connection.call(self._receiver.requeue if requeue else self._receiver.discard, source, message)
