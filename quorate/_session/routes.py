@@ -281,6 +281,11 @@ class RouteCache:
         except BodyError as error:
             raise NoRoute(f"route of topic {topic} cannot be read: {error}") from error
 
+    @property
+    def name_server(self) -> str:
+        """The address of the name server in use."""
+        return self._namesrv[self._current % len(self._namesrv)]
+
     async def ask_name_servers(
         self,
         code: int,
@@ -298,7 +303,7 @@ class RouteCache:
         response = await self.call_name_server(code, ext, accept=accept)
         left_out: set[str] = set()
         for _ in self._namesrv[1:]:
-            left_out |= {self._namesrv[self._current % len(self._namesrv)], *self._unreachable}  # these would be slow
+            left_out |= {self.name_server, *self._unreachable}  # these would be slow
             others = [index for index, address in enumerate(self._namesrv) if address not in left_out]
             if is_known(response) or not others:
                 break
@@ -322,7 +327,7 @@ class RouteCache:
         """
         problems: list[str] = []
         for _ in range(len(self._namesrv)):
-            address = self._namesrv[self._current % len(self._namesrv)]
+            address = self.name_server
             try:
                 response = await self._remoting.invoke(address, self._remoting.request(code, ext, body), timeout)
             except (ConnectFailed, ConnectionLost, RequestTimeout) as error:

@@ -114,6 +114,8 @@ class Session(ThreadPortal[Client]):
             try:
                 await self._create(topic, is_queue=is_queue)
             except AccessDenied as error:
+                if "User:" not in error.remark:  # the key is wrong, and not its rights
+                    raise
                 advice = f" Celery needs the topic and the consumer group {topic}, and Create on both to set them up."
                 raise AccessDenied(error.code, error.remark + advice, error.address) from None
         self._prepared.add(topic)

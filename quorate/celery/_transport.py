@@ -374,6 +374,9 @@ class Transport(virtual.Transport):
         except BaseException:
             self._close_session()
             raise
+        # The client fails over by itself, so kombu would otherwise report the first URL even if its server is down.
+        host, _, port = self.session.value.routes.name_server.rpartition(":")
+        self.client.hostname, self.client.port = host.strip("[]"), int(port)
         return super().establish_connection()
 
     def close_connection(self, connection: Any) -> None:

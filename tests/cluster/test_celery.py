@@ -96,6 +96,9 @@ def test_users_with_the_rights_of_the_guide_work_over_tls(tmp_path):
         full = url_for("tasks", "Topic:shop-* Pub Sub Create Delete", "Group:shop-* Sub Create")
         with make_app(web, tmp_path) as app, pytest.raises(AccessDenied, match=r"shop-queue-celery.*Create on both"):
             app.tasks["run"].delay("denied")
+        with make_app(web.replace("web:", "web:x"), tmp_path) as app, pytest.raises(AccessDenied) as wrong_key:
+            app.tasks["run"].delay("denied")
+        assert "secret key is wrong" in str(wrong_key.value) and "Create" not in str(wrong_key.value)
         untrusting = web.replace(f"ssl_ca_certs={running.ca}", "ssl_cert_reqs=required")
         with make_app(untrusting.replace("/shop", "/other"), tmp_path) as app, pytest.raises(CertificateError):
             app.tasks["run"].delay("untrusted")

@@ -168,6 +168,14 @@ def test_temporary_queues_of_other_connections_get_what_their_patterns_match(con
     assert attributes["reserve.time"] == "1" and "hold.unread" not in attributes
 
 
+def test_a_temporary_queue_delivers_by_priority(connection):
+    own = Queue("own", Exchange("replies"), "own", durable=False, auto_delete=True)
+    for body, priority in (("a", 0), ("urgent", 9), ("b", 0)):
+        put(connection, body, queue=own, exchange=own.exchange, priority=priority)
+    wait_for(lambda: size(connection, own) == 3, HANG_S, "three messages")
+    assert [get(connection, own).payload for _ in range(3)] == ["urgent", "a", "b"]
+
+
 def test_a_task_that_matches_no_queue_is_an_error(connection):
     with pytest.raises(quorate.InvalidArgument, match="no queue is bound to exchange news with routing key sport"):
         Producer(connection, Exchange("news", "topic")).publish("a", routing_key="sport", headers={"task": "run"})
@@ -194,6 +202,7 @@ def test_any_name_server_of_the_url_will_do(url):
             alone.ensure_connection(max_retries=0)
         with Connection(f"quorate://127.0.0.1:{unused};{url}") as connection:
             assert connection.connect()
+            assert f"//{connection.host}" in url
 
 
 def test_the_first_url_has_the_keys_the_namespace_and_tls():
