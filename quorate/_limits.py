@@ -199,6 +199,12 @@ CONSOLE_REQUESTS: Final = 256
 """The requests that the console is serving."""
 CONSOLE_STREAMS: Final = 64
 """The event streams of the console's live pages."""
+CONSOLE_HISTORIES: Final = 16
+"""The topics and consumer groups whose rates and lag the console records for one access key."""
+FILTERED_MESSAGES: Final = 10_000
+"""The messages that one page of the console's search reads to filter them."""
+FILTERED_BODY_BYTES: Final = 1024 * 1024
+"""The part of each body in which the console's search looks for text."""
 CONSOLE_SESSIONS: Final = 1000
 """The console's logins."""
 CONSOLE_SESSIONS_PER_USER: Final = 20

@@ -508,6 +508,8 @@ class AdminProcessor:
             "is_secured": access.is_on,
             "user": None if principal is None else principal.user or None,
             "is_super": principal is not None and access.is_super(principal),
+            "cluster": self._broker.state.config.cluster,
+            "rules": None if principal is None else access.own_rules(principal),
         }
         return encode_response(request, ResponseCode.SUCCESS, body=msgspec.json.encode(identity))
 

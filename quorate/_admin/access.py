@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 import trio
-from attrs import evolve, frozen
+from attrs import evolve, field, frozen
 
 from quorate._admin.requests import AdminRequests, map_concurrently
 from quorate.access import bodies
@@ -63,6 +63,10 @@ class Identity:
     user: str | None = None
     """The client's user, or None if access control is off, or in audit mode if the client has no valid key."""
     is_super: bool = False
+    cluster: str = field(default="", eq=False)
+    """The name of the broker's cluster."""
+    rules: tuple[dict[str, Any], ...] | None = field(default=None, eq=False)
+    """The user's rules that apply to this client's address. None if none restrict it, or if the broker is of 0.3.0."""
 
 
 @frozen

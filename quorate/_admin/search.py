@@ -8,10 +8,13 @@ from heapq import merge
 from itertools import chain, islice
 from typing import Final
 
+import trio
 from attrs import frozen
 
+from quorate import _limits as limits
 from quorate._admin.lookup import FOREVER_MS
 from quorate._admin.requests import ClusterReader, map_concurrently
+from quorate._admin.stored_bodies import head_of
 from quorate.errors import AccessDenied
 from quorate.remoting.bodies import PendingMessage, PendingPage, decode_body
 from quorate.remoting.codes import SCHEDULE_TOPIC, RequestCode, ResponseCode
@@ -19,6 +22,7 @@ from quorate.remoting.message import PROPERTY_REAL_TOPIC, MessageExt, parse_offs
 from quorate.remoting.message_codec import decode_stored, decode_stored_many
 
 PAGE_MESSAGES: Final = 100
+FILTER_WITHIN_S: Final = 3.0
 MATCHES_MAX: Final = 64
 """A broker returns at most this many messages for one topic and key, namely the newest."""
 HOLDING_TOPICS: Final = {
@@ -63,6 +67,37 @@ class MessagePage:
     messages: Sequence[MessageExt]
     cursors: Cursors
     """Selects the next page. It is empty if this page is the last."""
+
+
+@frozen
+class MessageFilter:
+    """Conditions that no broker has an index for. A message must meet all of them."""
+
+    tags: Sequence[str] = ()
+    """The message has one of these, if there are any."""
+    properties: Sequence[tuple[str, str | None]] = ()
+    """Names with their exact values. None stands for any value."""
+    texts: Sequence[str] = ()
+    """Parts of the body, in any case."""
+
+    def matches(self, message: MessageExt) -> bool:
+        found = message.properties
+        if self.tags and message.tags not in self.tags:
+            return False
+        if not all(name in found and value in (None, found[name]) for name, value in self.properties):
+            return False
+        if not self.texts:
+            return True
+        body = head_of(message, limits.FILTERED_BODY_BYTES).data.decode(errors="replace").casefold()
+        return all(text.casefold() in body for text in self.texts)
+
+
+@frozen
+class Searched:
+    """How far a filter has read: the number of messages, and the store time of the last one."""
+
+    messages: int
+    until_ms: int | None
 
 
 @frozen
@@ -126,6 +161,25 @@ class MessageSearch(ClusterReader):
         if following:
             following |= {name: cursor for name, cursor in cursors.items() if name not in pages}
         return MessagePage(shown, following)
+
+    async def filtered(
+        self, query: MessageQuery, wanted: MessageFilter, enough: int, cursors: Cursors | None
+    ) -> tuple[MessagePage, Searched]:
+        """Read pages until `enough` of their messages match or a limit is reached, and return all that match."""
+        clock, count, until_ms = self._client.clock, 0, None
+        deadline = clock.monotonic() + FILTER_WITHIN_S
+        found: list[MessageExt] = []
+        while True:
+            page = await self.page(query, PAGE_MESSAGES, cursors)
+            for message in page.messages:
+                count, until_ms = count + 1, message.store_timestamp
+                if wanted.matches(message):
+                    found.append(message)
+                await trio.lowlevel.checkpoint()  # a body may take milliseconds to decompress
+            cursors = page.cursors
+            is_spent = count >= limits.FILTERED_MESSAGES or clock.monotonic() >= deadline
+            if not cursors or len(found) >= enough or is_spent or cursors.keys() <= (self.unavailable or {}).keys():
+                return MessagePage(found, cursors), Searched(count, until_ms)
 
     async def _page_of(
         self, name: str, query: MessageQuery, limit: int, cursor: int | None, topics: Sequence[str]

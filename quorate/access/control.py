@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from attrs import field, frozen
 
 from quorate.access.audit import AuditLog
 from quorate.access.config import AccessMode
 from quorate.access.model import Action, Kind, User, action_names, explicit_denial
-from quorate.access.table import AccessTable
+from quorate.access.table import AccessTable, rule_to_plain
 
 DECISIONS_MAX: Final = 50_000
 BAD_SIGNATURE: Final = "check signature failed."
@@ -102,6 +102,13 @@ class AccessControl:
     def is_super(self, principal: Principal) -> bool:
         user = self.user(principal.user)
         return user is not None and user.is_super and self.revocation(principal) is None
+
+    def own_rules(self, principal: Principal) -> list[dict[str, Any]] | None:
+        """Return the rules that apply to a principal at its address, or None if no rules restrict it."""
+        user = self.user(principal.user)
+        if user is None or user.is_super or self.mode is not AccessMode.ENFORCE:
+            return None
+        return [rule_to_plain(rule) | {"sourceIps": []} for rule in user.rules if rule.applies_to(principal.host)]
 
     def denial(self, principal: Principal, any_of: Action, kind: Kind, name: str) -> str | None:
         """Return why the principal may perform none of the actions on a resource, or None if one is allowed."""

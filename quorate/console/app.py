@@ -44,6 +44,7 @@ from quorate.console.page import (
 )
 from quorate.console.pages import all_areas
 from quorate.console.render import render_html, render_json
+from quorate.console.rights import Rights
 from quorate.console.sessions import Sessions
 from quorate.errors import AccessDenied, InvalidArgument, NoGroup, NoTopic, NoUser, QuorateError, RequestRefused
 from quorate.remoting.errors import BodyError
@@ -76,11 +77,15 @@ SANDBOX_POLICY: Final = (
     "sandbox; default-src 'none'; style-src 'unsafe-inline'; form-action 'none'; base-uri 'none'; "
     "frame-ancestors 'none'"
 )
-PROXY_HEADERS: Final = ("forwarded", "x-forwarded-for", "x-real-ip")
+PROXY_HEADERS: Final = ("forwarded", "x-forwarded-for", "x-forwarded-prefix", "x-forwarded-proto", "x-real-ip")
 """A request with one of these headers does not count as local, although its proxy connects over loopback."""
 STATIC_TYPES: Final = {"console.css": "text/css", "console.js": "text/javascript", "favicon.svg": "image/svg+xml"}
 EXPECTED_ERRORS: Final = (Rejected, QuorateError, ClusterError, BodyError, trio.TooSlowError)
 _HOST: Final = re.compile(r"(?:\[([0-9a-f:.]+)\]|([a-z0-9._-]+))(?::(\d{1,5}))?")
+_PREFIX: Final = re.compile(r"(/[\w~-][\w.~-]*)*", re.ASCII)
+_FORWARDED_HTTPS: Final = re.compile(r'([^,]*;)? *proto="?https\b', re.IGNORECASE)
+_LINK: Final = re.compile(r' (?:href|action|src|data-events)="(?=/)')
+"""Where a page has a URL of the console. Users' text cannot match, because its quotes are escaped."""
 _OWN_URL: Final = re.compile(r"/(?![/\\])[!-~]*")
 
 
@@ -101,6 +106,18 @@ class _Exchange:
     token: str
     """The random value in the browser's cookie. On a secured cluster, it identifies the session."""
     is_loopback: bool
+    prefix: str
+    """The path under which a proxy serves the console, or ""."""
+
+    @property
+    def is_https(self) -> bool:
+        """Whether the browser uses TLS, to the console or to a proxy."""
+        headers = self.request.headers
+        schemes = self.request.scope["scheme"], headers.get("x-forwarded-proto", "").partition(",")[0].strip().lower()
+        return "https" in schemes or _FORWARDED_HTTPS.match(headers.get("forwarded", "")) is not None
+
+    def with_prefix(self, html: str) -> str:
+        return _LINK.sub(lambda link: link[0] + self.prefix, html) if self.prefix else html
 
     @property
     def wants_json(self) -> bool:
@@ -112,8 +129,10 @@ class _Exchange:
         if token is None and self.request.method != "POST":
             token = self.token
         if token is not None and self.request.cookies.get(self.cookie_name) != token:
-            is_https = self.request.scope["scheme"] == "https"
-            response.set_cookie(self.cookie_name, token, httponly=True, samesite="lax", secure=is_https)
+            path = self.prefix or "/"
+            response.set_cookie(self.cookie_name, token, path=path, httponly=True, samesite="lax", secure=self.is_https)
+        if "location" in response.headers:
+            response.headers["location"] = self.prefix + response.headers["location"]
         await response(self.request.scope, self.request.receive, self.send)
 
 
@@ -159,10 +178,13 @@ class App:
         host = _HOST.fullmatch(request.headers.get("host", "").lower())
         name = "" if host is None else host[1] or host[2]
         is_loopback = _is_loopback_address(name)
+        prefix = request.headers.get("x-forwarded-prefix", "").removesuffix("/")
         response: Response
         if host is None or (is_loopback is None and name not in settings.allowed_hosts):
             text = "The console does not serve this host name. Use its IP address, or start it with --allow-host NAME."
             response = PlainTextResponse(text, 421)
+        elif not _PREFIX.fullmatch(prefix):
+            response = PlainTextResponse("The proxy's X-Forwarded-Prefix must be a path such as /quorate.", 400)
         elif request.method not in ("GET", "HEAD", "POST"):
             response = PlainTextResponse("Use GET or POST.", 405, {"allow": "GET, HEAD, POST"})
         elif path == "/metrics":
@@ -170,11 +192,12 @@ class App:
         elif (static := path.removeprefix("/static/")) in STATIC_TYPES:
             response = Response(_static(static), 200, {"cache-control": "max-age=86400"}, STATIC_TYPES[static])
         else:
-            cookie_name = f"quorate_{host[3] or 0}"  # browsers share cookies between the ports of a host
+            # Browsers share cookies between the ports of a host, and send those of a path to all paths below it.
+            cookie_name = f"quorate_{host[3] or 0}{prefix.replace('/', '_')}"
             token = request.cookies.get(cookie_name, "")
             token = token if re.fullmatch("[0-9a-f]{64}", token) else self.sessions.new_token()
             is_direct = settings.is_loopback and not any(header in request.headers for header in PROXY_HEADERS)
-            await self._route(_Exchange(request, send, cookie_name, token, is_direct and bool(is_loopback)))
+            await self._route(_Exchange(request, send, cookie_name, token, is_direct and bool(is_loopback), prefix))
             return
         await response(request.scope, request.receive, send)
 
@@ -241,7 +264,7 @@ class App:
                 client=client,
                 user=viewer.credentials.access_key,
                 can_change=is_owner or session is not None,
-                is_super=is_owner or (session is not None and session.is_super),
+                rights=Rights(is_owner) if session is None else session.rights,
                 csrf_token=self.sessions.csrf_token(exchange.token),
                 path=path,
                 query=Fields(parse_qsl(query)),
@@ -280,7 +303,7 @@ class App:
             await exchange.respond(self._html(exchange, "error.html", visit, {"error": error}, error.status))
 
     def _html(self, exchange: _Exchange, template: str, visit: Visit, data: Data, status: int = 200) -> Response:
-        text = self._render(template, visit, data, self._results.pop(exchange.token, None))
+        text = exchange.with_prefix(self._render(template, visit, data, self._results.pop(exchange.token, None)))
         return Response(text.encode(errors="replace"), status, media_type="text/html")
 
     def _render(self, template: str, visit: Visit, data: Data, result: Done | None = None) -> str:
@@ -359,7 +382,7 @@ class App:
             else:
                 await exchange.respond(onward, token)
                 return
-        data = {"is_exposed": not exchange.is_loopback and exchange.request.scope["scheme"] != "https"}
+        data = {"is_exposed": not exchange.is_loopback and not exchange.is_https}
         status = 200 if visit.rejection is None else visit.rejection.status
         await exchange.respond(self._html(exchange, "login.html", visit, data, status))
 
@@ -388,7 +411,8 @@ class App:
         try:
             with self._streams.hold() as slot:
                 async with background_nursery() as nursery:
-                    nursery.start_soon(_cancel_on_disconnect, exchange.request, nursery.cancel_scope)
+                    # Not the nursery's own scope, because it re-raises the block's exception groups outside of that.
+                    nursery.start_soon(_cancel_on_disconnect, exchange.request, slot.scope)
                     while await self._send_update(exchange, target, every_s, memory):
                         slot.refresh()
                         await self._clock.sleep(every_s)
@@ -404,7 +428,7 @@ class App:
                 if is_admitted:
                     page, data = await self._load(visit)
                     if not isinstance(data, Redirect | Download):
-                        event, text = "page", self._render(page.template, visit, data)
+                        event, text = "page", exchange.with_prefix(self._render(page.template, visit, data))
         except* EXPECTED_ERRORS as errors:
             if (rejection := _as_rejection(errors)).status != 403:
                 event, text = "problem", str(rejection)

@@ -67,6 +67,8 @@ class DemoTraffic:
         """A sentence that says why the run ended, unless the user stopped it."""
         self.error: str | None = None
         """The reason why the latest send failed, until another one succeeds."""
+        self.checked = 0
+        """The number of acknowledged messages that have been looked for at least once."""
         self.in_flight = self.failed = self.lost = 0
         self._env = env
         self._viewer = viewer
@@ -85,6 +87,11 @@ class DemoTraffic:
     def unchecked(self) -> int:
         """The number of acknowledged messages that have not been looked for since the last election."""
         return (len(self._unread) + self._reading) * BATCH_MESSAGES
+
+    @property
+    def rereading(self) -> int:
+        """The number of checked messages that have yet to be read again, after an election or at the end."""
+        return self.unchecked - (self.acknowledged - self.checked)
 
     def stop(self, ending: str | None = None) -> None:
         """Stop sending. The run ends after a last check of all messages."""
@@ -171,6 +178,7 @@ class DemoTraffic:
             await self._env.clock.sleep(READ_PAUSE_S)
             return
         self.lost += max(0, lost - batch.lost)
+        self.checked += 0 if batch.was_read else BATCH_MESSAGES
         batch.lost, batch.was_read = max(batch.lost, lost), True
 
     async def _count_lost(self, batch: _Batch) -> int | None:

@@ -46,11 +46,15 @@ less often than the page. `Visit.memory` lasts as long as one stream.
 **Actions.** An action handles a POST form, after the CSRF token and the viewer's right to make changes were checked.
 If it raises `Rejected` or an error of the admin API, the form's page is shown again with the error and the typed
 values. In a page function, the same errors produce an error page.
+
+**Rights and URLs.** Show a link or form only if `visit.may` allows it, and add its path to `rights.py`. Write URLs from
+the console's root, in double quotes: a proxy's path prefix is added to the finished page.
 """
 
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Awaitable, Callable, Hashable, Mapping, Sequence
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, Generic, Literal, TypeVar
 from urllib.parse import urlencode
 
@@ -59,6 +63,10 @@ from attrs import define, evolve, field, frozen
 from starlette.datastructures import ImmutableMultiDict
 
 from quorate._admin.requests import unregistered_of
+from quorate._admin.times import parse_time
+from quorate.cluster.layout import ClusterError
+from quorate.cluster.node_control import process_state
+from quorate.console.raft_state import FAULTS
 from quorate.errors import AccessDenied, QuorateError
 from quorate.remoting.errors import BodyError
 
@@ -66,7 +74,9 @@ if TYPE_CHECKING:
     from quorate.admin import Admin
     from quorate.client import Client
     from quorate.console.context import Console, LocalCluster
+    from quorate.console.rights import Rights
     from quorate.console.viewers import Viewer
+    from quorate.remoting.attributes import Declared
     from quorate.runtime.env import Env
 
 T = TypeVar("T")
@@ -170,8 +180,7 @@ class Visit:
     """The viewer's access key, or None on an open cluster."""
     can_change: bool
     """False if the console is read-only. Otherwise the brokers still decide about each change."""
-    is_super: bool
-    """Whether the viewer may do what no broker can check: signal processes, run scenarios and read local files."""
+    rights: Rights
     csrf_token: str
     path: str
     query: Fields
@@ -203,6 +212,23 @@ class Visit:
         """The cluster's data directory and supervisor, if it was started by `quorate up`. Check `is_super` first."""
         return self.console.settings.local
 
+    @property
+    def is_super(self) -> bool:
+        """Whether the viewer may do what no broker can check: signal processes, run scenarios and read local files."""
+        return self.rights.is_super
+
+    def fault_at(self, address: str) -> str:
+        """Return the state of a node that does not respond. Only `quorate up` knows whether it is down or paused."""
+        with suppress(ClusterError):
+            for node in () if self.local is None else self.local.state().nodes:
+                if node.listen == address and (state := process_state(node)) in FAULTS:
+                    return state
+        return "unreachable"
+
+    def may(self, path: str, name: str | None = None) -> bool:
+        """Return whether to offer the page or form at `path` for the topic or group `name`, or with None for any."""
+        return self.rights.allows(path, name)
+
     def require_super(self, what: str) -> None:
         """Raise Rejected unless the viewer is a super user. `what` completes "Only an administrator may ..."."""
         if not self.is_super:
@@ -229,6 +255,33 @@ class Visit:
         if len(text) > 20 or not text.removeprefix("-").isdecimal() or not low <= int(text) <= high:
             raise Rejected(f"Enter a whole number from {low:,} to {high:,}.", name)
         return int(text)
+
+    def time(self, name: str) -> int:
+        """Return a required form field, a time or an age, as Unix time in milliseconds. Raises Rejected."""
+        try:
+            return parse_time(self.field(name), self.env.clock.wall_ms())
+        except ValueError:
+            raise Rejected("Enter a time such as 2026-03-01 14:30, or an age such as 2h.", name) from None
+
+    def pinned_time(self, name: str, default: int | None = None) -> int | None:
+        """Like `time` for an optional field. A confirmed form gets the time that its question named."""
+        if "_time" in self.form:
+            return self.integer("_time", -(2**62), 2**62)
+        found = self.time(name) if self.form.get(name, "").strip() else default
+        if found is not None:
+            self.form = Fields([*self.form.multi_items(), ("_time", str(found))])
+        return found
+
+    def attributes(self, declared: Declared, stored: Mapping[str, str]) -> dict[str, str]:
+        """Return the fields of `ui.attributes` that differ from `stored`. An empty one means the default."""
+        changes = {}
+        for attribute in declared:
+            name, default = attribute.name, str(attribute.default)
+            if name in self.form and (text := self.form[name].strip() or default) != stored.get(name, default):
+                if attribute.parse(text) is None:
+                    raise Rejected(f"Use {attribute.values_text}.", name)
+                changes[name] = text
+        return changes
 
     def confirm(self, title: str, text: str, *, button: str, template: str | None = None, **data: object) -> None:
         """Return if the user has confirmed this form. Otherwise, end the action and show a confirmation page.
@@ -299,6 +352,11 @@ class Visit:
         if self.local is None:
             return {}
         return await unregistered_of(self.admin, [each.name for each in self.local.config.present_groups])
+
+    async def require_all_groups(self) -> None:
+        """Raise Rejected if a Raft group is known to be down, because a change would miss it."""
+        if down := ", ".join(sorted(await self.unregistered())):
+            raise Rejected(f"Nothing was changed, because every Raft group must take part. Start {down}.", status=503)
 
     async def ask_each(
         self, addresses: Mapping[str, str], ask: Callable[[str], Awaitable[T]], within_s: float = RESPONDS_WITHIN_S

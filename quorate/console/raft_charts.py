@@ -68,7 +68,7 @@ def chart_of(timeline: Timeline, now: float, window_s: int) -> Chart:
         return round(100 * max(0.0, at - start) / window_s, 2)
 
     samples = [sample for sample in timeline.samples if sample.at >= start]
-    top = _round_up(sample.stored or 0 for sample in samples)
+    top = round_up(sample.stored or 0 for sample in samples)
     lines = [
         [(x_of(sample.at), round(100 - 100 * (sample.stored or 0) / top, 1)) for sample in run]
         for is_known, run in groupby(samples, lambda sample: sample.stored is not None)
@@ -93,7 +93,7 @@ def chart_of(timeline: Timeline, now: float, window_s: int) -> Chart:
     return Chart(top, lines, lanes, elections)
 
 
-def _round_up(rates: Iterable[float]) -> int:
+def round_up(rates: Iterable[float]) -> int:
     """Return a round number, at least 10, that leaves some room above all `rates`."""
     wanted = max(10.0, 1.2 * max(rates, default=0))
     magnitude: int = 10 ** int(math.log10(wanted))

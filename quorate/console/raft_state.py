@@ -7,7 +7,7 @@ from typing import Final
 
 from attrs import define, frozen
 
-from quorate.cluster.raft_groups import GroupView, NodeView, RaftReport, newness, with_cause
+from quorate.cluster.raft_groups import GroupView, HeldBy, NodeView, RaftReport, newness, with_cause
 
 FAULTS: Final = frozenset({"down", "paused", "starting", "unreachable"})
 """The states of a node that does not respond. Only a cluster of `quorate up` can tell the first three apart."""
@@ -91,6 +91,8 @@ class GroupState:
     available: int
     """The number of voters that respond and can acknowledge entries."""
     is_draining: bool
+    held_by: HeldBy | None = None
+    """What keeps the log from being deleted, according to the leader."""
     members: tuple[MemberState, ...]
     silent: Mapping[str, str]
     """The registered addresses that have never responded, so that their node is unknown, each with the reason."""
@@ -132,6 +134,7 @@ def group_of(name: str, sources: Sequence[Source]) -> GroupState:
         voters=len(voters),
         available=sum(member.is_available for member in voters),
         is_draining=newest.draining,
+        held_by=None if leader is None else leader.held_by,
         members=members,
         silent={each.address: each.reason for each in sources if each.node_id is None},
         stored=max((report.tables["put_messages_total"] for report in reports), default=None),

@@ -21,6 +21,7 @@ from jinja2.runtime import Context
 
 from quorate._admin.times import format_time
 from quorate._admin.units import duration, size
+from quorate.console.history import line_of, top_of
 from quorate.console.page import Data, Visit, url
 from quorate.runtime.escaping import printable
 
@@ -94,7 +95,7 @@ def _templates() -> jinja2.Environment:
         "client_version": lambda name: name.removeprefix("V").replace("_", "."),
     }
     templates.filters.update({name: _for_any_value(each) for name, each in formats.items()}, age=_age)
-    templates.globals.update(url=url, spark_points=_spark_points)
+    templates.globals.update(url=url, spark_points=_spark_points, history_line=line_of, history_top=top_of)
     return templates
 
 

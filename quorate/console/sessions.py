@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hmac
+import math
 from contextlib import suppress
 from typing import Final
 
@@ -13,6 +14,7 @@ from quorate import _limits as limits
 from quorate.access.credentials import Credentials
 from quorate.console.context import Console
 from quorate.console.page import Rejected
+from quorate.console.rights import Rights
 from quorate.console.viewers import Viewer
 from quorate.errors import AccessDenied, QuorateError
 
@@ -34,7 +36,7 @@ class Session:
     """One login. The times are monotonic."""
 
     viewer: Viewer
-    is_super: bool
+    rights: Rights
     began_at: float
     used_at: float
     checked_at: float
@@ -113,7 +115,7 @@ class Sessions:
             async with session.viewer.connected() as client:
                 with self._clock.fail_after(RECHECK_EVERY_S):
                     identity = await client.admin.access.identify()
-            session.is_super, self._is_secured = identity.is_super, identity.is_secured
+            session.rights, self._is_secured = Rights.of(identity), identity.is_secured
             if identity.user != session.viewer.credentials.access_key:
                 self.log_out(token)
         except AccessDenied:
@@ -146,11 +148,13 @@ class Sessions:
         viewers = (session.viewer for session in self._sessions.values())
         viewer = next((each for each in viewers if each.credentials == credentials), viewer)
         token, now = self.new_token(), self._clock.monotonic()
-        self._sessions[token] = Session(viewer, identity.is_super, now, now, now)
+        self._sessions[token] = Session(viewer, Rights.of(identity), now, now, now)
         return token
 
     def log_out(self, token: str) -> None:
-        self._sessions.pop(token, None)
+        session = self._sessions.pop(token, None)
+        if session is not None and all(each.viewer is not session.viewer for each in self._sessions.values()):
+            session.viewer.visited_at = -math.inf  # this ends the background tasks that use its key
 
     def _has_expired(self, session: Session) -> bool:
         now = self._clock.monotonic()

@@ -1,4 +1,4 @@
-"""The dead letters of each consumer group: listing, resending and export."""
+"""The dead letters of each consumer group: listing, resending, dismissal and export."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from attrs import frozen
 from quorate._admin.dead_letters import DeadLetter, letter_at, letter_document, place_of, stored_letters
 from quorate._admin.requests import map_concurrently
 from quorate._admin.stored_bodies import json_pieces
+from quorate._admin.times import format_time
 from quorate.console.message_bodies import preview_of
 from quorate.console.page import Area, Data, Done, Download, Paged, Rejected, Visit, url
 from quorate.console.pages.messages import BAD_LINK, open_tracer
@@ -150,6 +151,24 @@ async def resend_all(visit: Visit) -> Done:
     if down:
         return Done(f"Resent {plural(sent, 'dead letter')}, but none of Raft group {down}, which is down.", kind="warn")
     return _resent(group, sent)
+
+
+@area.action("/dead-letters/dismiss")
+async def dismiss(visit: Visit) -> Done:
+    group = visit.field("group")
+    await visit.require_all_groups()
+    queue = await _queue_of(visit, group)
+    # The brokers' own time of the newest one, so that none that arrives after the question is dismissed.
+    before_ms = visit.pinned_time("before", None if queue.newest_ms is None else queue.newest_ms + 1)
+    if before_ms is None or queue.count is None:
+        raise Rejected("Nothing was dismissed, because no dead letter was found, or a Raft group does not respond.")
+    which = f"the dead letters from before {format_time(before_ms)}"
+    if queue.newest_ms is not None and queue.newest_ms < before_ms:
+        which = plural(queue.count, "dead letter")
+    text = f"This hides {which} for good, so resend or export first what you still need."
+    visit.confirm(f"Dismiss dead letters of {group}?", text, button="Dismiss")
+    dismissed = await visit.admin.dismiss_dead_letters(group, before=before_ms)
+    return Done(f"Dismissed {plural(dismissed, 'dead letter')} of the consumer group {group}.")
 
 
 def _resent(group: str, sent: int, skipped: int = 0) -> Done:

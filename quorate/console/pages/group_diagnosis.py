@@ -58,9 +58,9 @@ def _expiry(group: GroupProgress) -> Iterator[Finding]:
 def _causes(group: GroupProgress) -> list[Finding]:
     totals = group.totals
     if not totals.is_enabled:
-        evidence = "The brokers reject every request for messages, because the group's setting consumeEnable is false."
-        advice = "Enable it unless it was suspended on purpose."
-        return [Finding("disabled", "Consumption is disabled for this group.", evidence, advice)]
+        evidence = "The brokers deliver nothing to it. RocketMQ's tools show this as consumeEnable=false."
+        advice = "Resume it to continue where it stopped."
+        return [Finding("disabled", "The group is paused.", evidence, advice)]
     if not group.members:
         return [*_offline(group), *_unreadable(group)]
     stalled = stalled_queues(group)

@@ -9,8 +9,9 @@ from typing import Final
 
 from quorate._admin.group_progress import GroupLag, GroupProgress
 from quorate._admin.groups import OffsetReset, ResetTo
-from quorate._admin.times import parse_time
+from quorate._admin.requests import map_concurrently
 from quorate.console.group_totals import GroupTotals, Totals, pairs_of
+from quorate.console.history import Figures, Histories
 from quorate.console.page import (
     PAGE_ROWS,
     RESPONDS_WITHIN_S,
@@ -32,6 +33,8 @@ from quorate.console.pages.group_diagnosis import (
     stalled_queues,
 )
 from quorate.console.render import number, plural
+from quorate.errors import NoGroup
+from quorate.remoting.attributes import GROUP_ATTRIBUTES
 from quorate.remoting.codes import RETRY_TOPIC_PREFIX
 from quorate.remoting.message import MessageQueue
 
@@ -50,13 +53,17 @@ SORT_KEYS: Final[dict[str, Callable[[GroupLag], float | None]]] = {
     "dead": lambda row: row.dead_letters,
 }
 """The list is sorted by one of these figures in descending order, and then by name."""
+_LIST_CONSTANTS: Final[Data] = {"_behind_ms": BEHIND_MS, "_many_retries": MANY_RETRIES, "_attributes": GROUP_ATTRIBUTES}
 
 
 @area.page("/groups", "groups/list.html", every_s=EVERY_S)
 async def groups(visit: Visit) -> Data:
+    data = {"groups": None, "summary": None, "has_older_brokers": False, "_patterns": [], **_LIST_CONSTANTS}
+    if not visit.may("/"):
+        return {**data, **await _own_groups(visit)}
     totals = await visit.console.state(GroupTotals).get(visit)
     if totals is None:
-        return {"groups": None, "summary": None, "has_older_brokers": False}
+        return data
     figure = SORT_KEYS.get(visit.query.get("sort", ""), SORT_KEYS["lag"])
     key = "group list", totals.as_of_ms, *(visit.query.get(name) for name in ("sort", "q", "page"))
     paged, summary = await visit.shared(key, totals.reuse_s, partial(_page_of, totals, figure))
@@ -68,12 +75,26 @@ async def groups(visit: Visit) -> Data:
     rows = sorted((aged.get(row.group, row) for row in paged.rows), key=lambda row: -(figure(row) or 0))
     visit.memory["aged"] = AGES_COST * pairs_of(list(aged.values()))
     return {
+        **data,
         "groups": Paged(rows, paged.total, paged.number),
         "summary": summary,
         "has_older_brokers": any(row.members is None for row in totals.rows),
-        "_behind_ms": BEHIND_MS,
-        "_many_retries": MANY_RETRIES,
     }
+
+
+async def _own_groups(visit: Visit) -> Data:
+    """List the groups that the viewer's rules name, for a viewer who may not list all."""
+    names, patterns = visit.rights.named("/group")
+    paged = visit.paginate(list(filter(visit.matches, names)))
+
+    async def totals_of(name: str) -> GroupLag | None:
+        try:
+            return (await visit.shared(("group", name), EVERY_S, partial(_progress, name))).totals
+        except NoGroup:
+            return None
+
+    rows = [row for row in await map_concurrently(totals_of, paged.rows) if row is not None]
+    return {"groups": Paged(rows, paged.total, paged.number), "_patterns": patterns}
 
 
 async def _page_of(
@@ -122,6 +143,7 @@ async def group(visit: Visit) -> Data:
         "topics": visit.paginate(topics, 10, "topics_page"),
         "members": visit.paginate(found.members, 20, "members_page"),
         "queues": visit.paginate(queues),
+        "history": visit.viewer.state(Histories).of(visit, ("group", name), _figures(found), partial(_sample, name)),
         "_owned": owned,
         "_owned_lag": owned_lag,
         "_stalled": stalled_queues(found),
@@ -137,11 +159,12 @@ async def _progress(name: str, visit: Visit) -> GroupProgress:
     return await visit.admin.group_progress(name, unavailable=visit.unavailable, timeout=RESPONDS_WITHIN_S)
 
 
-@area.action("/group/enable")
-async def enable(visit: Visit) -> Done:
-    name = visit.parameter("name")
-    await visit.admin.create_group(await visit.admin.group_config(name), consume_enable=True)
-    return Done(f"Consumption is enabled for group {name}.")
+def _figures(progress: GroupProgress) -> Figures:
+    return progress.totals.produced_rate, progress.totals.consumed_rate, progress.totals.lag
+
+
+async def _sample(name: str, visit: Visit) -> Figures:
+    return _figures(await visit.shared(("group", name), EVERY_S, partial(_progress, name)))
 
 
 # -------------------------------------------------------------------------------------------------------- offset resets
@@ -205,7 +228,7 @@ async def _plan(visit: Visit, name: str, topic: str, queues: dict[str, MessageQu
         if unused := next((field for field in ("time", "offset") if visit.form.get(field, "").strip()), None):
             raise Rejected(f"To use this {unused}, choose it as the position. Otherwise, clear it.", unused)
     elif kind == "time":
-        to = _time_ms(visit)
+        to = visit.time("time")
     elif kind == "offset":
         offset = visit.integer("offset", 0, OFFSET_MAX)
         if not label and len(queues) > 1:
@@ -215,13 +238,6 @@ async def _plan(visit: Visit, name: str, topic: str, queues: dict[str, MessageQu
         raise Rejected("Choose a position.", "to")
     planned = await visit.admin.reset_offsets(name, topic, to, preview=True)
     return [each for each in planned if label in ("", _label(each))]
-
-
-def _time_ms(visit: Visit) -> int:
-    try:
-        return parse_time(visit.field("time"), visit.env.clock.wall_ms())
-    except ValueError:
-        raise Rejected("Enter a time such as 2026-03-01 14:30, or an age such as 2h.", "time") from None
 
 
 def _label(queue: MessageQueue | OffsetReset) -> str:

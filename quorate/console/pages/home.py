@@ -10,7 +10,7 @@ from quorate.cluster.layout import UpState
 from quorate.cluster.node_control import kill_node, pause_node, restart_node, resume_node
 from quorate.console import demo_traffic
 from quorate.console.demo_traffic import DemoTraffic
-from quorate.console.page import Area, Data, Done, Rejected, Visit
+from quorate.console.page import Area, Data, Done, Redirect, Rejected, Visit
 from quorate.console.raft_charts import LOG_CELLS, chart_of, log_tails
 from quorate.console.raft_monitor import RaftMonitor
 from quorate.console.raft_state import GroupState
@@ -39,7 +39,9 @@ async def _watched(visit: Visit) -> RaftMonitor:
 
 
 @area.page("/", "home/home.html", every_s=0.25)
-async def home(visit: Visit) -> Data:
+async def home(visit: Visit) -> Data | Redirect:
+    if not visit.may("/"):
+        return Redirect("/topics" if visit.may("/topic") else "/groups" if visit.may("/group") else "/about")
     monitor = await _watched(visit)
     visit.as_of_ms = monitor.observed_ms
     for group in monitor.groups:
@@ -82,7 +84,18 @@ def _activity(timeline: Timeline) -> dict[str, Any]:
 
 
 def _counters(traffic: DemoTraffic | None) -> dict[str, Any] | None:
-    names = ("state", "acknowledged", "lost", "unchecked", "in_flight", "failed", "ending", "error")
+    names = (
+        "state",
+        "acknowledged",
+        "checked",
+        "lost",
+        "unchecked",
+        "rereading",
+        "in_flight",
+        "failed",
+        "ending",
+        "error",
+    )
     return None if traffic is None else {name: getattr(traffic, name) for name in names}
 
 

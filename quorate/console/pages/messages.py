@@ -5,12 +5,13 @@ from __future__ import annotations
 import re
 from collections.abc import AsyncGenerator
 from contextlib import suppress
+from itertools import islice
 from typing import Any, Final
 
 from quorate._admin.consumption import ConsumptionReader
 from quorate._admin.message_trace import MessageTracer, original_of
 from quorate._admin.requests import unregistered_of
-from quorate._admin.search import Cursors, MessageQuery, PendingPlace, without_delivered
+from quorate._admin.search import Cursors, MessageFilter, MessageQuery, PendingPlace, without_delivered
 from quorate._admin.stored_bodies import head_of, pieces_of
 from quorate._admin.times import parse_time
 from quorate.console.message_bodies import FORMATS, row_of, view_of
@@ -23,6 +24,8 @@ area = Area()
 GROUPS_PER_PAGE: Final = 10
 """The state of a message in one consumer group takes several requests, so few groups are shown at a time."""
 _TERM: Final = re.compile(r"(topic|key|id|since|until):(.+)")
+_FILTER: Final = re.compile(r'(?<!\S)(tag|property|body):(?:"(.+?)"(?!\S)|(\S+))')
+FILTERS_MAX: Final = 10
 _TOPIC_NAME: Final = re.compile(r"[%|\w-]{1,255}", re.ASCII)
 _SPACE_IN_TIME: Final = re.compile(r"(?<=\d{4}-\d\d-\d\d) (?=\d\d:\d\d)")
 BAD_LINK: Final = "The address of this page is damaged. Go back to the first page of the list."
@@ -44,22 +47,33 @@ async def open_tracer(visit: Visit) -> MessageTracer:
 
 @area.page("/messages", "messages/search.html")
 async def search(visit: Visit) -> Data:
-    data: dict[str, Any] = {"query": None, "problem": None, "messages": [], "more": None, "outdated": []}
+    data: dict[str, Any] = {
+        "query": None,
+        "problem": None,
+        "messages": [],
+        "more": None,
+        "outdated": [],
+        "searched": None,
+    }
     # Later pages repeat the first one's time, so that an age such as "2h" keeps its meaning.
     pinned = visit.query.get("at", "")
     now_ms = int(pinned) if re.fullmatch("[0-9]{1,15}", pinned) else visit.as_of_ms
     try:
-        query = await _parse_query(visit, visit.query.get("q", ""), now_ms)
+        text, wanted = _parse_filter(visit.query.get("q", ""))
+        query = await _parse_query(visit, text, now_ms)
     except ValueError as error:
         return {**data, "problem": str(error)}
     if query is None:
         return data
     tracer = await open_tracer(visit)
     cursors = await _cursors(visit)
-    messages = await tracer.with_offset_id(query.key) if cursors is None else []
+    messages = await tracer.with_offset_id(query.key) if cursors is None and wanted is None else []
     if not messages:
         try:
-            page = await tracer.page(query, PAGE_ROWS, cursors)
+            if wanted is None:
+                page = await tracer.page(query, PAGE_ROWS, cursors)
+            else:
+                page, data["searched"] = await tracer.filtered(query, wanted, PAGE_ROWS, cursors)
         except NoTopic:
             return {**data, "problem": f"There is no topic “{query.topic}”."}
         messages = without_delivered(page.messages) if query.key else list(page.messages)
@@ -69,14 +83,30 @@ async def search(visit: Visit) -> Data:
     return {**data, "query": query, "messages": list(map(row_of, messages)), "outdated": sorted(tracer.outdated)}
 
 
+def _parse_filter(text: str) -> tuple[str, MessageFilter | None]:
+    """Return the text of the search box without its filters, and these if it has any. Raises ValueError with advice."""
+    if len(text) > PROPERTIES_LIMIT_BYTES:
+        raise ValueError(f"A search may have at most {PROPERTIES_LIMIT_BYTES:,} characters.")
+    terms = list(islice(_FILTER.finditer(text), FILTERS_MAX + 1))
+    if not terms:
+        return text, None
+    if len(terms) > FILTERS_MAX:
+        raise ValueError(f"A search may have at most {FILTERS_MAX} filters.")
+    if not (rest := _FILTER.sub("", text)).strip():
+        raise ValueError("Add a topic or a key to the filter, as in “orders tag:paid”.")
+    tags, pairs, texts = (
+        [term[2] or term[3] for term in terms if term[1] == kind] for kind in ("tag", "property", "body")
+    )
+    properties = [(name, value if equals else None) for name, equals, value in (each.partition("=") for each in pairs)]
+    return rest, MessageFilter(tags, properties, texts)
+
+
 async def _parse_query(visit: Visit, text: str, now_ms: int) -> MessageQuery | None:
     """Interpret the text of the search box, or return None if it is empty. Raises ValueError with advice.
 
     A word without a prefix is the topic if it comes first and such a topic exists. Otherwise it is the start time if it
     follows another word and looks like a time, and otherwise the key. Keys never contain spaces.
     """
-    if len(text) > PROPERTIES_LIMIT_BYTES:
-        raise ValueError(f"A search may have at most {PROPERTIES_LIMIT_BYTES:,} characters.")
     terms: dict[str, str] = {}
     for word in _SPACE_IN_TIME.sub("T", text).split():
         if match := _TERM.fullmatch(word):

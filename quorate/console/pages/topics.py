@@ -10,12 +10,16 @@ from typing import Any, Final
 import msgspec
 from attrs import frozen
 
+from quorate._admin.requests import map_concurrently
+from quorate._admin.times import format_time
 from quorate._admin.topic_reports import TopicReader, TopicState
 from quorate._admin.topics import cluster_topics
+from quorate.console.history import Figures, Histories
 from quorate.console.message_bodies import MessageRow, row_of
 from quorate.console.page import PAGE_ROWS, Area, Data, Done, NotFound, Paged, Rejected, Visit, url
 from quorate.console.render import plural
 from quorate.errors import AccessDenied
+from quorate.remoting.attributes import TOPIC_ATTRIBUTES
 from quorate.remoting.codes import DLQ_TOPIC_PREFIX, PERM_READ, PERM_READ_WRITE, PERM_WRITE, RETRY_TOPIC_PREFIX
 from quorate.remoting.message_types import TOPIC_TYPES, topic_type
 from quorate.remoting.names import TOPIC_NAME_LIMIT, is_system, validate_topic
@@ -30,7 +34,7 @@ MANY_NAMES_EVERY_S: Final = 10.0
 BUSIEST_EVERY_S: Final = 10.0
 QUEUES_MAX: Final = 1024
 TAIL_MESSAGES: Final = 50
-KINDS: Final = {"application": "Application", "retry": "Retry", "dead": "DLQ", "system": "System"}
+KINDS: Final = {"application": "Application", "retry": "Retry", "dead": "Dead letters", "system": "System"}
 PERMISSIONS: Final = {PERM_READ_WRITE: "Read and write", PERM_READ: "Read only", PERM_WRITE: "Write only"}
 TYPES: Final = [name.lower() for name in TOPIC_TYPES]
 
@@ -69,7 +73,7 @@ async def topics(visit: Visit) -> Data:
     if visit.query.get("q"):
         matching = {each: list(filter(visit.matches, names)) for each, names in by_kind.items()}
     names = matching[kind]
-    if visit.query.get("sort") == "rate":
+    if visit.query.get("sort") == "rate" and visit.may("/"):
         busiest = await visit.shared("busiest topics", BUSIEST_EVERY_S, lambda inner: _reader(inner).busiest(PAGE_ROWS))
         ranks = {name: rank for rank, name in enumerate(busiest)}
         names = sorted(names, key=lambda name: ranks.get(name, len(ranks)))
@@ -86,6 +90,8 @@ async def topics(visit: Visit) -> Data:
         "_types": TYPES,
         "_queues_max": QUEUES_MAX,
         "_raft_groups": raft_groups,
+        "_attributes": TOPIC_ATTRIBUTES,
+        "_patterns": [] if visit.may("/") else visit.rights.named("/topic")[1],
     }
 
 
@@ -94,7 +100,7 @@ async def _names(visit: Visit) -> tuple[dict[str, list[str]], list[str]]:
     cluster = await visit.admin.cluster()
     reserved = cluster_topics(cluster)
     found: dict[str, list[str]] = {kind: [] for kind in KINDS}
-    for name in await visit.admin.topics():
+    for name in await visit.admin.topics() if visit.may("/") else visit.rights.named("/topic")[0]:
         found[_kind(name, reserved)].append(name)
     return found, sorted(cluster.broker_addr_table)
 
@@ -110,7 +116,10 @@ async def _rows(names: Sequence[str], down: dict[str, str], visit: Visit) -> tup
     """
     visit.unavailable.update(down)
     reader = _reader(visit)
-    states = await reader.summaries(names) if names else {}
+    if visit.may("/"):
+        states = await reader.summaries(names) if names else {}
+    else:
+        states = {each.name: each for each in await map_concurrently(reader.describe, names) if each is not None}
     return [_row(states[name]) if name in states else TopicRow(name) for name in names], sorted(reader.outdated)
 
 
@@ -140,7 +149,9 @@ async def topic(visit: Visit) -> Data:
         "consumers": visit.paginate(consumers, parameter="groups_page"),
         "queues": visit.paginate(queues, parameter="queues_page"),
         "outdated": outdated,
+        "history": visit.viewer.state(Histories).of(visit, ("topic", name), _figures(state), partial(_sample, name)),
         "_config": state.config,
+        "_attributes": TOPIC_ATTRIBUTES,
         "_quoted": shlex.quote(name),
         "_kinds": KINDS,
         "_types": TYPES,
@@ -152,6 +163,16 @@ async def topic(visit: Visit) -> Data:
     if visit.query.get("tab") == "tail":
         data["tail"] = await visit.shared(("topic tail", name), EVERY_S / 2, partial(_tail, name, visit.unavailable))
     return data
+
+
+def _figures(state: TopicState) -> Figures:
+    figures = state.figures()
+    return figures.in_rate, figures.out_rate, figures.max_lag
+
+
+async def _sample(name: str, visit: Visit) -> Figures:
+    state, _outdated = await visit.shared(("topic", name), EVERY_S, partial(_describe, name))
+    return _figures(state)
 
 
 async def _describe(name: str, visit: Visit) -> tuple[TopicState, list[str]]:
@@ -195,7 +216,8 @@ async def create(visit: Visit) -> Done:
     if await visit.client.routes.ask_name_server(name) is not None:
         raise Rejected("A topic with this name exists. Choose another name, or change it on its own page.", "name")
     chosen = visit.form.get("raft_group", "")
-    await visit.admin.create_topic(name, queues=queues, message_type=kind, raft_groups=[chosen] if chosen else None)
+    attributes, groups = visit.attributes(TOPIC_ATTRIBUTES, {}), [chosen] if chosen else None
+    await visit.admin.create_topic(name, queues=queues, message_type=kind, attributes=attributes, raft_groups=groups)
     return Done(f"Topic {name} was created.", to=url("/topic", name=name))
 
 
@@ -211,12 +233,27 @@ async def change(visit: Visit) -> Done:
     if (perm := visit.integer("permission", 0, PERM_READ_WRITE)) not in PERMISSIONS:
         raise Rejected("Choose whether the topic can be read, written or both.", "permission")
     state = await _complete_state(name, visit)
-    if effects := _effects(state, queues, kind, perm):
+    changes = {
+        group: visit.attributes(TOPIC_ATTRIBUTES, each.config.attributes) for group, each in state.reports.items()
+    }
+    changed = {attribute: text for each in changes.values() for attribute, text in each.items()}
+    effects = [
+        f"{each.name} will be {changed[each.name]}. {each.help_text}"
+        for each in TOPIC_ATTRIBUTES
+        if each.name in changed
+    ]
+    if effects := [*_effects(state, queues, kind, perm), *effects]:
         visit.confirm(f"Change topic {name}?", " ".join(effects), button="Change topic")
     for group, report in state.reports.items():
         new_perm = report.config.perm & ~PERM_READ_WRITE | perm
         await visit.admin.create_topic(
-            name, queues=queues, perm=new_perm, order=None, message_type=kind, raft_groups=[group]
+            name,
+            queues=queues,
+            perm=new_perm,
+            order=None,
+            message_type=kind,
+            attributes=changes[group],
+            raft_groups=[group],
         )
     return Done(f"Topic {name} was changed. Clients follow within 30 s, when they refresh its route.")
 
@@ -248,6 +285,19 @@ def _effects(state: TopicState, queues: int, kind: str, perm: int) -> list[str]:
     if not perm & PERM_READ and any(report.config.perm & PERM_READ for report in reports):
         effects.append("Consumers will no longer be able to read the topic.")
     return effects
+
+
+@area.action("/topic/purge")
+async def purge(visit: Visit) -> Done:
+    name, before_ms = visit.field("name"), visit.pinned_time("before")
+    stored = plural((await _complete_state(name, visit)).figures().messages, "message")
+    if before_ms is None:
+        text = f"This hides its {stored} from every consumer, and drops its delayed messages and waiting retries."
+    else:
+        text = f"Of its {stored}, this hides those stored before {format_time(before_ms)} from every consumer."
+    visit.confirm(f"Purge topic {name}?", f"{text} It cannot be undone, and frees no disk space.", button="Purge topic")
+    hidden = await visit.admin.purge_topic(name, before=before_ms)
+    return Done(f"Purged {plural(hidden, 'message')} from topic {name}.")
 
 
 @area.action("/topic/delete")

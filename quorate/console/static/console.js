@@ -98,7 +98,8 @@ function followEvents(address) {
     source.addEventListener("problem", (event) => showProblem(JSON.parse(event.data)));
     source.addEventListener("reload", () => {
       source.close();
-      location.replace(new URL(address, location).searchParams.get("page"));
+      const stream = new URL(address, location);
+      location.replace(stream.pathname.replace(/\/events$/, "") + stream.searchParams.get("page"));
     });
     source.addEventListener("error", () => {
       // The console ends a stream if it has too many. That is a problem only if the next connection fails.

@@ -14,6 +14,7 @@ from quorate._admin.group_progress import GroupLag, GroupProgress, MemberProgres
 from quorate.admin import Admin
 from quorate.console.app import PAGE_WITHIN_S
 from quorate.console.pages.group_diagnosis import diagnose
+from quorate.console.sessions import RECHECK_EVERY_S
 from quorate.remoting.codes import RequestCode
 from tests.support.client.jobs import fill, receive
 from tests.support.client.whole_cluster import secured_cluster, whole_cluster
@@ -50,7 +51,7 @@ def group_of(
         ({}, None),
         ({"is_offline": True}, "No member is online."),
         ({"is_offline": True, "totals": {"lag": 0}}, None),
-        ({"totals": {"is_enabled": False}, "queue": STUCK}, "Consumption is disabled for this group."),
+        ({"totals": {"is_enabled": False}, "queue": STUCK}, "The group is paused."),
         ({"queue": {**STUCK, "is_readable": False}}, "Consumers may not read queue broker-a/1 of jobs."),
         ({"member": {"subscriptions": {"jobs": "paid"}}}, "The members have mismatched subscriptions."),
         ({"member": {"subscriptions": {"other": "*"}}}, "The members have mismatched subscriptions."),
@@ -94,8 +95,8 @@ async def test_the_list_is_sorted_by_lag_and_leads_to_the_cause(tmp_path: Path) 
             await mq.admin.create_group(name)
             await mq.pull_consumer(name).commit(QUEUES[0], offset)
         await mq.admin.create_group("c", consume_enable=False, max_reconsume_times=3)
-        assert "disabled" in (await web.get("/group?name=c")).text
-        assert "is enabled" in (await web.post("/group/enable", page="/group?name=c")).text
+        assert "is paused" in (await web.get("/group?name=c")).text
+        assert "was resumed" in (await web.post("/group/enable", page="/group?name=c")).text
         config = await mq.admin.group_config("c")
         assert (config.consume_enable, config.retry_max_times) == (True, 3)
         rows = (await web.json("/groups"))["groups"]["rows"]
@@ -154,14 +155,14 @@ async def test_a_list_that_takes_long_to_read_arrives_later_and_is_read_once_for
             while "Reading" in (shown := await updates.receive()).text:
                 pass
         assert "1–50 of 30,001" in shown.text
-        assert (await other.get("/groups")).status == 403
+        assert (await other.json("/groups"))["groups"]["total"] == 0
         await mq.admin.access.grant("ann", "Cluster:*", ["Get"])
         await mq.admin.create_group("g", consume_enable=False)
-        await trio.sleep(3)
+        await trio.sleep(RECHECK_EVERY_S)
         rows = (await other.json("/groups"))["groups"]["rows"]
         assert (rows[0]["group"], rows[0]["is_enabled"], len(readings)) == ("g", False, 1)
         await mq.admin.access.revoke("ann", "Cluster:*")
         await trio.sleep(20)
-        assert (await other.get("/groups")).status == 403
+        assert (await other.json("/groups"))["groups"]["total"] == 0
         assert "of 30,001" in (await web.get("/groups")).text
         await wait_until(lambda: len(readings) == 2)

@@ -130,9 +130,9 @@ async def test_a_user_without_rights_sees_nothing_of_what_an_administrator_sees(
         await admin.log_in("admin", "admin-secret")
         await shop.log_in("shop", "shop-secret")
         assert (await admin.get("/")).status == 200
-        assert (await shop.get("/")).status == 403
+        assert (await shop.get("/")).url == "/about"
         for action in ("/cluster/node", "/cluster/traffic/start"):
-            refused = await shop.post(action, {"node": "n0", "do": "kill"}, page="/")
+            refused = await shop.post(action, {"node": "n0", "do": "kill"})
             assert refused.status == 403 and "Only an administrator" in refused.text
 
 
@@ -203,6 +203,8 @@ async def test_messages_that_vanish_after_they_were_read_count_as_lost(
         await mq.send_batch(TOPIC, [b"another message at the same offset"] * 3)
         assert traffic.lost == 0
         monkeypatch.setattr(raft_monitor, "group_of", lambda *arguments: evolve(group_of(*arguments), term=99))
+        await wait_until(lambda: traffic.rereading or traffic.lost)
+        assert traffic.checked == traffic.acknowledged
         await wait_until(lambda: traffic.lost == traffic.acknowledged, what="the check after an election")
         assert monitor.groups[0].term == 99
         traffic.stop()

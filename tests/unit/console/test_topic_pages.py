@@ -30,7 +30,7 @@ async def test_the_list_is_filtered_sorted_and_paged(tmp_path: Path) -> None:
         assert "jobs 1 3 " in (await web.get("/topics?q=JOB")).text
         assert "No topic matches" in (await web.get("/topics?q=none")).text
         assert "TBW102" in (await web.get("/topics?kind=system")).text
-        assert "Lag g Offline 0.1/s 2 " in (await web.get(PAGE)).text
+        assert "Lag g No members 0.1/s 2 " in (await web.get(PAGE)).text
         assert (await web.get("/topic?name=none")).status == 404
 
 
@@ -100,6 +100,6 @@ async def test_a_producer_sees_its_topic_but_not_the_messages(tmp_path: Path) ->
         await fill(mq, 1)
         await web.log_in("shop", await mq.admin.access.create_user("shop", produce=["jobs"]))
         assert "You may not read this topic" in (await web.get(f"{PAGE}&tab=tail")).text
-        assert (await web.get("/topics")).status == 403
+        assert (await web.get("/nodes")).status == 403
         assert (await web.post("/topic/delete", {"name": "jobs", "_confirmed": "yes"}, page=PAGE)).status == 403
         assert "was stored" in (await web.post("/topic/send", {"name": "jobs", "body": "x"}, page=PAGE)).text
