@@ -286,7 +286,9 @@ class App:
             page, result = await self._load(visit)
         except* EXPECTED_ERRORS as errors:
             page, result = None, {"error": visit.rejection or _as_rejection(errors)}
-        if isinstance(result, Redirect | Download):
+        if isinstance(result, Redirect) and visit.rejection is not None:
+            await self._show_error(exchange, visit, visit.rejection)
+        elif isinstance(result, Redirect | Download):
             await _send_other(exchange, result)
         elif page is None:
             await self._show_error(exchange, visit, result["error"])

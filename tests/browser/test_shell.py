@@ -58,7 +58,7 @@ def test_a_user_without_rights_is_rejected(browser: Browser, tmp_path: Path) -> 
         log_in(page, "shop", tomllib.loads((tmp_path / "shop.toml").read_text())["secret_key"])
         expect(page.get_by_role("heading", name="Connection")).to_be_visible()
         assert page.evaluate("document.cookie") == ""
-        for path in ("/groups", "/access", "/chaos"):
+        for path in ("/nodes", "/access", "/chaos"):
             response = page.goto(path)
             assert response is not None
             assert response.status == HTTPStatus.FORBIDDEN, path

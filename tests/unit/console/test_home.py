@@ -132,7 +132,7 @@ async def test_a_user_without_rights_sees_nothing_of_what_an_administrator_sees(
         assert (await admin.get("/")).status == 200
         assert (await shop.get("/")).url == "/about"
         for action in ("/cluster/node", "/cluster/traffic/start"):
-            refused = await shop.post(action, {"node": "n0", "do": "kill"})
+            refused = await shop.post(action, {"node": "n0", "do": "kill"}, page="/")
             assert refused.status == 403 and "Only an administrator" in refused.text
 
 
