@@ -201,7 +201,7 @@ class ConfigTable(PendingTable[str, C]):
         super().__init__()
         self._kind = kind
         self._key = key
-        self._plain_key = next(field.encode_name for field in msgspec.structs.fields(kind) if field.name == key)
+        self._plain_key = kind.__struct_encode_fields__[kind.__struct_fields__.index(key)]
         self._defaults = defaults
         sample = kind(**{key: ""})
         values = ((name, getattr(sample, name)) for name in sample.__struct_fields__)
