@@ -1,18 +1,20 @@
-"""Settings of every test run: bytecode caching, Hypothesis, options, collection, and the number of workers."""
+"""Settings of every test run: Hypothesis, options, collection, and the workers."""
 
 from __future__ import annotations
 
 import gc
 import os
-import sys
+import shutil
 from collections.abc import Generator, Iterator
 from pathlib import Path
 
 import pytest
+from _pytest.runner import runtestprotocol
 from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
 
 from quorate.runtime.boundaries import REPORT_VARIABLE, observe_contained
+from quorate.runtime.limits import keep_freed_memory
 
 # Property tests draw the same examples in every run, and none fails because the machine is slow.
 settings.register_profile("repeatable", derandomize=True, deadline=None, suppress_health_check=[HealthCheck.too_slow])
@@ -21,19 +23,11 @@ settings.load_profile("repeatable")
 # would depend on which other tests are selected.
 providers._get_local_constants = lambda: providers._local_constants
 
-# Collection and the checks in tests/policy create millions of objects that stay alive. With the default threshold of
-# 700, garbage collection scans them again and again.
-gc.set_threshold(100_000, 100)
+# Tests allocate large buffers, for which the kernel would otherwise zero new pages each time.
+keep_freed_memory()
 
 # Clusters run without a console unless a test passes --console. Earlier releases ignore the variable.
 os.environ["QUORATE_CONSOLE"] = "off"
-
-if os.environ.pop("PYTHONDONTWRITEBYTECODE", ""):
-    # Without compiled modules, each test process spends 15 s on the assertions of the tests, and each node 1 s on
-    # its start.
-    kept = str(Path(__file__).parents[1] / ".cache" / "bytecode")
-    sys.dont_write_bytecode, sys.pycache_prefix = False, kept
-    os.environ["PYTHONPYCACHEPREFIX"] = kept
 
 
 @pytest.fixture(scope="session")
@@ -104,3 +98,31 @@ def pytest_collection_finish() -> None:
     """Exclude the collected tests and their modules from garbage collection, where each pass over them would take
     tenths of a second."""
     gc.freeze()
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_protocol(item: pytest.Function, nextitem: pytest.Item | None) -> bool | None:
+    """In a worker, send one report for a test that passes instead of five, and release what the test has used."""
+    option = item.config.option
+    if not hasattr(item.config, "workerinput") or option.verbose > 0 or option.durations is not None or option.xmlpath:
+        return None
+    fixtures = item.funcargs
+    reports = runtestprotocol(item, log=False, nextitem=nextitem)
+    folder = fixtures.get("tmp_path")
+    fixtures.clear()
+    # Garbage is cheapest to collect while it is in the CPU's cache, and what survives need not be scanned again.
+    gc.collect()
+    gc.freeze()
+    is_passed = all(report.passed for report in reports)
+    for report in reports:
+        if report.when == "call" or not report.passed:
+            report.unused_folder = str(folder) if folder and is_passed else None
+            item.ihook.pytest_runtest_logreport(report=report)
+    return True
+
+
+def pytest_runtest_logreport(report: pytest.TestReport) -> None:
+    """Delete the directory of a test that a worker has passed. The controller has time to wait for the disk, whereas
+    pytest would delete thousands of directories at the end of a later run."""
+    if hasattr(report, "node") and (folder := getattr(report, "unused_folder", None)):
+        shutil.rmtree(folder, ignore_errors=True)

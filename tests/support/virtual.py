@@ -119,6 +119,6 @@ async def run_in_simulated_thread(
     not block.
     """
     async with limiter or trio.to_thread.current_default_thread_limiter():
-        with trio.CancelScope(shield=not abandon_on_cancel):
-            await trio.sleep(THREAD_S)
+        with trio.move_on_after(THREAD_S, shield=not abandon_on_cancel):
+            await trio.sleep_forever()
         return function(*args)

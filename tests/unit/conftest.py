@@ -11,13 +11,14 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext
+from functools import cache
 from pathlib import Path
 from typing import NoReturn
 
 import pytest
 import trio
 
-from quorate.runtime import write_marker
+from quorate.runtime import real, write_marker
 from quorate.runtime.env import Env
 from quorate.runtime.simulated import simulated_env
 from tests.support import env
@@ -33,6 +34,8 @@ FORBIDDEN = {
     "starts a thread": (threading.Thread, "start"),
     "sleeps in real time": (time, "sleep"),
 }
+SHARED = {name: cache(getattr(real, name)) for name in ("RealIds", "TcpNet", "usable_memory_bytes")}
+"""The costly parts of a real environment that no unit test changes."""
 _numbers = itertools.count()
 
 
@@ -64,6 +67,8 @@ def virtual_machine(request: pytest.FixtureRequest, marker_folder: str | None) -
         patch.setattr(os, "fdatasync", os.fstat, raising=False)
         for action, (owner, name) in FORBIDDEN.items():
             patch.setattr(owner, name, _forbidden(action))
+        for name, shared in SHARED.items():
+            patch.setattr(real, name, shared)
         if marker_folder is not None:
             for marker in Path(marker_folder).iterdir():
                 marker.unlink()

@@ -30,8 +30,8 @@ def test_both_know_the_same_keys(seed: int) -> None:
                 assert table.take(taken) == wanted.take(taken)
             case 2:
                 rows = array("Q")
-                for number in range(rng.choice([1, 10, 30])):
-                    rows.extend((rng.choice([rng.choice(some), rng.getrandbits(63)]), position + number))
+                for at, known in enumerate(rng.choices(some, k=rng.choice([1, 10, 30])), position):
+                    rows.extend((known if rng.getrandbits(1) else rng.getrandbits(63), at))
                 same = array("Q", rows)
                 table.enter(rows)
                 wanted.enter(same)
