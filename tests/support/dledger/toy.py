@@ -52,9 +52,9 @@ class ToyMachine:
         self.busy: Callable[[], None] | None = None
 
     def stage(self, entry: EntryView) -> Any:
-        size = entry.count * RECORD_BYTES
-        records = [bytes(entry.body[at : at + RECORD_BYTES]) for at in range(0, size, RECORD_BYTES)]
-        ops = bytes(entry.body[size:])
+        size, body = entry.count * RECORD_BYTES, bytes(entry.body)
+        records = [body[at : at + RECORD_BYTES] for at in range(0, size, RECORD_BYTES)]
+        ops = body[size:]
         self.pending.extend(records)
         return (records, ops, [])
 
