@@ -11,39 +11,16 @@ import quorate
 from broker.consume.expired import SCAN_INTERVAL_S
 from broker.monitoring.message_metrics import MessageMetrics
 from broker.node import BrokerNode
-from broker.service import ignore_result
 from quorate._admin.group_progress import _totals_of
 from quorate.cluster.checkup import retention_findings
 from quorate.console.pages.group_diagnosis import diagnose
 from quorate.remoting.bodies import SubscriptionGroupConfig, TopicConfig
 from quorate.remoting.group_reports import GroupReport, TopicReport
 from tests.support.broker.node_rig import cluster_of
+from tests.support.broker.trims import SMALL, delete_all, log, store
 from tests.support.client.jobs import fill
 from tests.support.client.whole_cluster import whole_cluster
 from tests.support.env import wait_until
-
-SEGMENT_BYTES = 64 * 1024
-SMALL = {"segment_bytes": SEGMENT_BYTES}
-
-
-async def log(node: BrokerNode, *op: object) -> None:
-    node.state.proposer.propose_op(op, ignore_result)
-    await wait_until(lambda: not node.state.in_flight)
-
-
-async def store(node: BrokerNode, topic: str, count: int, *, queue_id: int = 0, nbytes: int = 1) -> None:
-    for _ in range(count):
-        node.state.proposer.append(topic.encode(), queue_id, 0, 0, 0, bytes(8), 0, bytes(nbytes), b"")
-    await wait_until(lambda: not node.state.in_flight)
-
-
-async def delete_all(node: BrokerNode) -> None:
-    """Have the Raft group trim everything that has been stored so far."""
-    end = node.group.committed_position
-    for _ in range(5):
-        await store(node, "filler", 1, nbytes=SEGMENT_BYTES * 3 // 4)
-    node.group.trim_to(node.group.committed_position, is_forced=True)
-    await wait_until(lambda: node.state.queues.trimmed_to >= end)
 
 
 async def prepare(node: BrokerNode) -> None:

@@ -1,0 +1,137 @@
+"""A topic's retention time and a purge hide messages for good."""
+
+import shutil
+
+import pytest
+import trio
+
+import quorate
+from broker.consume.expired import SCAN_INTERVAL_S
+from quorate.remoting.bodies import TopicConfig
+from tests.support.broker.trims import SMALL, delete_all, fill_segments, log, store
+from tests.support.client.jobs import expire, fill, out, receive
+from tests.support.client.whole_cluster import now, whole_cluster
+from tests.support.env import wait_until
+
+QUEUE = quorate.MessageQueue("jobs", "broker-a", 0)
+RESERVE_S = 18
+RESERVED = {"reserve.time": RESERVE_S / 3600}
+
+
+def visible(cluster):
+    return {node.state.queues.offsets_of("jobs", 0) for node in cluster.nodes.values()}
+
+
+async def test_messages_expire_in_a_quiet_group_and_are_counted(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        await mq.admin.create_topic("jobs", queues=1, attributes=RESERVED)
+        await mq.admin.create_group("g")
+        await mq.pull_consumer(group="g").commit(QUEUE, 0)
+        old = await mq.send("jobs", "old", keys="k")
+        await mq.send("other", "stays")
+        await trio.sleep(RESERVE_S - 1)
+        assert visible(cluster) == {(0, 1)}
+        await mq.send("jobs", "new", keys="k")
+        await trio.sleep(SCAN_INTERVAL_S + 2)
+        assert visible(cluster) == {(1, 2)}
+        assert [each.body for each in await mq.admin.query_by_key("jobs", "k")] == [b"new"]
+        assert await mq.admin.view(old.offset_message_id) is None
+        (summary,) = await mq.admin.groups()
+        assert (summary.lag, summary.expired) == (1, 1)
+        async with mq.subscribe(["jobs", "other"], group="late", start="first") as inbox:
+            assert {(await receive(inbox)).body for _ in range(2)} == {b"new", b"stays"}
+
+
+@pytest.mark.parametrize("hold", [False, True], ids=["popped", "held"])
+async def test_expiry_stops_at_a_message_that_is_still_needed(tmp_path, hold):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        await fill(mq, 3)
+        await mq.admin.create_group("g")
+        popped = ("pop", [["g", "jobs", 0, 2, 1, 1, 3_600_000, 0b1]])
+        await log(cluster.nodes["n0"], *(("offsets", [["g", "jobs", 0, 1]]) if hold else popped))
+        await mq.admin.create_topic("jobs", attributes={**RESERVED, "hold.unread": hold})
+        await trio.sleep(RESERVE_S + SCAN_INTERVAL_S + 1)
+        assert visible(cluster) == {(1, 3)}
+
+
+async def test_a_time_from_the_first_release_hides_nothing_until_the_topic_is_updated(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        node = cluster.nodes["n0"]
+        await log(node, "topic_put", TopicConfig(topic_name="jobs", attributes={"reserve.time": "0.001"}))
+        await store(node, "jobs", 1)
+        await trio.sleep(2 * SCAN_INTERVAL_S)
+        assert visible(cluster) == {(0, 1)}
+        await mq.admin.create_topic("jobs", attributes={})
+        await trio.sleep(SCAN_INTERVAL_S + 1)
+        assert visible(cluster) == {(1, 1)}
+
+
+@pytest.mark.parametrize("is_trimmed", [False, True], ids=["from the whole log", "from a checkpoint"])
+async def test_hidden_messages_do_not_reappear_on_a_restarted_or_replaced_node(tmp_path, is_trimmed):
+    async with whole_cluster(tmp_path, 3, group=SMALL) as (mq, _, cluster):
+        leader = cluster.nodes[await cluster.leader()]
+        if is_trimmed:
+            await delete_all(leader)
+        await fill(mq, 3)
+        assert await mq.admin.purge_topic("jobs") == 3
+        await mq.send("jobs", "new")
+        await fill_segments(leader)
+        for node in [*cluster.nodes.values()] * 2:
+            await store(leader, "filler", 1)
+            await node.state.checkpoint()
+        await wait_until(lambda: (leader.group.first_position > 0) == is_trimmed)
+        restarted, replaced = (name for name, node in cluster.nodes.items() if node is not leader)
+        await cluster.kill(restarted)
+        await cluster.start(restarted)
+        await cluster.kill(replaced)
+        shutil.rmtree(tmp_path / replaced)
+        queues = (await cluster.start(replaced)).state.queues
+        await wait_until(lambda: queues.max_offset("filler", 0) == leader.state.queues.max_offset("filler", 0))
+        assert visible(cluster) == {(3, 4)}
+
+
+async def test_a_purge_drops_whatever_waits_and_counts_nothing_as_expired(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        await fill(mq, 4)
+        await expire(mq, cluster, "g", 1)
+        await log(cluster.nodes["n0"], "pop", [["g", "jobs", 0, 2, 1, 1, 4_000, 0b1]])
+        async with mq.subscribe("jobs", group="pulls", start="first") as inbox:
+            await (await receive(inbox)).nak(4)
+        for delay in (4, 5):  # a timer and a delay level
+            await mq.send("jobs", "delayed", delay=delay)
+        assert await mq.admin.purge_topic("jobs") == 4
+        await mq.send("jobs", "new", delay=6)
+        for group in ("g", "pulls"):
+            async with mq.subscribe("jobs", group=group, pop=group == "g") as inbox:
+                message = await receive(inbox)
+                assert message.body == b"new"
+                await message.ack()
+                assert await inbox.receive(timeout=3) is None
+        assert out(cluster) == 0
+        assert {(each.lag, each.expired) for each in await mq.admin.groups()} == {(0, 0)}
+
+
+async def test_a_purge_before_a_time_keeps_the_rest_and_ends_with_its_topic(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        await fill(mq, 2)
+        await mq.send("jobs", "delayed", delay=2)
+        await trio.sleep(0.5)
+        before = now(mq)
+        await mq.send("jobs", "newer")
+        assert [await mq.admin.purge_topic("jobs", before=before) for _ in range(2)] == [2, 0]
+        await wait_until(lambda: visible(cluster) == {(2, 4)})
+        await mq.admin.delete_topic("jobs")
+        await fill(mq, 1)
+        assert visible(cluster) == {(0, 1)}
+
+
+async def test_an_older_member_prevents_what_it_would_not_honour(tmp_path, monkeypatch):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        await fill(mq, 1)
+        monkeypatch.setattr(cluster.nodes["n0"].group, "older_members", lambda version: ["n1"] * (version >= 5))
+        for attributes in (RESERVED, {"hold.unread": True}):
+            with pytest.raises(quorate.QuorateError, match=r"n1 cannot honour .* upgrade all nodes"):
+                await mq.admin.create_topic("jobs", attributes=attributes)
+        with pytest.raises(quorate.QuorateError, match="n1 cannot purge"):
+            await mq.admin.purge_topic("jobs")
+        assert visible(cluster) == {(0, 1)}

@@ -1,0 +1,98 @@
+"""`hold.unread` and `delete_when_full` keep messages until every consumer group has finished them."""
+
+import pytest
+import trio
+
+import quorate
+from broker.consume.expired import SCAN_INTERVAL_S
+from dledger.retention import DECIDE_SECONDS, REFUSAL_SECONDS
+from quorate.cluster.doctor import check_group
+from quorate.cluster.layout import RunningNode
+from quorate.cluster.raft_groups import view_groups
+from quorate.cluster.status import StatusReader
+from tests.support.broker.trims import SMALL, fill_segments
+from tests.support.client.jobs import fill, receive
+from tests.support.client.whole_cluster import whole_cluster
+
+SHORT = {**SMALL, "retention_bytes": 5 * SMALL["segment_bytes"]}
+
+
+async def held_by(mq, cluster):
+    """Let retention act, and return what `status` and `doctor` then say about a hold."""
+    for _ in range(2):
+        await fill_segments(cluster.nodes["n0"])
+    await trio.sleep(max(DECIDE_SECONDS, SCAN_INTERVAL_S) + 1)
+    address = cluster.address("n0")
+    node = RunningNode(name="n0", group="broker-a", kind="broker", process=None, listen=address, state="up")
+    (status,) = await StatusReader(cluster.env, mq).read([node])
+    (view,) = await view_groups(cluster.env, mq, {"broker-a": [address]})
+    findings = [each for each in check_group(view, None) if " holds " in each.text]
+    assert [each.level for each in findings] == ["warning"] * (status.held_by is not None)
+    return status.held_by and (status.held_by.group, status.held_by.topic, findings[0].next_step.partition(": ")[2])
+
+
+@pytest.mark.parametrize("pop", [False, True], ids=["pull", "pop"])
+async def test_a_message_is_held_while_it_is_unread_retried_or_dead(tmp_path, pop):
+    async with whole_cluster(tmp_path, group=SHORT) as (mq, _, cluster):
+        await fill(mq, 1)
+        await mq.admin.create_topic("jobs", attributes={"hold.unread": True})
+        assert await held_by(mq, cluster) == (None, "jobs", "quorate topic purge jobs")
+        options = {"group": "g", "start": "first", "pop": pop, "max_reconsume_times": 1}
+        async with mq.subscribe("jobs", **options) as inbox:
+            await (await receive(inbox)).nak(5)
+        await trio.sleep(10)
+        retries = "%RETRY%g+jobs" if pop else "%RETRY%g"
+        assert await held_by(mq, cluster) == ("g", retries, "quorate group delete g")
+        async with mq.subscribe("jobs", **options) as inbox:
+            await (await receive(inbox, within_s=60)).nak(1)
+        assert await held_by(mq, cluster) == ("g", "%DLQ%g", "quorate dlq dismiss g")
+        assert [letter.body for letter in await mq.admin.dead_letters("g")] == [b"0"]
+        end = cluster.nodes["n0"].group.committed_position
+        assert await mq.admin.dismiss_dead_letters("g") == 1
+        assert await held_by(mq, cluster) is None
+        assert cluster.nodes["n0"].state.queues.trimmed_to > end
+
+
+async def test_the_slowest_group_holds_the_log_until_it_is_deleted_also_after_a_restart(tmp_path):
+    async with whole_cluster(tmp_path, group=SHORT) as (mq, _, cluster):
+        await fill(mq, 3)
+        await mq.admin.create_topic("jobs", attributes={"hold.unread": True})
+        for group, offset in (("quick", 3), ("slow", 2)):
+            await mq.admin.create_group(group)
+            await mq.pull_consumer(group=group).commit(quorate.MessageQueue("jobs", "broker-a", 0), offset)
+        assert (await held_by(mq, cluster))[:2] == ("slow", "jobs")
+        await cluster.kill("n0")
+        node = await cluster.start("n0")
+        await cluster.leader()
+        assert (await held_by(mq, cluster))[:2] == ("slow", "jobs")
+        assert node.state.queues.offsets_of("jobs", 0) == (0, 3)
+        await mq.admin.delete_group("slow")
+        assert await held_by(mq, cluster) is None
+        assert node.state.queues.offsets_of("jobs", 0) == (3, 3)
+
+
+@pytest.mark.parametrize("deletes", [True, False])
+@pytest.mark.parametrize("role", ["leader", "follower"])
+async def test_a_full_disk_deletes_held_messages_or_rejects_sends(tmp_path, monkeypatch, role, deletes):
+    async with whole_cluster(tmp_path, 3, group={**SMALL, "delete_when_full": deletes}) as (mq, _, cluster):
+        await fill(mq, 3)
+        await mq.admin.create_topic("jobs", attributes={"hold.unread": True})
+        leader = await cluster.leader()
+        await fill_segments(cluster.nodes[leader])
+        full = leader if role == "leader" else next(name for name in cluster.nodes if name != leader)
+
+        def free_space(_files, path):
+            return (8 if f"{tmp_path}/{full}" in str(path) else 80) << 30, 100 << 30
+
+        monkeypatch.setattr(type(cluster.env.files), "free_space", free_space)
+        await trio.sleep(DECIDE_SECONDS + REFUSAL_SECONDS)
+        assert {node.state.queues.min_offset("jobs", 0) for node in cluster.nodes.values()} == {3 if deletes else 0}
+        if deletes:
+            return
+        with pytest.raises(quorate.SendFailed, match="disk"):
+            await mq.send("jobs", "new")
+        async with mq.subscribe("jobs", group="g", start="first", pop=True) as inbox:
+            await (await receive(inbox)).ack()
+        full = "none"
+        await trio.sleep(DECIDE_SECONDS + REFUSAL_SECONDS)
+        assert (await mq.send("jobs", "new")).queue_offset == 3
