@@ -183,6 +183,39 @@ class Removed(Event, tag="removed", frozen=True):
     message: int
 
 
+class Configured(Event, tag="configured", frozen=True):
+    """Event: before the first send, an operator sets the attributes of a topic and of its consumer groups."""
+
+    holds_unread: bool
+    reserve_s: float
+    """The topic's retention time, or 0 for none."""
+    rate: int
+    """Each group's limit in messages a second, or 0 for none."""
+
+
+class Joined(Event, tag="joined", frozen=True):
+    """Event: a consumer starts, and so has fetched nothing yet."""
+
+    group: str
+
+
+class Purging(Event, tag="purging", frozen=True):
+    """Event: an operator asks to purge the topic."""
+
+
+class Purged(Event, tag="purged", frozen=True):
+    """Event: an operator's request to purge the topic, which began at the time `since`, has succeeded."""
+
+    since: float
+
+
+class Hidden(Event, tag="hidden", frozen=True):
+    """Event: a broker has hidden a message, because of a purge or of its topic's retention time."""
+
+    message: int
+    is_purged: bool
+
+
 class Expired(Event, tag="expired", frozen=True):
     """Event: at the end of a run, a broker has counted this many messages that retention deleted unread by a group."""
 

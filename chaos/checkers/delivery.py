@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter, defaultdict
-from typing import ClassVar
+from typing import ClassVar, Final
 
 from attrs import define
 
@@ -13,14 +13,19 @@ from chaos.checkers.verdict import Checker, Verdict
 from chaos.history import (
     Acknowledged,
     Acknowledging,
+    Configured,
     DeadLettered,
     Event,
     Expired,
     Failed,
+    Hidden,
     Interrupted,
+    Joined,
     LagSeen,
     Limited,
     Overfull,
+    Purged,
+    Purging,
     Received,
     Removed,
     Resent,
@@ -29,6 +34,9 @@ from chaos.history import (
     Sent,
     Subscribed,
 )
+
+BURSTS_S: Final = 3.0
+"""How many seconds' worth of its rate a group may be ahead. Every broker that starts allows a new burst."""
 
 
 @define(eq=False)
@@ -47,10 +55,10 @@ class _Open:
 class Delivery(Checker):
     """Checks that a consumer group receives every stored message that matches its filter, until it is finished.
 
-    A message is finished once a consumer has acknowledged it, or once it is a dead letter after enough real failures.
-    A reset or a resend makes it due again. Messages that retention has deleted are exempt, if a broker has counted
-    those that never arrived. The check assumes that, at the end of a run, the consumers acknowledge every message that
-    they receive. A blocked queue therefore violates it.
+    A message is finished once a consumer has acknowledged it, or once it is a dead letter after enough real failures. A
+    reset or a resend makes it due again. Purged messages are exempt. So are those that retention has deleted or hidden,
+    if the topic does not hold them and a broker has counted those that never arrived. The check assumes that, at the
+    end of a run, the consumers acknowledge every message that they receive. A blocked queue therefore violates it.
     """
 
     name: ClassVar[str] = "delivery"
@@ -71,6 +79,10 @@ class Delivery(Checker):
         self._has_started = not is_operated
         self._lag = LagMatches(is_filtered=bool(tag)) if is_operated else None
         self._attempts = Attempts()
+        self._policies = PoliciesKept()
+        self._has_ended = Column()
+        """Marks each message that the group has finished at least once. No hold covers it afterwards."""
+        self._hidden = Column()
         self._sending: set[int] = set()
         self._open: dict[int, _Open] = {}
         self._queues: defaultdict[int, Column] = defaultdict(Column)
@@ -88,6 +100,8 @@ class Delivery(Checker):
         if getattr(event, "group", self._group) != self._group:
             return
         self._attempts.feed(event)
+        if (problem := self._policies.problem_with(event, self.clocks_differ)) is not None:
+            self.fail(self._about(problem), event)
         if self._lag is not None:
             self._lag.feed(event, self)
         if isinstance(event, Received | DeadLettered):
@@ -108,8 +122,8 @@ class Delivery(Checker):
                 self._acknowledge(event)
             case DeadLettered() | Resent() | Rewound():
                 self._operate(event)
-            case Removed():
-                self._remove(event.message)
+            case Removed() | Hidden():
+                self._remove(event)
             case Overfull() if self._lag is None:
                 self._open.clear()
             case Expired():
@@ -143,6 +157,7 @@ class Delivery(Checker):
     def _acknowledge(self, event: Acknowledging | Acknowledged) -> None:
         message = self._open.get(event.message)
         if isinstance(event, Acknowledging):
+            self._has_ended[event.message] = 1
             self._finished_ms[event.message] = math.ceil(event.at * 1000)
             if message is not None:
                 message.ending += (event.by,)
@@ -157,6 +172,7 @@ class Delivery(Checker):
     def _operate(self, event: DeadLettered | Resent | Rewound) -> None:
         if isinstance(event, DeadLettered):
             self._dead += 1
+            self._has_ended[event.message] = 1
             self._open.pop(event.message, None)
             if (problem := self._attempts.why_not_dead(event.message)) is not None:
                 self.fail(self._about(problem), event)
@@ -170,8 +186,16 @@ class Delivery(Checker):
             if self._finished_ms[number] < event.since * 1000 and self._removed[number] == EMPTY:
                 self._open[number] = _Open(event, self._newest, is_stored=True)
 
-    def _remove(self, number: int) -> None:
+    def _remove(self, event: Removed | Hidden) -> None:
+        number, is_purged = event.message, isinstance(event, Hidden) and event.is_purged
+        if self._policies.holds_unread and not is_purged and self._has_ended[number] == EMPTY and self.is_due(number):
+            return  # it must still arrive, as the copy of a retry, or be found among the dead letters
         self._removed[number] = 1
+        if is_purged:
+            self._unread.discard(number)
+        if isinstance(event, Hidden):
+            self._hidden[number] = 1
+            return
         message = self._open.get(number)
         if message is not None and (self._is_ordered or not isinstance(message.event, Received)):
             del self._open[number]
@@ -180,7 +204,7 @@ class Delivery(Checker):
     def is_due(self, number: int) -> bool:
         """Return whether the group must still receive a message."""
         message = self._open.get(number)
-        if message is None:
+        if message is None or self._hidden[number] != EMPTY:
             return False
         # A message is re-appended for redelivery after its last receipt. Retention may have deleted that copy too, if
         # it has deleted a message that was sent later.
@@ -199,8 +223,9 @@ class Delivery(Checker):
         for number, message in self._open.items():
             if self.is_due(number):
                 self.fail(self._about(_lost(number, message)), message.event)
-        if self._lag is not None and (problem := self._lag.problem()) is not None:
-            self.fail(self._about(problem))
+        for problem in (self._lag and self._lag.problem(), self._policies.unpurged()):
+            if problem is not None:
+                self.fail(self._about(problem))
         sentence = f"{self._done} messages were received and acknowledged, and none is missing"
         numbers: dict[str, float] = {"acknowledged": self._done, "dead_letters": self._dead}
         return self.verdict(sentence, numbers, has_evidence=bool(self._done))
@@ -253,6 +278,77 @@ class Attempts:
         return f"message {number} is a dead letter after at most {failures} failures, with {self._retries:g} retries"
 
 
+class PoliciesKept:
+    """Checks that only old or purged messages are hidden, that they stay hidden, and that a group keeps its rate."""
+
+    def __init__(self) -> None:
+        self.holds_unread = False
+        self._configured = Configured(0.0, "", False, 0.0, 0)
+        self._sending_ms = Column()
+        self._stored_ms = Column()
+        self._hidden_ms = Column()
+        self._purged = Column()
+        self._is_purge_asked = False
+        self._purged_before = 0.0
+        self._joined: dict[str, float] = {}
+        self._received: set[int] = set()
+
+    def problem_with(self, event: Event, clocks_differ: float) -> str | None:
+        """Record an event, and describe how it violates a policy."""
+        match event:
+            case Configured():
+                self._configured, self.holds_unread = event, event.holds_unread
+            case Overfull():
+                self.holds_unread = False
+            case Sending():
+                self._sending_ms[event.message] = int(event.at * 1000)
+            case Sent(outcome="done"):
+                self._stored_ms[event.message] = math.ceil(event.at * 1000)
+            case Joined():
+                self._joined[event.by] = event.at
+            case Purging():
+                self._is_purge_asked = True
+            case Purged():
+                self._purged_before = event.since
+            case Hidden():
+                return self._hide(event, clocks_differ)
+            case Received() if event.message not in self._received:
+                self._received.add(event.message)
+                return self._first_receipt(event, clocks_differ)
+            case _:
+                pass
+        return None
+
+    def _hide(self, event: Hidden, clocks_differ: float) -> str | None:
+        number, reserve_s = event.message, self._configured.reserve_s
+        if event.is_purged:
+            self._purged[number] = 1
+        if self._hidden_ms[number] != EMPTY:
+            return None
+        self._hidden_ms[number] = math.ceil(event.at * 1000)
+        age_s = event.at - self._sending_ms[number] / 1000
+        is_allowed = self._is_purge_asked if event.is_purged else 0 < reserve_s * (1 - clocks_differ) <= age_s
+        return None if is_allowed else f"message {number} is hidden after {age_s:.2f} s, without a purge"
+
+    def _first_receipt(self, event: Received, clocks_differ: float) -> str | None:
+        hidden_ms, rate = self._hidden_ms[event.message], self._configured.rate
+        # A retry that was already due outlives the original.
+        if hidden_ms != EMPTY and not event.times and hidden_ms < self._joined.get(event.by, 0.0) * 1000:
+            return f"message {event.message} was hidden before {event.by} started, which has received it"
+        # Consumers buffer messages, so only the total since the start is certain.
+        elapsed_s = event.at - self._configured.at
+        if rate and len(self._received) > rate * (elapsed_s * (1 + clocks_differ) + BURSTS_S):
+            return f"{len(self._received)} messages have arrived in {elapsed_s:.1f} s, at a rate of {rate}"
+        return None
+
+    def unpurged(self) -> str | None:
+        """Describe a message that a successful purge has missed."""
+        for number, stored_ms in self._stored_ms.rows():
+            if stored_ms < self._purged_before * 1000 and self._purged[number] == EMPTY:
+                return f"message {number} has survived a purge"
+        return None
+
+
 class LagMatches:
     """Compares the lag of a group that had no consumer with what arrives afterwards, and waits for a lag of 0."""
 
@@ -279,7 +375,7 @@ class LagMatches:
                 self._arrived += 1
                 if isinstance(event, Received) and delivery.is_due(event.message):
                     self._due.add(event.message)
-            case Removed() | Overfull():
+            case Removed() | Hidden() | Overfull():
                 self._may_exceed = True
             case _:
                 pass

@@ -6,10 +6,13 @@ import math
 from typing import Any
 
 from broker.consume.offsets import is_new_queue
+from broker.consume.rates import ConsumeRates
 from broker.pop import lease_service
 from broker.pop.lease_service import LeaseService
 from broker.pop.migration import RetryMigration
 from broker.pop.select import Selector
+from broker.state.floors import TopicFloors
+from broker.state.holds import Holds
 from chaos.selftest.injection import InjectedBug, Patch, reword
 from chaos.sim.full.plan import FREEZE, MIXED, MIXED_SECONDS_OF_FAULTS
 from quorate.remoting.codes import RETRY_TOPIC_PREFIX
@@ -54,12 +57,28 @@ def shutdown_costs_an_attempt(patch: Any) -> None:
     patch.setattr(LeaseService, "client_gone", lambda self, client_id, _is_clean: client_gone(self, client_id, False))
 
 
+def holds_ignored(patch: Any) -> None:
+    """Injected bug: Retention deletes the messages of a topic with `hold.unread`."""
+    patch.setattr(Holds, "floor", lambda _self: None)
+
+
+def floors_not_restored(patch: Any) -> None:
+    """Injected bug: A node that starts from a checkpoint has no floors."""
+    patch.setattr(TopicFloors, "restore", lambda _self, _snapshot: None)
+
+
+def rates_not_charged(patch: Any) -> None:
+    """Injected bug: Deliveries do not use up a group's rate."""
+    patch.setattr(ConsumeRates, "charge", lambda *_: None)
+
+
 def _bug(inject: Patch, first: int, expected: str, kind: str, **changes: Any) -> InjectedBug:
     """Define an injected bug that the seed `first` exposes under faults of `kind`, with a violation like `expected`."""
     settings = {"workloads": (MIXED,), "fault_seconds": MIXED_SECONDS_OF_FAULTS, "fault_interval": 3.0, "rate": 8.0}
     return InjectedBug(inject, first, expected, {**settings, "kinds": (kind,), **changes})
 
 
+_TRIMMED = {"segment_bytes": 65_536, "record_bytes_max": 10_000, "retention_seconds": 3.0, "fault_seconds": 12.0}
 INJECTED = (
     # A group starts at the end of a queue only if the queue's first message has expired or left the page cache.
     _bug(start_chosen_per_queue, 3, "has never reached the group", "transfer", fault_seconds=8.0, hot_bytes=1024),
@@ -67,4 +86,7 @@ INJECTED = (
     _bug(resends_not_popped, 105, "was resent but has not arrived", "transfer"),
     _bug(pull_retries_not_popped, 13, "was neither acknowledged nor redelivered", "transfer"),
     _bug(shutdown_costs_an_attempt, 20, "is a dead letter after at most", "transfer"),
+    _bug(holds_ignored, 1, "has never reached the group", "retention", holds_unread=True, **_TRIMMED),
+    _bug(floors_not_restored, 3, "differ: floors", "kill", purges=True, fault_seconds=12.0),
+    _bug(rates_not_charged, 0, "at a rate of 2", "transfer", consume_rate=2, fault_seconds=8.0),
 )

@@ -15,7 +15,7 @@ from typing import ClassVar, Final, TypeVar, get_args
 
 import trio
 
-from chaos.history import DeadLettered, LagSeen, Limited, Resent, Rewound, Sending
+from chaos.history import Configured, DeadLettered, LagSeen, Limited, Purged, Purging, Resent, Rewound, Sending
 from chaos.workloads.mixed_members import RETRY_DELAY_S, TOPIC, Group, Kind, Member
 from chaos.workloads.workload import Workload, WorkloadContext, number_in
 from quorate import DeadLetter
@@ -50,13 +50,36 @@ class Mixed(Workload):
         async with operator as client, context.connect("mixed-shop") as shop, trio.open_nursery() as nursery:
             admin = client.admin
             await _until_done(context, partial(admin.create_topic, TOPIC, queues=QUEUES))
+            await self._set_policies(admin)
             nursery.start_soon(self._resize, admin)
+            if context.policies.purges:
+                nursery.start_soon(self._purge, admin)
             has_sent_all = trio.Event()
             for name, tag in GROUPS.items():
                 nursery.start_soon(_OperatedGroup(self, admin, name, tag).run, has_sent_all)
             await self._send_while_busy(shop)
             has_sent_all.set()
             await trio.sleep_forever()
+
+    async def _set_policies(self, admin: Admin) -> None:
+        context, (holds_unread, reserve_s, rate, _purges) = self.context, self.context.policies
+        context.history.add(Configured(context.history.now(), "operator", holds_unread, reserve_s, rate))
+        if holds_unread or reserve_s:
+            attributes = {"hold.unread": holds_unread, "reserve.time": f"{reserve_s / 3600:.9f}" if reserve_s else None}
+            await _until_done(context, partial(admin.create_topic, TOPIC, attributes=attributes))
+        for name in GROUPS if rate else ():
+            await _until_done(context, partial(admin.create_group, name, attributes={"consume.rate": rate}))
+
+    async def _purge(self, admin: Admin) -> None:
+        history, rng = self.context.history, self.context.rng("mixed-purge")
+        while True:
+            await self.context.clock.sleep(rng.expovariate(1 / OPERATION_S / 3))
+            if not self.is_busy:
+                return
+            history.add(asked := Purging(history.now(), "operator"))
+            with suppress(QuorateError):
+                await admin.purge_topic(TOPIC)
+                history.add(Purged(history.now(), "operator", asked.at))
 
     async def _send_while_busy(self, client: Client) -> None:
         history, rng = self.context.history, self.context.rng("mixed-shop")

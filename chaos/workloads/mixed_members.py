@@ -10,7 +10,7 @@ from typing import Any, Final, Literal
 import trio
 from attrs import define
 
-from chaos.history import Acknowledged, Acknowledging, Failed, Interrupted, Received, Subscribed
+from chaos.history import Acknowledged, Acknowledging, Failed, Interrupted, Joined, Received, Subscribed
 from chaos.workloads.grpc_client import CallFailed, GrpcClient
 from chaos.workloads.grpc_consumer import GrpcConsumer, connect
 from chaos.workloads.workload import REBALANCE_S, WorkloadContext, number_in
@@ -50,6 +50,7 @@ class Member:
         self.name = name
         self.rng: Random = context.rng(name)
         self._history = context.history
+        self._history.add(Joined(self._history.now(), name, group.name))
 
     async def begin_group(self) -> None:
         """Make the group's first request, which takes one message at most and so reaches only some queues."""

@@ -8,7 +8,7 @@ from contextlib import AbstractAsyncContextManager
 from random import Random
 from typing import ClassVar, Final, NamedTuple
 
-from attrs import frozen
+from attrs import Factory, frozen
 
 from chaos.history import History, Received, Sent
 from quorate import Credentials
@@ -30,6 +30,18 @@ class AccessPoint(NamedTuple):
     credentials: Credentials
 
 
+class Policies(NamedTuple):
+    """What the operator of the `mixed` workload does about retention and rates. See `chaos.history.Configured`.
+
+    They need a history that reports deleted and hidden messages, as that of the simulator does.
+    """
+
+    holds_unread: bool = False
+    reserve_s: float = 0.0
+    rate: int = 0
+    purges: bool = False
+
+
 @frozen(kw_only=True)
 class WorkloadContext:
     """The environment and settings of a workload, provided by the simulator or by a live run."""
@@ -49,6 +61,7 @@ class WorkloadContext:
     """The brokers' `messageDelayLevel`, in milliseconds."""
     are_wall_clocks_right: bool = True
     """Whether all wall clocks agree throughout the run, so that messages can be scheduled by timestamp."""
+    policies: Policies = Factory(Policies)
     access_point: AccessPoint | None = None
     """How to reach the cluster without `connect`."""
     connect_admin: Callable[[], AbstractAsyncContextManager[Client]] | None = None

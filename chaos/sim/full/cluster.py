@@ -30,6 +30,7 @@ from chaos.sim.full.world import Broken, World
 from chaos.sim.machines.machine import ProcessDead
 from chaos.sim.machines.process import Process
 from chaos.workloads.mixed import GROUPS
+from chaos.workloads.mixed_members import TOPIC as MIXED_TOPIC
 from dledger.core.types import Role
 from dledger.group import RaftGroup
 
@@ -65,6 +66,7 @@ class ClusterSystem(ServerSystem):
         """The last time at which each node was seen to be down or lagging."""
         self._applied_index = 0
         self._lives: dict[str, int] = {}
+        self._floor_readers: dict[str, Callable[[], None]] = {}
 
     def _leader_address(self) -> str | None:
         leader = self.leader()
@@ -133,7 +135,14 @@ class ClusterSystem(ServerSystem):
             if self.names.remade in changed and self.names.remade not in topics:
                 oracle.deleted(node.state.applied_index)
 
+        def floors_raised() -> None:
+            if not process.is_dead:
+                purged_to = node.state.tables.purges.committed.get(MIXED_TOPIC, 0)
+                self._workloads.hidden(node.state.queues.floors.get(MIXED_TOPIC, {}), purged_to)
+
         node.state.on_role.append(leads)
+        node.state.tables.floors.on_raised.append(floors_raised)
+        self._floor_readers[name] = floors_raised
         node.state.on_dispatch.append(dispatched)
         node.state.on_topics_changed.append(topics_changed)
 
@@ -164,6 +173,8 @@ class ClusterSystem(ServerSystem):
         waiting, self.oracle.to_read = self.oracle.to_read, []
         groups = [self.nodes[name].group for name in self.running()]
         self._note_lagging_nodes()
+        for read_floors in self._floor_readers.values():  # a purge of empty queues raises no floor
+            read_floors()
         kept_from = self._kept_from()
         for unit in waiting:
             record = None
@@ -173,7 +184,7 @@ class ClusterSystem(ServerSystem):
             if record is None:
                 self.oracle.to_read.append(unit)
             elif unit.topic in self._workloads.topics:
-                self._workloads.stored(unit.position, decode_record(record).body)
+                self._workloads.stored(unit, decode_record(record).body)
             else:
                 self.oracle.found(unit, decode_record(record).body, kept_from=kept_from)
         if self.name_server is not None:
@@ -297,6 +308,9 @@ class ClusterSystem(ServerSystem):
             for is_remade in (False, True):
                 self._check_messages(name, is_remade=is_remade)
             check_keys(name, self.nodes[name], self.names.topic)
+            for queue_id, floor in self._workloads.floors.items():
+                if (first := self.nodes[name].state.queues.min_offset(MIXED_TOPIC, queue_id)) < floor:
+                    raise Broken(f"{name} shows queue {queue_id} from {first} on, and it was hidden up to {floor}")
         self._check_tables()
         self.check_logs_equal()
         ports = {PEER_PORT: "raft group", NAMESRV_PORT: "name server"}

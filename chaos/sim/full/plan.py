@@ -27,6 +27,8 @@ MIXED: Final = Mixed.kind
 MIXED_EVERY: Final = 5
 """One seed in this many runs the "mixed" workload, which needs a longer run than the others."""
 MIXED_SECONDS_OF_FAULTS: Final = 25.0
+POLICY_SECONDS_OF_FAULTS: Final = 15.0
+"""Runs with a hold or a rate are shorter, because their consumers need longer to catch up."""
 MIXED_SECONDS_TO_SETTLE: Final = 180.0
 """Replaces SECONDS_TO_SETTLE, because brokers need up to two minutes to give up on a gRPC client that has crashed."""
 DRAWN: Final = tuple(name for name in WORKLOADS if name not in ("orders", MIXED))
@@ -147,6 +149,12 @@ class FullPlan(RunPlan):
     """The length of the consumer group's name."""
     workloads: tuple[str, ...] = ()
     """Additional workloads, by their names in `chaos/workloads/catalogue.py`."""
+    holds_unread: bool = False
+    reserve_s: float = 0.0
+    consume_rate: int = 0
+    purges: bool = False
+    """These four are the `Policies` of the "mixed" workload."""
+    delete_when_full: bool = True
     hot_bytes: int = 0
     """How much of the end of its log a broker assumes to be in the page cache, or 0 for the real figure."""
     fetch_bytes_per_second: int = 50_000_000
@@ -210,7 +218,7 @@ def draw_plan(seed: int) -> FullPlan:
         limit = stream(seed, "catch-up plan").choice((0, 4 * CATCH_UP["segment_bytes"]))
         return evolve(draw_wide(seed), retention_bytes=limit, **CATCH_UP)
     if seed % MIXED_EVERY == 2:
-        return draw_mixed(seed)
+        return with_policies(draw_mixed(seed)) if seed % 2 else draw_mixed(seed)
     plan = draw_wide(seed) if seed % 4 == 0 else _narrowed(draw_wide(seed))
     rng = stream(seed, "mistakes")
     return evolve(plan, kinds=(*plan.kinds, *(kind for kind in MISTAKES if rng.random() < MISTAKE_SHARE)))
@@ -232,6 +240,25 @@ def draw_mixed(seed: int) -> FullPlan:
         kinds=tuple(dict.fromkeys((*likely, *others))),
         workloads=(MIXED,),
         hot_bytes=rng.choice((0, 1024)),
+    )
+
+
+def with_policies(plan: FullPlan) -> FullPlan:
+    """Add holds, a retention time, purges or a consumption rate to the settings for the "mixed" workload."""
+    rng = stream(plan.seed, "policies")
+    chosen = rng.sample(("hold", "reserve", "rate", "purge"), rng.choice((1, 2, 2, 4)))
+    if "hold" in chosen:  # a hold matters only in a log that is trimmed
+        plan = evolve(plan, segment_bytes=65_536, record_bytes_max=10_000, retention_seconds=rng.choice((3.0, 10.0)))
+    if "reserve" in chosen:  # a new leader with a wrong clock misjudges ages
+        plan = evolve(plan, drift=0.0, kinds=tuple(each for each in plan.kinds if "clock" not in each) or ("kill",))
+    return evolve(
+        plan,
+        fault_seconds=POLICY_SECONDS_OF_FAULTS,
+        holds_unread="hold" in chosen,
+        reserve_s=min(plan.retention_seconds * 0.9, rng.choice((2.0, 8.0))) if "reserve" in chosen else 0.0,
+        consume_rate=int(plan.rate / 2) if "rate" in chosen else 0,
+        purges="purge" in chosen,
+        delete_when_full=rng.random() < 0.5,
     )
 
 

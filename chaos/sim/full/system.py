@@ -90,6 +90,7 @@ class RaftSystem(ABC):
             flush=plan.flush,
             segment_bytes=plan.segment_bytes,
             retention_bytes=plan.retention_bytes or None,
+            delete_when_full=plan.delete_when_full,
             retention_hours=plan.retention_seconds / 3600,
             delete_hour=-1,
             fetch_bytes_per_second=plan.fetch_bytes_per_second,

@@ -6,22 +6,22 @@ deletions by retention, and wall clock errors of leaders.
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import AsyncIterator, Callable
+from collections import defaultdict, deque
+from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager
 from typing import Final
 
 import trio
 
 from chaos.checkers.verdict import Checker
-from chaos.history import Event, Expired, History, Misdated, Overfull, Received, Removed, Sending
-from chaos.sim.full.oracle import DRIFT_SHARE, EARLY_SECONDS_MAX
+from chaos.history import Event, Expired, Hidden, History, Misdated, Overfull, Received, Removed, Sending
+from chaos.sim.full.oracle import DRIFT_SHARE, EARLY_SECONDS_MAX, Unread
 from chaos.sim.full.plan import MIXED
 from chaos.sim.full.programs import PROGRAMS, connect
 from chaos.sim.full.world import Broken, World
 from chaos.sim.machines.process import Process
 from chaos.workloads.catalogue import WORKLOADS
-from chaos.workloads.workload import AccessPoint, Workload, WorkloadContext, number_in
+from chaos.workloads.workload import AccessPoint, Policies, Workload, WorkloadContext, number_in
 from quorate import Credentials
 from quorate.client import Client
 from quorate.runtime.delay_levels import parse_levels
@@ -55,6 +55,13 @@ class Workloads:
         self._kept_from = 0
         self._stored: deque[tuple[int, int]] = deque()
         """The log position and number of each message that retention has not deleted yet."""
+        self._visible: defaultdict[int, deque[tuple[int, int]]] = defaultdict(deque)
+        """For each queue of the "mixed" workload, the offset and number of each message that no floor hides yet."""
+        self._unpurged: dict[int, int] = {}
+        """The number of each of its messages that no purge has covered yet, by log position."""
+        self.floors: dict[int, int] = {}
+        """The highest floor that any broker has had in each of its queues."""
+        self._purged_to = 0
         self._misdated = -1.0
         self._workloads: list[Workload] = []
         self._is_busy = False
@@ -90,6 +97,7 @@ class Workloads:
                     bytes_max=plan.record_bytes_max,
                     delay_levels=parse_levels(DELAY_LEVELS),
                     are_wall_clocks_right=not plan.drift and not {"wall clock", "all clocks"} & {*plan.kinds},
+                    policies=Policies(plan.holds_unread, plan.reserve_s, plan.consume_rate, plan.purges),
                     access_point=AccessPoint(process.env, [self._namesrv], Credentials()),
                 )
                 workload = WORKLOADS[name][0](context)
@@ -140,16 +148,31 @@ class Workloads:
             for checker in self._checkers:
                 checker.early_seconds = EARLY_SECONDS_MAX + seconds
 
-    def stored(self, position: int, body: bytes) -> None:
-        """Remember the log position of a stored message, so that its deletion by retention can be detected later."""
-        self._stored.append((position, number_in(body)))
+    def stored(self, unit: Unread, body: bytes) -> None:
+        """Remember where a message is stored, so that its deletion by retention can be detected later."""
+        number = number_in(body)
+        self._stored.append((unit.position, number))
+        if self.topics[unit.topic] == MIXED:
+            self._visible[unit.queue_id].append((unit.offset, number))
+            self._unpurged[unit.position] = number
+            self.hidden({}, 0)
+
+    def hidden(self, floors: Mapping[int, int], purged_to: int) -> None:
+        """Report what a broker hides of the "mixed" workload, given its floors and the position of its last purge."""
+        history, self._purged_to = self._history, max(self._purged_to, purged_to)
+        for position in [each for each in self._unpurged if each < self._purged_to]:
+            history.add(Hidden(history.now(), "all", self._unpurged.pop(position), True))
+        self.floors |= {queue: floor for queue, floor in floors.items() if floor > self.floors.get(queue, 0)}
+        for queue, floor in self.floors.items():
+            while self._visible[queue] and self._visible[queue][0][0] < floor:
+                history.add(Hidden(history.now(), "all", self._visible[queue].popleft()[1], False))
 
     def _record_deletions(self) -> None:
         position = self._first_position()
         if position <= self._kept_from:
             return
         self._kept_from = position
-        if self._world.faults_applied["full disk"]:
+        if self._world.faults_applied["full disk"] and self._world.plan.delete_when_full:
             self._history.add(Overfull(self._history.now(), "all"))
         while self._stored and self._stored[0][0] < position:
             self._history.add(Removed(self._history.now(), "all", self._stored.popleft()[1]))

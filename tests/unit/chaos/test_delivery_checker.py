@@ -6,13 +6,19 @@ from chaos.checkers.delivery import Delivery
 from chaos.history import (
     Acknowledged,
     Acknowledging,
+    Configured,
     DeadLettered,
     Event,
     Expired,
     Failed,
+    Hidden,
     Interrupted,
+    Joined,
     LagSeen,
     Limited,
+    Overfull,
+    Purged,
+    Purging,
     Received,
     Removed,
     Resent,
@@ -102,3 +108,32 @@ def test_a_message_that_expires_unread_must_be_counted() -> None:
 def test_the_lag_must_end_at_zero() -> None:
     assert violations(*BEGIN, LagSeen(1, "operator", "G", 4)) == ["the lag stays at 4"]
     assert violations(*BEGIN) == ["no lag was reported"]
+
+
+def test_a_held_message_stays_due_unless_it_is_purged_or_the_disk_is_full() -> None:
+    held = Configured(0, "operator", True, 1.0, 0), *BEGIN, *send()
+    for gone in (Removed(5, "all", 1), Hidden(5, "all", 1, False)):
+        assert violations(*held, gone, END) == ["message 1 has never reached the group"]
+    assert violations(*held, Overfull(4, "all"), Removed(5, "all", 1), END) == []
+    assert violations(*held, Purging(4, "operator"), Hidden(5, "all", 1, True), Expired(9, "all", "G", 0), END) == []
+
+
+def test_only_old_or_purged_messages_are_hidden_and_they_stay_hidden() -> None:
+    sent = Configured(0, "operator", False, 4.0, 0), *BEGIN, *send()
+    for is_purged in (False, True):
+        early = Hidden(3, "all", 1, is_purged)
+        assert violations(*sent, early, END) == ["message 1 is hidden after 3.00 s, without a purge"]
+    hidden = Hidden(5, "all", 1, False)
+    assert violations(*sent, Joined(4, "c", "G"), hidden, *consume(7), END) == []
+    again = ["message 1 was hidden before c started, which has received it"]
+    assert violations(*sent, hidden, Joined(6, "c", "G"), *consume(7), END) == again
+    assert violations(*sent, *consume(1), Purged(3, "operator", 2), END) == ["message 1 has survived a purge"]
+
+
+def test_a_group_keeps_its_rate() -> None:
+    def arriving_at(at: float) -> list[str]:
+        events = [event for number in range(1, 11) for event in (*send(number), *consume(at, number))]
+        return violations(Configured(0, "operator", False, 0.0, 2), *BEGIN, *events, END)
+
+    assert arriving_at(2.0) == []
+    assert arriving_at(1.5) == ["10 messages have arrived in 1.5 s, at a rate of 2"]
