@@ -464,6 +464,8 @@ async def background_nursery() -> AsyncIterator[trio.Nursery]:
         except trio.Cancelled:
             raise
         except BaseException as error:
+            if isinstance(error, BaseExceptionGroup) and error.subgroup(trio.Cancelled) is not None:
+                raise  # a cancellation must reach its scope, which may be the nursery's
             raised = error
         finally:
             nursery.cancel_scope.cancel()

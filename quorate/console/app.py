@@ -413,8 +413,7 @@ class App:
         try:
             with self._streams.hold() as slot:
                 async with background_nursery() as nursery:
-                    # Not the nursery's own scope, because it re-raises the block's exception groups outside of that.
-                    nursery.start_soon(_cancel_on_disconnect, exchange.request, slot.scope)
+                    nursery.start_soon(_cancel_on_disconnect, exchange.request, nursery.cancel_scope)
                     while await self._send_update(exchange, target, every_s, memory):
                         slot.refresh()
                         await self._clock.sleep(every_s)
