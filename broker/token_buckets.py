@@ -41,7 +41,7 @@ class Rate:
         if not self.per_second:
             return UNLIMITED
         owed = max(0.0, self._paid_until.get(key, now) - now)
-        return min(int((self.burst_s + 1e-9 - owed) * self.per_second), UNLIMITED)
+        return min(max(0, int((self.burst_s + 1e-9 - owed) * self.per_second)), UNLIMITED)
 
     def take(self, key: object, units: int, now: float) -> None:
         if self.per_second:

@@ -115,6 +115,7 @@ class GroupReporter:
         report = GroupReport(
             group=group,
             is_enabled=config is None or config.consume_enable,
+            rate_limit=self._broker.rates.of(group),
             dead_letters=sum(high - low for low, high in spans),
             expired_since_ms=self._broker.expired.since_ms,
         )

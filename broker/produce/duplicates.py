@@ -162,6 +162,8 @@ class Duplicates:
         first = records[0]
         if not self._dedup.is_young(position, state.staging.next_store_ms() - first.store_timestamp):
             return None
+        if state.is_hidden(first) and not state.tables.fences.is_fenced(first.topic, b"", position):
+            return records  # a late retry must not bring back a purged message
         if not state.queues.points_to(first.topic.decode(), first.queue_id, first.queue_offset, position):
             return None  # the topic was deleted and created again since
         return records

@@ -11,6 +11,7 @@ from broker.state.retry_topics import retry_topics_of
 from broker.state.topics import dlq_topic, retry_topic
 from broker.storage.records import STORE_TIMESTAMP_END, store_timestamp_of
 from quorate.remoting.attributes import HOLD_UNREAD
+from quorate.remoting.codes import DLQ_TOPIC_PREFIX, RETRY_TOPIC_PREFIX
 
 if TYPE_CHECKING:
     from broker.state.replicated import ReplicatedTables
@@ -77,8 +78,8 @@ class Holds:
         elif any(self._tables.groups.get(name) is None for name in names):
             self._setbacks += 1  # its offsets have gone too, so it may have been the last reader of a held topic
 
-    def _offset_moving(self, _group: str, _topic: str, _queue_id: int, distance: int, _by_pop: bool) -> None:
-        if distance <= 0:
+    def _offset_moving(self, _group: str, topic: str, _queue_id: int, distance: int, _by_pop: bool) -> None:
+        if distance <= 0 and (topic in self._topics or topic.startswith((RETRY_TOPIC_PREFIX, DLQ_TOPIC_PREFIX))):
             self._setbacks += 1
 
     # ------------------------------------------------------------------------------------------------------- searching

@@ -72,6 +72,8 @@ class GroupLag:
     """The Unix time from which `expired` is complete, because the Raft groups' leaders have been running since."""
     expiring_topics: tuple[str, ...] = ()
     """The topics in which an unfinished message is near its deletion by age or size. Empty without ages."""
+    rate_limit: int = 0
+    """The group's `consume.rate`, or 0 if it has none."""
 
 
 @frozen
@@ -443,6 +445,7 @@ def _totals_of(reports: Sequence[GroupReport]) -> GroupLag:
     return GroupLag(
         group=reports[0].group,
         is_enabled=all(report.is_enabled for report in reports),
+        rate_limit=max(report.rate_limit for report in reports),
         is_broadcast=is_broadcast,
         is_mismatched=any(report.is_mismatched for report in reports),
         members=None if None in counts else max(count or 0 for count in counts),

@@ -160,7 +160,9 @@ async def list_groups(target: Target, as_json: bool) -> None:
     fail_if_incomplete(unavailable)
 
 
-def _print_limits(name: str, is_paused: bool) -> None:
+def _print_limits(name: str, is_paused: bool, rate_limit: int = 0) -> None:
+    if rate_limit:
+        click.echo(f"group {name} receives at most {number(rate_limit)} messages a second from each Raft group")
     if is_paused:
         click.echo(f"group {name} is paused; to continue: {command('group', 'resume', name)}")
 
@@ -196,15 +198,17 @@ async def describe(name: str, target: Target, as_json: bool) -> None:
         ((row.expired, dict(row.expired_by_topic), row.expired_since_ms) for row in rows), (None, {}, None)
     )
     is_paused = any(not row.is_enabled for row in rows)
+    rate_limit = max((row.rate_limit for row in rows), default=0)
     if as_json:
         totals = _totals({"lag": found.lag, "retries": found.retries, "expired": expired}, unavailable)
         totals = {**totals, "expired_by_topic": by_topic, "expired_since_ms": since_ms, "paused": is_paused}
+        totals |= {"rate_limit": rate_limit}
         members = [attrs.asdict(member) for member in found.members]
         queues = [attrs.asdict(queue) for queue in found.queues]
         print_json({"group": found.group, **totals, "members": members, "queues": queues})
     else:
         _print_description(found, unavailable)
-        _print_limits(name, is_paused)
+        _print_limits(name, is_paused, rate_limit)
         for topic, count in by_topic.items():
             click.echo(f"expired: retention deleted {number(count)} unread message{'s' * (count > 1)} of {topic}")
         if by_topic:

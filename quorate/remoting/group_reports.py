@@ -77,6 +77,7 @@ class GroupReport(msgspec.Struct, kw_only=True, omit_defaults=True):
 
     group: str
     is_enabled: bool = True
+    rate_limit: int = 0
     is_broadcast: bool = False
     is_mismatched: bool = False
     """Whether the members subscribe to different topics, or with different filters."""

@@ -68,7 +68,7 @@ def _causes(group: GroupProgress) -> list[Finding]:
         *_unreadable(group),
         *_mismatched(group),
         *_stalls(group, stalled),
-        *_slow(group, stalled),
+        *(_limited(group) or _slow(group, stalled)),
         *_retries(group),
     ]
 
@@ -169,6 +169,15 @@ def _stalls(group: GroupProgress, stalled: dict[QueueProgress, int]) -> Iterator
         )
         title = f"Member {owner} does not advance in {_queue_names(queues)}."
         yield Finding("stalled", title, evidence_of(queues), advice)
+
+
+def _limited(group: GroupProgress) -> list[Finding]:
+    totals = group.totals
+    delivered = (totals.consumed_rate or 0) + (totals.retry_rate or 0)
+    if not totals.rate_limit or delivered < SLOWER * totals.rate_limit or (totals.age_ms or 0) < BEHIND_MS:
+        return []
+    evidence = f"Each Raft group delivers at most {plural(totals.rate_limit, 'message')} a second to it."
+    return [Finding("limited", "The group has a rate limit.", evidence, "Raise consume.rate in its settings.")]
 
 
 def _slow(group: GroupProgress, stalled: dict[QueueProgress, int]) -> Iterator[Finding]:

@@ -8,6 +8,8 @@ import trio
 import quorate
 from broker.consume.expired import SCAN_INTERVAL_S
 from quorate.remoting.bodies import TopicConfig
+from quorate.remoting.codes import RequestCode
+from tests.support.broker.processor_rig import ProcessorRig, RigConnection
 from tests.support.broker.trims import SMALL, delete_all, fill_segments, log, store
 from tests.support.client.jobs import expire, fill, out, receive
 from tests.support.client.whole_cluster import now, whole_cluster
@@ -135,3 +137,13 @@ async def test_an_older_member_prevents_what_it_would_not_honour(tmp_path, monke
         with pytest.raises(quorate.QuorateError, match="n1 cannot purge"):
             await mq.admin.purge_topic("jobs")
         assert visible(cluster) == {(0, 1)}
+
+
+async def test_a_late_retry_of_a_send_does_not_bring_back_a_purged_message(tmp_path):
+    rig = ProcessorRig(tmp_path)
+    rig.create_topic("T", 1)
+    ext = {**rig.send_ext("T"), "i": "UNIQ_KEY\x01K\x02"}
+    assert rig.ask(RequestCode.SEND_MESSAGE_V2, ext, b"x").ext["queueOffset"] == "0"
+    assert rig.ask(RequestCode.PURGE_TOPIC, {"topic": "T"}).ext["messages"] == "1"
+    retried = rig.ask(RequestCode.SEND_MESSAGE_V2, ext, b"x", conn=RigConnection(("10.0.0.5", 50002)))
+    assert retried.ext["queueOffset"] == "0" and rig.state.queues.offsets_of("T", 0) == (1, 1)

@@ -27,13 +27,14 @@ def runner(namesrv, capsys):
 async def test_a_paused_group_is_shown_and_keeps_its_settings(tmp_path, capsys):
     async with whole_cluster(tmp_path) as (mq, namesrv, _):
         run = runner(namesrv, capsys)
-        await run("group create g --ordered --max-retries=3 --priority-factor=5")
+        await run("group create g --ordered --max-retries=3 --priority-factor=5 --rate=7")
         before = await mq.admin.group_config("g")
         assert await run("group pause g --json") == {"group": "g", "paused": True}
         assert (await run("group create g --max-retries=3")).endswith(", paused\n")
         for line in ("group list", "group describe g"):
             assert "group g is paused; to continue: quorate group resume g" in await run(line)
         assert (await run("group list --json"))[0]["paused"] is True
+        assert "at most 7 messages a second" in await run("group describe g")
         assert await run("group resume g") == "resumed group g\n"
         assert (await run("group describe g --json"))["paused"] is False
         assert await mq.admin.group_config("g") == before
