@@ -96,13 +96,12 @@ def parse(text: str, name: str, path: str = "") -> Module:
 @lru_cache(maxsize=1)
 def product_modules() -> tuple[Module, ...]:
     """All modules of all packages, in order of their path."""
-    modules = tuple(
-        parse(path.read_text(encoding="utf-8"), _name_of(path), str(path.relative_to(ROOT)))
-        for package in PACKAGES
-        for path in sorted((ROOT / package).rglob("*.py"))
-    )
-    gc.freeze()  # every later collection would scan a million nodes
-    return modules
+    modules = []
+    for package in PACKAGES:
+        for path in sorted((ROOT / package).rglob("*.py")):
+            modules.append(parse(path.read_text(encoding="utf-8"), _name_of(path), str(path.relative_to(ROOT))))
+            gc.freeze()  # collections would scan a million nodes
+    return tuple(modules)
 
 
 def _name_of(path: Path) -> str:

@@ -46,6 +46,12 @@ def _forbidden(action: str) -> Callable[..., NoReturn]:
     return fail
 
 
+def _truncate(descriptor: int, nbytes: int, ftruncate: Callable[[int, int], None] = os.ftruncate) -> None:
+    """ext4 writes a file to disk when it is closed after a truncation to 0, even if it was empty before."""
+    if nbytes or os.fstat(descriptor).st_size:
+        ftruncate(descriptor, nbytes)
+
+
 @pytest.fixture(scope="session")
 def marker_folder() -> Iterator[str | None]:
     """Every node scans the write markers in shared memory when it starts, and other test runs leave hundreds there."""
@@ -65,6 +71,7 @@ def virtual_machine(request: pytest.FixtureRequest, marker_folder: str | None) -
         # No unit test can observe a sync, and its duration depends on the disk. fstat also rejects a closed descriptor.
         patch.setattr(os, "fsync", os.fstat)
         patch.setattr(os, "fdatasync", os.fstat, raising=False)
+        patch.setattr(os, "ftruncate", _truncate)
         for action, (owner, name) in FORBIDDEN.items():
             patch.setattr(owner, name, _forbidden(action))
         for name, shared in SHARED.items():
