@@ -108,7 +108,8 @@ def pytest_runtest_protocol(item: pytest.Function, nextitem: pytest.Item | None)
         return None
     fixtures = item.funcargs
     reports = runtestprotocol(item, log=False, nextitem=nextitem)
-    folder = fixtures.get("tmp_path")
+    # Outside tests/unit, pytest would reuse a deleted directory's name, under which a node has left its write marker.
+    folder = fixtures.get("tmp_path") if "virtual_machine" in fixtures else None
     fixtures.clear()
     # Garbage is cheapest to collect while it is in the CPU's cache, and what survives need not be scanned again.
     gc.collect()
