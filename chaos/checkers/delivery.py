@@ -83,6 +83,8 @@ class Delivery(Checker):
         self._has_ended = Column()
         """Marks each message that the group has finished at least once. No hold covers it afterwards."""
         self._hidden = Column()
+        self._held_back: list[Removed | Hidden] = []
+        """The removals that exempt no message unless a full disk overrides the hold."""
         self._sending: set[int] = set()
         self._open: dict[int, _Open] = {}
         self._queues: defaultdict[int, Column] = defaultdict(Column)
@@ -126,6 +128,9 @@ class Delivery(Checker):
                 self._remove(event)
             case Overfull() if self._lag is None:
                 self._open.clear()
+            case Overfull():
+                while self._held_back:
+                    self._remove(self._held_back.pop())
             case Expired():
                 deleted = sum(self._removed[number] != EMPTY for number in self._unread)
                 if deleted > event.count:
@@ -189,6 +194,7 @@ class Delivery(Checker):
     def _remove(self, event: Removed | Hidden) -> None:
         number, is_purged = event.message, isinstance(event, Hidden) and event.is_purged
         if self._policies.holds_unread and not is_purged and self._has_ended[number] == EMPTY and self.is_due(number):
+            self._held_back.append(event)
             return  # it must still arrive, as the copy of a retry, or be found among the dead letters
         self._removed[number] = 1
         if is_purged:

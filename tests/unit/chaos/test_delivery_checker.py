@@ -115,6 +115,7 @@ def test_a_held_message_stays_due_unless_it_is_purged_or_the_disk_is_full() -> N
     for gone in (Removed(5, "all", 1), Hidden(5, "all", 1, False)):
         assert violations(*held, gone, END) == ["message 1 has never reached the group"]
     assert violations(*held, Overfull(4, "all"), Removed(5, "all", 1), END) == []
+    assert violations(*held, Removed(4, "all", 1), Overfull(5, "all"), END) == []
     assert violations(*held, Purging(4, "operator"), Hidden(5, "all", 1, True), Expired(9, "all", "G", 0), END) == []
 
 

@@ -81,6 +81,8 @@ def group_of(
         ({"totals": {"retry_rate": 40}}, "Many messages fail and are retried."),
         ({"totals": {"retries": 9, "age_ms": 60_000}}, "Many messages fail and are retried."),
         ({"totals": {"retry_rate": 1}}, None),
+        ({"totals": {"age_ms": 60_000, "rate_limit": 100}}, "The group has a rate limit."),
+        ({"totals": {"age_ms": 60_000, "rate_limit": 1_000}}, None),
     ],
 )
 def test_a_cause_is_stated_only_if_the_figures_show_it(changes: dict[str, Any], title: str | None) -> None:
