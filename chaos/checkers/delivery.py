@@ -229,7 +229,7 @@ class Delivery(Checker):
         for number, message in self._open.items():
             if self.is_due(number):
                 self.fail(self._about(_lost(number, message)), message.event)
-        for problem in (self._lag and self._lag.problem(), self._policies.unpurged()):
+        for problem in (None if self._lag is None else self._lag.problem(), self._policies.unpurged()):
             if problem is not None:
                 self.fail(self._about(problem))
         sentence = f"{self._done} messages were received and acknowledged, and none is missing"

@@ -124,8 +124,8 @@ class TopicAdmin(AdminRequests):
             await map_concurrently(partial(self._check_drained, topic, read_queues), closing)
 
         async def change(name: str) -> None:
-            needs_old = name in before and (changes != given or before[name].read_queue_nums > (read or 0))
-            old = await self._config_in(name, topic, before[name]) if needs_old else None
+            # The route may lack queues, or the whole topic if its name server has just started.
+            old = await self._config_in(name, topic, before.get(name))
             first = read or write or QUEUES
             default = TopicConfig(topic_name=topic, read_queue_nums=first, write_queue_nums=first)
             new = wanted[name] = replace(old or default, **changes)
@@ -176,17 +176,21 @@ class TopicAdmin(AdminRequests):
         data = await self._client.routes.ask_name_server(topic)
         return {} if data is None else {each.broker_name: each for each in data.queue_datas}
 
-    async def _config_in(self, name: str, topic: str, routed: QueueData) -> TopicConfig | None:
-        """Return a topic's settings in the Raft group `name`, or None if it has just been deleted there.
+    async def _config_in(self, name: str, topic: str, routed: QueueData | None) -> TopicConfig | None:
+        """Return a topic's settings in the Raft group `name`, or None if it does not exist there.
 
-        A user who may change the topic but not read its settings gets those that its route has.
+        If the user may not read the settings, or the broker is RocketMQ 4, return those that the route has.
         """
         accept = (ResponseCode.SUCCESS, ResponseCode.TOPIC_NOT_EXIST)
         try:
             response = await self._call_group(
                 name, RequestCode.GET_TOPIC_CONFIG, {"topic": topic, "lo": False}, accept=accept
             )
-        except AccessDenied:
+        except RequestRefused as error:
+            if not isinstance(error, AccessDenied) and error.code != ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
+                raise
+            if routed is None:
+                return None
             read, write = routed.read_queue_nums, routed.write_queue_nums
             return TopicConfig(topic_name=topic, read_queue_nums=read, write_queue_nums=write, perm=routed.perm)
         return decode_body(response.body, TopicConfig) if response.code == ResponseCode.SUCCESS else None

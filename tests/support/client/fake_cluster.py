@@ -393,6 +393,9 @@ class Node:
         role = "LEADER" if self.is_leader else "FOLLOWER"
         return encode_response(request, ResponseCode.SUCCESS, None, encode_body({"table": {"raftRole": role}}))
 
+    def on_351(self, connection: Connection, frame: Frame, request: Command) -> bytes:
+        return encode_response(request, ResponseCode.REQUEST_CODE_NOT_SUPPORTED)
+
     def on_17(self, connection: Connection, frame: Frame, request: Command) -> bytes:
         self.cluster.topics[request.ext["topic"]] = int(request.ext["writeQueueNums"])
         return encode_response(request, ResponseCode.SUCCESS)

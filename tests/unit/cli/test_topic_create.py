@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 import quorate
+from quorate._admin.topics import TopicAdmin
 from quorate.access.config import AccessMode
 from quorate.remoting.codes import PERM_READ, PERM_WRITE
 from tests.support.broker.node_rig import cluster_of
@@ -176,3 +177,16 @@ async def test_a_call_with_attributes_keeps_what_it_does_not_name(tmp_path):
         await mq.admin.create_topic("jobs")
         reset = await mq.admin.topic_config("jobs")
         assert (reset.write_queue_nums, reset.perm, reset.order) == (4, PERM_READ | PERM_WRITE, False)
+
+
+async def test_a_name_server_without_the_route_causes_no_loss_of_queues(tmp_path, monkeypatch):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        await fill(mq, 4, queues=4)
+
+        async def no_route(_admin, _topic):
+            return {}
+
+        monkeypatch.setattr(TopicAdmin, "_routed_queues", no_route)
+        await mq.admin.create_topic("jobs", queues=2)
+        config = cluster.nodes["n0"].state.topics.get("jobs")
+        assert (config.read_queue_nums, config.write_queue_nums) == (4, 2)
