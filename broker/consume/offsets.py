@@ -206,7 +206,7 @@ class OffsetService:
         """Look up a group's committed offset in a queue. A buffered offset commit is written to the log first.
 
         A group without an offset gets OFFSET_NOT_FOUND. With `zero_if_new`, it gets 0 instead if the queue is empty or
-        its message at offset 0 is still in memory.
+        its message at offset 0 is still in memory. With `hold.unread`, it always gets the first retained offset.
 
         Set `is_held` if the consumer will keep its own offset and not continue from the result. If the topic was
         recreated, the broker then knows that the consumer's offset still needs correcting.
@@ -232,6 +232,8 @@ class OffsetService:
         offset = self._state.offsets.query(group, topic, queue_id)
         if offset is not None and offset >= 0:
             return offset
+        if topic in self._state.holds:
+            return self._queues.min_offset(topic, queue_id)
         if not zero_if_new:
             return Failure(ErrorCode.OFFSET_NOT_FOUND, "Not found, do not set to zero, maybe this group boot first")
         if is_new_queue(self._state, topic, queue_id):

@@ -118,9 +118,10 @@ class Selector:
     def begin(self, group: str, config: TopicConfig, *, from_end: bool) -> None:
         """Fix where a group that is new to a topic starts, in all queues at once. The caller must log the offsets.
 
-        With `from_end` it starts at each queue's last message, except in a retry topic or a new queue (`is_new_queue`).
+        With `from_end` it starts at each queue's last message, except in a retry topic, a held topic or a new queue.
         """
         topic = config.topic_name
+        from_end = from_end and topic not in self._state.holds
         for queue_id in range(max(config.read_queue_nums, config.write_queue_nums)):
             if self._batcher.next_offset(group, topic, queue_id) is None:
                 low, high = self._queues.offsets_of(topic, queue_id)

@@ -209,7 +209,11 @@ class GroupAdmin(AdminRequests):
             body = encode_body(msgspec.structs.replace(old, **changes))
             await self._call_group(name, RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, None, body)
 
-        for error in (await self._try_each_group(await self._leaders(cluster), change)).values():
+        names = await self._leaders(cluster)
+        if attributes is not None:
+            await self._change_each_group(names, change)
+            return
+        for error in (await self._try_each_group(names, change)).values():
             raise error
 
     async def pause_group(self, group: str) -> None:

@@ -129,6 +129,17 @@ class AdminRequests:
                 nursery.start_soon(attempt, name)
         return errors
 
+    async def _change_each_group(self, names: Collection[str], change: Callable[[str], Awaitable[object]]) -> None:
+        """Like `_try_each_group`, but raise the first error. After an outage, it says where the change applies."""
+        errors = await self._try_each_group(names, change)
+        for name, error in errors.items():
+            is_leaderless = isinstance(error, RequestRefused) and error.code == ResponseCode.SERVICE_NOT_AVAILABLE
+            if isinstance(error, CertificateError) or not (is_leaderless or isinstance(error, Unavailable | NoRoute)):
+                raise error
+            done = ", ".join(sorted(set(names) - errors.keys())) or "no Raft group"
+            text = f"Raft group {name} is unavailable ({error}). The change applies in {done}; repeat it later"
+            raise Unavailable(text, maybe_done=True) from error
+
     async def _ask_each_group(
         self,
         ask: Callable[[str], Awaitable[R]],

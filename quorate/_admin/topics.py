@@ -251,8 +251,7 @@ class TopicAdmin(AdminRequests):
 
         if not (names := await self._routed_queues(topic)):
             raise NoTopic(f"no name server knows topic {topic}")
-        for error in (await self._try_each_group(names, purge)).values():
-            raise error
+        await self._change_each_group(names, purge)
         return sum(counts)
 
     async def delete_topic(self, topic: str) -> None:
@@ -319,7 +318,7 @@ def _chosen(raft_groups: Sequence[str], registered: Collection[str]) -> list[str
 def _counts(queues: int | None, read_queues: int | None, write_queues: int | None) -> tuple[int | None, int | None]:
     """Return the wanted numbers of read and write queues. Raises InvalidArgument."""
     for what, number in (("read_queues", read_queues), ("write_queues", write_queues)):
-        if number is not None and not (isinstance(number, int) and 1 <= number <= TOPIC_QUEUES):
+        if number is not None and not (type(number) is int and 1 <= number <= TOPIC_QUEUES):
             raise InvalidArgument(f"{what} must be 1 to {TOPIC_QUEUES}, not {number!r}")
     read, write = read_queues or queues, write_queues or queues
     if read is not None and write is not None and write > read:

@@ -236,15 +236,14 @@ class PullMember(Member):
         """
         log = self._client.log.bind(group=self.group, topic=queues[0].topic)
         granted_until = await self._lock(queues) if self.orderly else {}
-        taken: list[str] = []
+        starts: dict[MessageQueue, int] = {}
         for queue in queues:
             if self.orderly and queue not in granted_until:
                 continue
             held = self._assignments.get(queue)
-            offset = 0
             try:
                 if held is None:
-                    offset = await self._start_offset(queue)
+                    starts[queue] = await self._start_offset(queue)
                 else:
                     await self._check_stored_offset(held, 5.0)
             except RequestRefused as error:
@@ -256,15 +255,16 @@ class PullMember(Member):
             self.detect_pause()
             if self._pauses != pauses:
                 return
-            if held is None:
-                self._take(queue, offset, granted_until.get(queue, 0.0))
-                taken.append(str(queue))
-            else:
+            if held is not None:
                 held.state.is_withheld = False
                 held.state.locked_until = granted_until.get(queue, 0.0)
                 self._offer(held)
-        if taken:
-            log.info("queues taken", queues=taken)
+        self.detect_pause()
+        if starts and self._pauses == pauses:
+            # All at once, so that a consumer that leaves after its first message commits where each queue starts.
+            for queue, offset in starts.items():
+                self._take(queue, offset, granted_until.get(queue, 0.0))
+            log.info("queues taken", queues=[str(queue) for queue in starts])
 
     def _is_worked_on(self, queue: MessageQueue) -> bool:
         """Return whether `queue` is consumed in order and one of its messages is still being handled.

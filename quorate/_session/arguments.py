@@ -9,6 +9,7 @@ import math
 from bisect import bisect_left
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import datetime, timedelta
+from decimal import Decimal
 from typing import Literal
 
 from quorate._session.filters import Filter, Sql
@@ -157,6 +158,7 @@ def attributes_of(declared: Declared, given: Attributes, own: Mapping[str, str])
         if name not in known:
             raise InvalidArgument(f"there is no attribute {name!r}: use {', '.join(known)}")
         attribute, text = known[name], str(value).lower() if isinstance(value, bool) else str(value)
+        text = f"{Decimal(text):f}" if isinstance(value, float) else text  # without an exponent
         if value is not None and attribute.parse(text) is None:
             reason = f" ({attribute.limitation})" if attribute.limitation else ""
             raise InvalidArgument(f"{name} must be {attribute.values_text}, not {value!r}{reason}")

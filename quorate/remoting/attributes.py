@@ -37,7 +37,7 @@ class Attribute(Generic[T]):
     def values_text(self) -> str:
         if isinstance(self.allowed, range):
             return f"{self.allowed[0]} to {self.allowed[-1]}"
-        return ", ".join(map(str, self.allowed))
+        return (" or " if len(self.allowed) == 2 else ", ").join(map(str, self.allowed))
 
     def parse(self, text: str) -> T | None:
         """Return the value that `text` stands for, or None if it is not allowed."""
@@ -58,7 +58,7 @@ class Hours(Attribute[float]):
 
     @property
     def values_text(self) -> str:
-        return f"hours above 0, or {self.default}"
+        return f"hours above 0 such as 1.5, or {self.default}"
 
     def parse(self, text: str) -> float | None:
         if text == str(self.default):

@@ -21,7 +21,7 @@ def set_attribute(rig, change):
     [
         ("message.type=LITE", "FIFO"),
         ("reserve.time=73", "retention_hours"),
-        ("reserve.time=0", "hours above 0, or -1"),
+        ("reserve.time=0", "hours above 0"),
         ("hold.unread=yes", "true"),
         ("max.message.bytes=1MB", "0 to 2147483647"),
     ],

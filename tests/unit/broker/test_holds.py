@@ -96,3 +96,15 @@ async def test_a_full_disk_deletes_held_messages_or_rejects_sends(tmp_path, monk
         full = "none"
         await trio.sleep(DECIDE_SECONDS + REFUSAL_SECONDS)
         assert (await mq.send("jobs", "new")).queue_offset == 3
+
+
+@pytest.mark.parametrize("pop", [False, True], ids=["pull", "pop"])
+async def test_a_new_group_starts_at_the_first_held_message(tmp_path, pop):
+    async with whole_cluster(tmp_path) as (mq, _, _):
+        await fill(mq, 1)
+        await mq.admin.purge_topic("jobs")  # the queue no longer counts as new
+        await mq.admin.create_topic("jobs", attributes={"hold.unread": True})
+        for body in "ab":
+            await mq.send("jobs", body)
+        async with mq.subscribe("jobs", group="g", start="last", pop=pop) as inbox:
+            assert (await receive(inbox)).body == b"a"

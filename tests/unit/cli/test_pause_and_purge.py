@@ -51,6 +51,14 @@ async def test_hiding_messages_needs_a_confirmation(capsys, line):
     assert raised.value.exit_code == USAGE
 
 
+async def test_a_change_that_misses_a_leaderless_group_says_where_it_applies():
+    async with fake_client(groups=2, nodes=1) as (cluster, mq):
+        cluster.groups["broker-a"].refuse = lambda _request: (ResponseCode.SERVICE_NOT_AVAILABLE, "not leader")
+        cluster.groups["broker-b"].refuse = lambda _request: (ResponseCode.SUCCESS, "")
+        with pytest.raises(quorate.Unavailable, match=r"broker-a is unavailable .* applies in broker-b; repeat"):
+            await mq.admin.create_group(quorate.SubscriptionGroupConfig(group_name="g"), attributes={})
+
+
 async def test_a_broker_that_cannot_purge_is_named():
     async with fake_client() as (cluster, mq):
         await mq.send("jobs", "x")

@@ -24,8 +24,10 @@ from quorate.remoting.frames import decode_frame
 from quorate.remoting.message import SYSFLAG_COMPRESSED, MessageQueue
 from quorate.remoting.message_codec import decode_stored
 from quorate.runtime.env import Env
+from tests.support.client import jobs
 from tests.support.client.fake_cluster import FakeCluster, Node, Parked, fake_client, fake_cluster
 from tests.support.client.messages import fill, offsets, take, without_leader
+from tests.support.client.whole_cluster import whole_cluster
 from tests.support.env import test_env as make_env
 from tests.support.env import wait_until
 
@@ -883,3 +885,11 @@ async def test_a_member_that_leaves_during_a_rebalance_commits_its_offsets() -> 
             await wait_until(lambda: len(inbox.queues) < 4, what="the first queue on its way")
             state.refuse = lambda request: None
         assert offsets(cluster) == {0: 2, 1: 2, 2: 2, 3: 2}
+
+
+async def test_a_consumer_that_leaves_after_its_first_message_commits_the_start_of_every_queue(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        await jobs.fill(mq, 16, queues=16)
+        async with mq.subscribe("jobs", group="g", start="first") as inbox:
+            await inbox.receive(timeout=5)
+        assert None not in [cluster.nodes["n0"].state.offsets.query("g", "jobs", number) for number in range(16)]
