@@ -7,16 +7,17 @@ from __future__ import annotations
 
 import math
 from bisect import bisect_left
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from datetime import datetime, timedelta
 from decimal import Decimal
+from functools import partial
 from typing import Literal
 
 from quorate._session.filters import Filter, Sql
 from quorate.errors import InvalidArgument
 from quorate.remoting.allocation import STRATEGIES, Strategy, average
 from quorate.remoting.attributes import Declared
-from quorate.remoting.message import PROPERTY_TIMER_DELAY_MS, PROPERTY_TIMER_DELIVER_MS, Message
+from quorate.remoting.message import PROPERTY_TIMER_DELAY_MS, PROPERTY_TIMER_DELIVER_MS, Message, MessageQueue
 from quorate.runtime.delay_levels import LONGEST_DAYS
 
 Body = bytes | bytearray | memoryview | str
@@ -172,12 +173,23 @@ def strategy_of(given: str | Strategy | None, *, broadcast: bool, pop: bool) -> 
         raise InvalidArgument("broadcast gives a message to every member, and pop to one: choose one of them")
     if given is not None and (broadcast or pop):
         raise InvalidArgument("with broadcast or pop, every member reads every queue: leave out strategy")
-    if given is None or callable(given):
-        return given or average
+    if given is None:
+        return average
+    if callable(given):
+        return partial(_checked_allocation, given)
     named = {each.__name__: each for each in STRATEGIES.values()}
     if isinstance(given, str) and given in named:
         return named[given]
     raise InvalidArgument(f"strategy must be {', '.join(named)} or a function, not {given!r}")
+
+
+def _checked_allocation(
+    strategy: Strategy, client_id: str, queues: Sequence[MessageQueue], members: Sequence[str]
+) -> list[MessageQueue]:
+    mine = strategy(client_id, queues, members)
+    if not isinstance(mine, Collection) or not set(mine) <= set(queues):
+        raise InvalidArgument(f"a strategy must return a list of some of the queues that it gets, not {mine!r:.200}")
+    return list(mine)
 
 
 def level_of(delay: object) -> int:

@@ -204,6 +204,13 @@ async def describe(name: str, target: Target, as_json: bool) -> None:
     """Show the number of queues, the type and the other attributes of topic NAME."""
     async with connected(target) as mq:
         config = await mq.admin.topic_config(name)
+        others = sorted((await mq.admin.route(name)).members)[1:]
+        configs = await mq.admin._ask_each_group(lambda group: mq.admin._config_in(group, name, None), {}, others)
+    differing = {
+        group: each.attributes
+        for group, each in sorted(configs.items())
+        if each and each.attributes != config.attributes
+    }
     kind = topic_type(config.attributes).lower()
     text = f"topic {name}, {config.write_queue_nums} queues per Raft group, type {kind}"
     further: dict[str, object] = {}
@@ -215,6 +222,9 @@ async def describe(name: str, target: Target, as_json: bool) -> None:
     attributes = {key: value for key, value in config.attributes.items() if key != TYPE_ATTRIBUTE}
     text += "".join(f", {key}={value}" for key, value in _valid_attributes(config).items() if key in attributes)
     further |= {"attributes": attributes} if attributes else {}
+    further |= {"other_attributes": differing} if differing else {}
+    for group, own in differing.items():
+        text += f"; in {group}: {', '.join(f'{key}={value}' for key, value in own.items()) or 'no attributes'}"
     print_result({"topic": name, "queues": config.write_queue_nums, "type": kind, **further}, text, as_json)
 
 

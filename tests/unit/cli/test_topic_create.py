@@ -190,3 +190,17 @@ async def test_a_name_server_without_the_route_causes_no_loss_of_queues(tmp_path
         await mq.admin.create_topic("jobs", queues=2)
         config = cluster.nodes["n0"].state.topics.get("jobs")
         assert (config.read_queue_nums, config.write_queue_nums) == (4, 2)
+
+
+async def test_describe_shows_the_attributes_that_differ_in_another_raft_group(tmp_path, capsys):
+    async with (
+        whole_cluster(tmp_path) as (mq, namesrv, _),
+        cluster_of(1, tmp_path / "b", (namesrv,), broker_name="broker-b") as (other, _),
+    ):
+        registered = []
+        other.nodes[await other.leader()].registration.when_registered(lambda: registered.append(True))
+        await wait_until(lambda: bool(registered))
+        await mq.admin.create_topic("jobs", attributes={"hold.unread": True})
+        await mq.admin.create_topic("jobs", attributes={"hold.unread": False}, raft_groups=["broker-b"])
+        await invoke_async("topic", "describe", "jobs", "-n", namesrv)
+        assert capsys.readouterr().out.endswith("hold.unread=true; in broker-b: hold.unread=false\n")

@@ -8,6 +8,7 @@ import pytest
 
 import quorate
 from quorate import rebalance
+from quorate._session.arguments import strategy_of
 from tests.support.client.fake_cluster import fake_client
 from tests.support.client.jobs import fill, receive
 from tests.support.client.whole_cluster import whole_cluster
@@ -117,3 +118,10 @@ async def test_options_that_contradict_each_other_are_rejected(options, text):
         with pytest.raises(quorate.InvalidArgument, match=text):
             async with mq.subscribe("t", group="g", **options):
                 pass
+
+
+@pytest.mark.parametrize("result", [None, [0, 1]])
+def test_a_strategy_must_return_some_of_its_queues(result):
+    strategy = strategy_of(lambda *_: result, broadcast=False, pop=False)
+    with pytest.raises(quorate.InvalidArgument, match="a strategy must return"):
+        strategy("me", [quorate.MessageQueue("jobs", "broker-a", 0)], ["me"])
