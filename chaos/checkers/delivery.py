@@ -294,6 +294,9 @@ class PoliciesKept:
         self._stored_ms = Column()
         self._hidden_ms = Column()
         self._purged = Column()
+        self._maybe_returned = Column()
+        """The hidden messages that a stopping consumer may have returned before, as retries that cost no attempt."""
+        self._interrupted_ms = -1
         self._is_purge_asked = False
         self._purged_before = 0.0
         self._joined: dict[str, float] = {}
@@ -312,6 +315,8 @@ class PoliciesKept:
                 self._stored_ms[event.message] = math.ceil(event.at * 1000)
             case Joined():
                 self._joined[event.by] = event.at
+            case Interrupted():
+                self._interrupted_ms = math.ceil(event.at * 1000)
             case Purging():
                 self._is_purge_asked = True
             case Purged():
@@ -332,6 +337,8 @@ class PoliciesKept:
         if self._hidden_ms[number] != EMPTY:
             return None
         self._hidden_ms[number] = math.ceil(event.at * 1000)
+        if not event.is_purged and self._interrupted_ms > self._sending_ms[number]:
+            self._maybe_returned[number] = 1
         age_s = event.at - self._sending_ms[number] / 1000
         is_allowed = self._is_purge_asked if event.is_purged else 0 < reserve_s * (1 - clocks_differ) <= age_s
         return None if is_allowed else f"message {number} is hidden after {age_s:.2f} s, without a purge"
@@ -339,7 +346,8 @@ class PoliciesKept:
     def _first_receipt(self, event: Received, clocks_differ: float) -> str | None:
         hidden_ms, rate = self._hidden_ms[event.message], self._configured.rate
         # A retry that was already due outlives the original.
-        if hidden_ms != EMPTY and not event.times and hidden_ms < self._joined.get(event.by, 0.0) * 1000:
+        is_retry = event.times or self._maybe_returned[event.message] != EMPTY
+        if hidden_ms != EMPTY and not is_retry and hidden_ms < self._joined.get(event.by, 0.0) * 1000:
             return f"message {event.message} was hidden before {event.by} started, which has received it"
         # Consumers buffer messages, so only the total since the start is certain.
         elapsed_s = event.at - self._configured.at

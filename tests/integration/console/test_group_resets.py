@@ -50,7 +50,9 @@ async def test_a_consumer_sees_only_its_own_group_and_cannot_reset_it(tmp_path: 
         await admin.admin.access.create_user("shop", secret_key="shop-secret", consume=["jobs"], groups=["g"])
         await web.log_in("shop", "shop-secret")
         assert "1 message is waiting" in (await web.get("/group?name=g")).text
-        assert [(await web.get(path)).status for path in ("/group?name=other", "/groups")] == [403, 403]
+        assert (await web.get("/group?name=other")).status == 403
+        listed = (await web.get("/groups")).body.decode()
+        assert ("/group?name=g" in listed, "name=other" in listed) == (True, False)
         forced = {"_confirmed": "yes", "plan": "broker-a/0=2"}
         assert (await web.post("/group/reset", forced, page=FORM)).status == 403
         assert await admin.pull_consumer("g").query(QUEUES[0]) == 1

@@ -125,11 +125,14 @@ async def test_a_wrong_key_a_withdrawn_right_and_an_old_secret_are_rejected(
                 return [response.code for response in responses]
 
             async def warm_up(user: User) -> None:
+                """Stop at the first round that the C extension serves alone. Python may take any single request."""
                 broker.access.set_table(table_of(user))
                 for _ in range(5):
                     checked_in_python.clear()
                     assert await send_and_pull(user) == SERVED
-                assert checked_in_python == []
+                    if not checked_in_python:
+                        return
+                pytest.fail(f"Python still checks {checked_in_python}")
 
             await warm_up(ALICE)
             connection = await client.connect(cluster.address("n0"))

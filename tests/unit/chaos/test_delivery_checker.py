@@ -128,6 +128,9 @@ def test_only_old_or_purged_messages_are_hidden_and_they_stay_hidden() -> None:
     assert violations(*sent, Joined(4, "c", "G"), hidden, *consume(7), END) == []
     again = ["message 1 was hidden before c started, which has received it"]
     assert violations(*sent, hidden, Joined(6, "c", "G"), *consume(7), END) == again
+    stop, later = Interrupted(2, "b", "G"), (Joined(6, "c", "G"), *consume(7), END)
+    assert violations(*sent, stop, hidden, *later) == []
+    assert violations(*sent, stop, Purging(4, "operator"), Hidden(5, "all", 1, True), *later) == again
     assert violations(*sent, *consume(1), Purged(3, "operator", 2), END) == ["message 1 has survived a purge"]
 
 
