@@ -73,7 +73,6 @@ from quorate._session.lifetime import connecting, joining
 from quorate.client import Client as _Client
 from quorate.client import connect as _connect
 from quorate.consumer import Inbox as _Inbox
-from quorate.runtime.system.signals import stopping_on_signals
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -358,8 +357,7 @@ class Client(ClientMethods, Async):
     @asynccontextmanager
     async def subscribe(self, *args: Any, stop_on_signals: bool = False, **kwargs: Any) -> AsyncIterator[Inbox]:
         host = InboxHost(self._portal, ReceivedMessage, AsyncioPrefetchBuffer)
-        wake = partial(self._portal.loop.call_soon_threadsafe, host.stop)
-        with stopping_on_signals(wake if stop_on_signals else None):
+        with self._portal.stopping_on_signals(host.stop) if stop_on_signals else nullcontext():
             membership = host.open(self._inner.subscribe(*args, **kwargs))
             async with AsyncioContextProxy(self._portal, membership, ends_with_client=True):
                 inbox = Inbox(self._portal, host, host.prefetch)

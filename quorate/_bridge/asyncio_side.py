@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Awaitable, Callable, Sequence
-from contextlib import AbstractAsyncContextManager, suppress
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import AbstractAsyncContextManager, contextmanager, suppress
 from contextvars import copy_context
 from functools import partial
 from types import TracebackType
@@ -14,6 +14,7 @@ from typing import Any, Generic, ParamSpec, TypeVar
 import trio
 
 from quorate._bridge.portal import Call, Closed, HeldContext, Portal, PrefetchBuffer, ending_of
+from quorate.runtime.system import signals
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -53,6 +54,21 @@ class AsyncioPortal(Portal[T]):
             self.join()
         if self.failure is not None:
             raise self.reason()
+
+    @contextmanager
+    def stopping_on_signals(self, stop: Callable[[], object]) -> Iterator[None]:
+        """Call `stop` in the event loop on the first SIGTERM or SIGINT during the `with` block."""
+
+        def wake_regularly() -> None:
+            nonlocal timer
+            timer = self.loop.call_later(signals.HANDLER_DELAY_S, wake_regularly)
+
+        timer = self.loop.call_soon(wake_regularly)
+        try:
+            with signals.stopping_on_signals(partial(self.loop.call_soon_threadsafe, stop)):
+                yield
+        finally:
+            timer.cancel()
 
     def begin(self, function: Callable[P, Awaitable[R]], *args: P.args, **kwargs: P.kwargs) -> _FutureCall:
         """Start `function(*args, **kwargs)` in the trio thread without waiting for its result."""

@@ -6,8 +6,18 @@ RuntimeError or leaves the lock held forever. This module therefore uses only pr
 
 from __future__ import annotations
 
+import math
+import threading
 from _queue import Empty, SimpleQueue  # gevent replaces those in `queue` with ones that other threads cannot wake
+from contextlib import suppress
 from threading import Lock as ThreadLock
+
+from quorate.runtime.system.signals import HANDLER_DELAY_S
+
+
+def longest_wait() -> float:
+    """Return how long this thread may block in one call, in seconds."""
+    return HANDLER_DELAY_S if threading.current_thread() is threading.main_thread() else threading.TIMEOUT_MAX
 
 
 class ThreadEvent:
@@ -33,13 +43,16 @@ class ThreadEvent:
     def wait(self, timeout: float | None = None) -> bool:
         """Block until the event is set and return True, or return False after `timeout` seconds."""
         waiter: SimpleQueue[bool] = SimpleQueue()
+        remaining, step = math.inf if timeout is None else timeout, longest_wait()
         try:
             self._waiting.add(waiter)
-            return self._is_set or waiter.get(timeout=None if timeout is None else max(timeout, 0))
-        except Empty:
+            while not self._is_set and remaining > 0:
+                with suppress(Empty):
+                    return waiter.get(timeout=min(remaining, step))
+                remaining -= step
             return self._is_set
         finally:
             self._waiting.discard(waiter)
 
 
-__all__ = ["ThreadEvent", "ThreadLock"]
+__all__ = ["ThreadEvent", "ThreadLock", "longest_wait"]

@@ -16,7 +16,7 @@ from typing import Any, Generic, ParamSpec, TypeVar
 import trio
 
 from quorate._bridge.portal import Call, Closed, HeldContext, Portal, PrefetchBuffer, ending_of
-from quorate._bridge.thread_events import ThreadEvent
+from quorate._bridge.thread_events import ThreadEvent, longest_wait
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -80,11 +80,11 @@ class ThreadPortal(Portal[T]):
     def _wait(self, call: _LockCall, interrupt: Callable[[], object], *, is_patient: bool) -> Any:
         self.submit(call)
         try:
-            call.done.acquire()
+            call.wait()
         except BaseException:
             self.post(interrupt)
             if is_patient and not call.is_finished:
-                call.done.acquire()
+                call.wait()
             raise
         if call.error is not None:
             raise call.error
@@ -114,6 +114,10 @@ class _LockCall(Call):
     def finish(self) -> None:
         self.is_finished = True
         self.done.release()
+
+    def wait(self) -> None:
+        while not self.done.acquire(timeout=longest_wait()):
+            pass
 
 
 class ThreadPrefetchBuffer(PrefetchBuffer[T]):

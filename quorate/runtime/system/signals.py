@@ -11,6 +11,9 @@ from types import FrameType
 from typing import Any
 
 SIGNALS = (signal.SIGTERM, signal.SIGINT)
+HANDLER_DELAY_S = 0.25
+"""The longest that the main thread should block in one call. Python runs signal handlers only in that thread, and a
+signal does not end a wait if it arrives just before the wait, or if the kernel delivers it to another thread."""
 
 _stops: dict[object, Callable[[], object]] = {}
 """The functions to call on the next SIGTERM or SIGINT, one for each active `stopping_on_signals` block."""

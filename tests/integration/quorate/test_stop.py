@@ -149,6 +149,24 @@ async def test_a_signal_lets_the_program_finish_what_it_is_at(way: str, number: 
 
 
 @pytest.mark.parametrize("way", PROGRAMS)
+async def test_a_signal_that_does_not_interrupt_the_main_thread_stops_the_program(way: str) -> None:
+    """The kernel may deliver a signal to any thread, and one may arrive just before the main thread blocks."""
+    in_another_thread = """
+import signal, threading
+threading.Thread(target=threading.Event().wait, daemon=True).start()
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+"""
+    async with fake_cluster(make_env()) as cluster:
+        fill(cluster, 5, queues=1)
+        cluster.topics["u"] = 1
+        async with running(in_another_thread + PROGRAMS[way], cluster.namesrv) as worker:
+            await worker.says(b"joined idle")
+            await worker.says(b"begins")
+            worker.process.send_signal(signal.SIGTERM)
+            await worker.says(b"left idle")
+
+
+@pytest.mark.parametrize("way", PROGRAMS)
 async def test_a_second_signal_does_what_it_would_have_done(way: str) -> None:
     async with fake_cluster(make_env()) as cluster:
         fill(cluster, 5, queues=1)
