@@ -14,6 +14,7 @@ class FollowerState:
     - `verified_index` is the index of the last entry known to match the leader's log (rabbitmq/ra#508).
     - `leader_commit` is the highest commit index received from the leader.
     - `heard_at` is the time of the leader's last message. It is valid only while there is a leader.
+    - `ignores_leader_until` is the time until which a message from this term's leader may predate its death.
     - `segments_from` is a log index, or normally 0. If it is set, the leader has told this node to fetch all earlier
       entries as whole segment files.
     """
@@ -25,6 +26,7 @@ class FollowerState:
         "_marks",
         "_seq",
         "heard_at",
+        "ignores_leader_until",
         "leader_commit",
         "segments_from",
         "verified_index",
@@ -38,6 +40,7 @@ class FollowerState:
         """Reset the state for a new term, dropping any pending reply."""
         self.verified_index = 0
         self.leader_commit = commit_index
+        self.ignores_leader_until = NEVER
         self.segments_from = 0
         self._seq = 0
         self._is_match = True

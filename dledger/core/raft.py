@@ -21,7 +21,8 @@ disrupting a live leader (Howard 2020). A rejection carries the voter's term, an
 once. Otherwise two survivors would reject each other forever if the one with the better log had the older term
 (etcd#8243). A voter that knows that the leader's process is gone (`PeerLost(hard)`) does not wait for the timeout, so
 failover after a kill takes milliseconds. If only the link between the leader and one follower broke, the other
-followers still hear the leader and reject the pre-vote. After a failed election a node goes back to pre-vote.
+followers still hear the leader and reject the pre-vote. A dead leader's last messages may be read after its loss is
+reported, so they are ignored for one heartbeat interval. After a failed election a node goes back to pre-vote.
 
 *Election restriction* (5.4.1). Logs are compared by the term and index of the last stored entry, and nothing else
 (dledger#52).
@@ -526,6 +527,7 @@ class Raft:
         elif self.role is Role.FOLLOWER:
             if hard and peer == self.leader:
                 self._follow(now, Cause.LEADER_CLOSED, self.term, None)
+                self._following.ignores_leader_until = now + self.config.heartbeat
                 self._timer.fire_within(now, self.config.peer_lost_jitter_max)
         elif hard and self.role is not Role.LEADER:
             if peer == self.leader:
@@ -707,7 +709,7 @@ class Raft:
     # Following
 
     def _accept_leader(self, now: float, peer: str, term: int) -> bool:
-        """Accept `peer` as the leader of `term`, or return False if the term is stale.
+        """Accept `peer` as the leader of `term`, or return False if the term is stale or its leader has just died.
 
         The leader need not be in this node's configuration (dissertation 4.1).
         """
@@ -718,6 +720,8 @@ class Raft:
             return False
         if term > self.term:
             self._follow(now, Cause.HIGHER_TERM, term, peer)
+        elif now < self._following.ignores_leader_until:
+            return False
         elif self.role is Role.LEADER or self.leader not in (None, peer):
             raise SafetyViolation(f"{peer} and {self.leader} both lead term {self.term} (Raft 5.2)")
         elif self.role is Role.PRE_CANDIDATE and self._ballot.ticket:

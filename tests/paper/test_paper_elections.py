@@ -155,6 +155,21 @@ def test_5_2_a_split_vote_is_resolved_by_random_timeouts() -> None:
     assert len(group.leaders()) == 1
 
 
+def test_the_last_messages_of_a_killed_leader_do_not_delay_the_election() -> None:
+    """They come on the leader's connection, and its death shows on the follower's, so either can be first."""
+    group = led_group()
+    raft = group.raft("n1")
+    heartbeat = msg.Append(1, raft.last_index, raft.log.last_term, raft.log.last_crc, raft.commit_index, 99)
+    group["n1"].step(PeerLost(group.now, "n0", True))
+    group["n1"].receive("n0", heartbeat)
+    assert raft.leader is None and raft.deadline <= group.now + raft.config.peer_lost_jitter_max
+
+    # A firewall can refuse the follower's connections to a leader that is alive.
+    group.now += raft.config.heartbeat
+    group["n1"].receive("n0", heartbeat)
+    assert raft.leader == "n0"
+
+
 def test_5_2_two_leaders_in_one_term_stop_the_node() -> None:
     group = led_group()
     group["n1"].receive("n2", msg.Append(1, 0, 0, 0, 0, 1))

@@ -478,7 +478,6 @@ def test_scenario_15_entries_end_a_pre_vote_round_and_are_taken() -> None:
     group["n0"].propose()
     group.settle()
     group.heal()
-    group.lose("n2", "n0", hard=True)
     group.tick("n2")
     assert group.raft("n2").role is Role.PRE_CANDIDATE
     group["n2"].receive("n0", append_of(group["n0"].log, 2, 2, term=1, seq=50))
