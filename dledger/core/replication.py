@@ -10,7 +10,7 @@ old connection are dropped.
 
 If exactly one entry is uncommitted, the leader first sends it to just enough of the fastest peers for a quorum. Sending
 it to all peers would delay the commit, especially if they share a machine. The remaining peers are *spared*: they get
-the entry in a batch a few milliseconds later, or at once if a fast peer does not reply.
+the entry in a batch after `spare_pause`, or at once if a fast peer does not reply.
 
 SEGMENTS: the peer needs trimmed entries or is too far behind. It gets a `SegmentsOffer` in place of each heartbeat, and
 no entries. The offer names the first entry that the leader will replicate, and the peer fetches all earlier ones as
@@ -208,8 +208,8 @@ class Replication:
     def end_iteration(self, now: float, *, can_spare: bool = True) -> None:
         """Send each peer the messages that it needs next, such as new entries or a new commit index.
 
-        If `can_spare` is True and the faster peers form a quorum, the slower peers may get their entries a few
-        milliseconds later, in one batch.
+        If `can_spare` is True and the faster peers form a quorum, the slower peers may get their entries up to
+        `spare_pause` later, in one batch.
         """
         config, log = self._config, self._log
         is_sparing = can_spare and self.spares and config.spare_pause

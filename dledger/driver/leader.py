@@ -36,11 +36,10 @@ from dledger.wake_up import WakeUp
 from quorate.runtime.env import Env
 from quorate.runtime.logs import Logger
 
-COMMIT_UPDATE_SECONDS = 0.002
-ENTRIES_FLOW_SECONDS = 0.010
-"""How often a busy leader checks whether it must send the commit index to followers in a separate message.
+COMMIT_UPDATE_SECONDS = 0.010
+"""How long the leader waits for a new entry to carry the commit index, before it sends that in a message of its own.
 
-No such message is needed while new entries keep flowing, because every AppendEntries message carries the commit index.
+Such a message and its reply cost as much as an entry, so a shorter wait would double the cost of a moderate load.
 """
 THROTTLE_CHECK_EVERY = 8
 """The leader checks for a lagging follower once per this many commits, or at every commit while it is throttling
@@ -264,36 +263,26 @@ class Leadership:
         self._control.refuse(STOPS)
 
     async def send_commit_updates(self) -> None:
-        """Background task that updates the followers when no new entry has been sent for a few milliseconds.
+        """Background task that updates the followers when no new entry has been sent for COMMIT_UPDATE_SECONDS.
 
         It sends the commit index, which followers otherwise receive with the next entry. It also sends entries that
         were held back from a slow follower because the other nodes were enough for a quorum.
         """
         while True:
             await self._commit_update_wake_up.wait()
-            pause = COMMIT_UPDATE_SECONDS
             while self._is_commit_update_due:
-                await self._clock.sleep(pause)
+                await self._clock.sleep(COMMIT_UPDATE_SECONDS)
                 recent = self._clock.monotonic() - COMMIT_UPDATE_SECONDS
-                followers = self._core.progress.values()
-                latest = max((progress.last_sent_at for progress in followers), default=recent)
-                # A follower is spared (`spared_since` is set) while entries are held back from it because the quorum
-                # does not need it. As long as new entries keep coming, its backlog is sent along with a later entry.
-                # Heartbeats keep `latest` recent too, but carry no entries, so the wait has its own limit.
-                overdue = recent - ENTRIES_FLOW_SECONDS
-                is_late = any(
-                    self._needs_commit_update(progress)
-                    and (
-                        progress.last_sent_at <= recent
-                        if progress.spared_since is None
-                        else latest <= recent or progress.spared_since <= overdue
-                    )
-                    for progress in followers
-                )
+                # Heartbeats keep `last_sent_at` recent, but bring a spared follower no entries.
+                waiting_since = [
+                    progress.last_sent_at if progress.spared_since is None else progress.spared_since
+                    for progress in self._core.progress.values()
+                    if self._needs_commit_update(progress)
+                ]
+                is_late = any(since <= recent for since in waiting_since)
                 if is_late:
                     self._end_iteration()
-                self._is_commit_update_due = latest > recent and not is_late
-                pause = ENTRIES_FLOW_SECONDS
+                self._is_commit_update_due = bool(waiting_since) and not is_late
 
     def _needs_commit_update(self, progress: Progress) -> bool:
         return progress.state is PeerState.REPLICATE and (

@@ -196,7 +196,8 @@ class Secured:
         return await self.ok(who, send(topic, "TRAN_MSG\x01true\x02", f=4))
 
     async def settle(self) -> None:
-        """Wait until every running node has applied all of the leader's entries."""
+        """Wait until every running node has applied all of the leader's entries, and buffered offsets."""
+        await wait_until(lambda: self.broker().state.offsets.are_logged)
         leader = self.broker().raft
         groups = [node.group for node in self.cluster.nodes.values()]
         await wait_until(lambda: all(group.committed_position == leader.end_position for group in groups))
