@@ -1,4 +1,4 @@
-"""The comparisons of ``benchmarks.compare --paired``: Quorate against NATS JetStream, Kafka and its own plain sends.
+"""The comparisons of ``benchmarks.compare --paired``: what a feature, a setting or a change costs Quorate.
 
 Each comparison starts the clusters that it needs and keeps them up while it alternates between two short measurements
 (`benchmarks.harness.pairs`). ``docs/reference/benchmarks.md`` explains each line.
@@ -6,11 +6,8 @@ Each comparison starts the clusters that it needs and keeps them up while it alt
 
 from __future__ import annotations
 
-import importlib.util
 import os
 import signal
-import sys
-import time
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
@@ -20,11 +17,11 @@ from typing import Any
 
 from attrs import asdict, define, evolve, field, frozen
 
-from benchmarks.harness import flows, generator, java, kafka, kernel, peers, wire
+from benchmarks.harness import flows, generator, kernel, wire
 from benchmarks.harness.clusters import QuorateCluster, QuorateFailed, with_group_settings
+from benchmarks.harness.driver import LoadFailed
 from benchmarks.harness.pairs import (
     CPU,
-    IDLE,
     LATENCY,
     RATE,
     SECONDS,
@@ -39,7 +36,7 @@ from benchmarks.harness.report import commit_of, log_progress, run_metadata
 from benchmarks.harness.stock_sends import CHINESE, REFERENCE, stock_sends
 from benchmarks.harness.variants import CLIENT_TLS, OURS, SIGNED, SYNC, TLS, VARIANTS, make_quorate
 
-DEFAULT = ("frames", "nats", "kafka", "consumer", "follower", "delayed", "levels", "transactions", "pop", "startup")
+DEFAULT = ("frames", "follower", "delayed", "levels", "transactions", "pop", "startup")
 COMPARISONS = (*DEFAULT, *VARIANTS)
 BASELINE = "baseline"
 """The name of the comparison with another checkout."""
@@ -56,7 +53,7 @@ _FLOWS = {
     "transactions": "a committed transaction",
     "pop": "a popped and acknowledged message",
 }
-_FAILURES = (peers.LoadFailed, kafka.KafkaFailed, QuorateFailed, wire.WireError, wire.Rejected, OSError)
+_FAILURES = (LoadFailed, QuorateFailed, wire.WireError, wire.Rejected, OSError)
 _TOPIC = "load"
 _RAMP_S = 0.15
 """The time for which each load runs before it is measured, so that its connections are open and its windows full."""
@@ -65,15 +62,7 @@ _SUSPENDABLE = "election_timeout_ms_min = 20000\nelection_timeout_ms_max = 30000
 _WRITTEN_PER_S = 700 << 20
 """An upper estimate of the bytes that three replicas write in a second."""
 _FLOW_MESSAGES_PER_S = 40_000
-_CONSUMED_PER_S = 200_000
-_WARM_MEASUREMENTS = 8
-"""The length of the warm-up of NATS and of Quorate next to it, in measurements."""
-_WARM_COMPILER_SHARE = 0.05
-"""JVMs count as warm once their compilers use less than this share of their CPU time."""
-_IDLE_ROUNDS = 3
 _STARTUP_ROUNDS = 5
-_KAFKA_BATCH_BYTES = 34 << 10
-_KAFKA_DEFAULT_FETCH_BYTES = 1 << 20
 _Goals = Mapping[str, Mapping[Figure, float | None]]
 """The figures of each load, with their goals."""
 
@@ -132,37 +121,24 @@ class PairedRun:
     """One run of paired comparisons.
 
     :param seconds: length of each measurement
-    :param warm_seconds: the limit for Kafka's warm-up
-    :param idle_seconds: length of each measurement of idle CPU
     :param data: directory for the clusters' data, which the caller deletes
-    :param client: the stock client whose frames are compared with NATS; by default, the costliest of this run
     :param baseline: the checkout for the comparison `BASELINE`
     """
 
     rounds: int
     seconds: float
-    warm_seconds: float
-    idle_seconds: float
     data: Path
     ours_options: Sequence[str] = ()
     fills_page_cache: bool = True
-    client: str | None = None
     baseline: Path | None = None
     lines: list[Line] = field(factory=list)
     notes: list[str] = field(factory=list)
     load_before: float = field(factory=lambda: os.getloadavg()[0])
-    _frame_costs: dict[str, float] = field(factory=dict, init=False)
 
     def run(self, chosen: Sequence[str]) -> None:
-        """Run the chosen comparisons. One that fails leaves a note, and the others still run.
-
-        :raises java.ToolMissing: a tool that one of them needs is missing; nothing has been measured then
-        """
-        _prepare_tools(chosen)
+        """Run the chosen comparisons. One that fails leaves a note, and the others still run."""
         steps: dict[str, Callable[[], None]] = {
             "frames": self._frames,
-            "nats": self._nats,
-            "kafka": partial(self._kafka, chosen),
             "follower": self._follower,
             **{name: partial(self._flow, name) for name in _FLOWS},
             "startup": self._startup,
@@ -170,7 +146,7 @@ class PairedRun:
             BASELINE: self._baseline,
         }
         for name, step in steps.items():
-            if name in chosen or (name == "kafka" and "consumer" in chosen):
+            if name in chosen:
                 log_progress(f"measuring {name}")
                 try:
                     step()
@@ -179,7 +155,7 @@ class PairedRun:
 
     def document(self) -> dict[str, Any]:
         """Return the complete result as a JSON-serializable dictionary."""
-        settings = {"rounds": self.rounds, "seconds": self.seconds, "warm_seconds": self.warm_seconds}
+        settings = {"rounds": self.rounds, "seconds": self.seconds}
         return {
             **run_metadata(self.load_before),
             "baseline_commit": None if self.baseline is None else commit_of(self.baseline),
@@ -214,14 +190,9 @@ class PairedRun:
         subject: Callable[[], Figures],
         baseline: Callable[[], Figures],
         goals: Mapping[Figure, float | None],
-        *,
-        writes: bool = True,
     ) -> None:
-        """Alternate between two loads, and add a line for each figure in `goals`.
-
-        :param writes: whether the loads write enough to need prefaulted memory
-        """
-        self._add(title, self._alternate(subject, baseline, self.rounds, writes=writes), goals)
+        """Alternate between two loads, and add a line for each figure in `goals`."""
+        self._add(title, self._alternate(subject, baseline, self.rounds, writes=True), goals)
 
     def _alternate(
         self, subject: Callable[[], Figures], baseline: Callable[[], Figures], rounds: int, *, writes: bool
@@ -245,10 +216,10 @@ class PairedRun:
         goals: Mapping[Figure, float | None],
         rounds_per_start: int | None = None,
     ) -> None:
-        """Add a line for each figure in `goals`. Raises peers.LoadFailed if no round is usable."""
+        """Add a line for each figure in `goals`. Raises LoadFailed if no round is usable."""
         usable = [pair for pair in pairs if all(found[figure.field] for found in pair for figure in goals)]
         if not usable:
-            raise peers.LoadFailed(f"{title}: no message succeeded")
+            raise LoadFailed(f"{title}: no message succeeded")
         if len(usable) < len(pairs):
             self._note(f"{title}: {len(pairs) - len(usable)} rounds are left out because a load stalled completely")
         subject, baseline = zip(*usable, strict=True)
@@ -269,87 +240,6 @@ class PairedRun:
             with self._quorate() as ours:
                 subject, baseline = (partial(ours.sends, client=each) for each in (client, REFERENCE))
                 self._compare(f"frames of {client} / of {REFERENCE}", subject, baseline, {RATE: None, CPU: 1.2})
-            self._frame_costs[client] = self.lines[-1].median
-
-    def _nats(self) -> None:
-        costs = {REFERENCE: 1.0, **self._frame_costs}
-        client = self.client or max(costs, key=costs.__getitem__)
-        with peers.NatsCluster(self.data) as servers, self._quorate() as ours:
-            stream = peers.PeerTopic("nats", servers.addresses, servers.pids, _TOPIC)
-            stream.create()
-            self._idle(ours.target.pids, servers.pids)
-            stream.load("sends", 0.0, self.seconds * _WARM_MEASUREMENTS)
-            evolve(ours, seconds=self.seconds * _WARM_MEASUREMENTS).sends(client=client)
-            sends, latency = (partial(stream.load, mode, _RAMP_S, self.seconds) for mode in ("sends", "latency"))
-            title = f"with frames of {client} / NATS"
-            self._compare(f"sends {title}", partial(ours.sends, client=client), sends, {RATE: 2.0, CPU: 0.5})
-            self._compare(f"one in flight {title}", partial(ours.latency, client=client), latency, {LATENCY: 1.0})
-
-    def _idle(self, ours: list[int], others: list[int]) -> None:
-        """Measure both idle clusters at the same time, in intervals long enough to include their periodic jobs."""
-        time.sleep(self.idle_seconds / 2)
-        pairs = []
-        for _ in range(min(self.rounds, _IDLE_ROUNDS)):
-            meters = generator.Meter(ours), generator.Meter(others)
-            time.sleep(self.idle_seconds)
-            subject, baseline = ({IDLE.field: meter.read(0).broker_cpu * 100} for meter in meters)
-            pairs.append((subject, baseline))
-        self._add("idle, three nodes / NATS", pairs, {IDLE: 1.5})
-
-    def _kafka(self, chosen: Sequence[str]) -> None:
-        with kafka.KafkaCluster(self.data) as servers:
-            topic = peers.PeerTopic("kafka", servers.addresses, servers.pids, _TOPIC)
-            self._warm_kafka(evolve(topic, name="warm"))
-            if "kafka" in chosen:
-                self._kafka_brokers(topic)
-            if "consumer" in chosen:
-                self._consumers(topic)
-
-    def _warm_kafka(self, topic: peers.PeerTopic) -> None:
-        """Apply load until the JVMs have compiled their hot code, or for `warm_seconds` at most."""
-        topic.create()
-        end = time.monotonic() + self.warm_seconds
-        while True:
-            compiling, total = java.compiler_seconds(topic.pids), kernel.cpu_seconds(topic.pids)
-            # Small messages make more requests, which is what triggers compilation, and write less to disk.
-            topic.load("batches", 0.0, 4.0, "-size=32")
-            rate = topic.load("batches", _RAMP_S, 0.5)[RATE.field]
-            topic.load("reads", 0.0, 1.5, "-fetch-bytes=4096")
-            topic.load("reads", 0.0, 0.5)
-            share = (java.compiler_seconds(topic.pids) - compiling) / (kernel.cpu_seconds(topic.pids) - total)
-            progress = f"its JVMs spend {share:.0%} of their CPU time compiling"
-            log_progress(f"  Kafka {kafka.VERSION} takes {rate:,.0f} messages/s, and {progress}")
-            if share < _WARM_COMPILER_SHARE:
-                return
-            if time.monotonic() > end:
-                self._note(f"Kafka is not warm after {self.warm_seconds:.0f} s: {progress}; raise --warm")
-                return
-
-    def _kafka_brokers(self, topic: peers.PeerTopic) -> None:
-        topic.create()
-        with self._quorate() as ours:
-            theirs = partial(topic.load, "batches", _RAMP_S, self.seconds)
-            self._compare("batches of 32 / Kafka", ours.batches, theirs, {RATE: 1.0, CPU: None})
-            for what, limit in (("32 messages", _KAFKA_BATCH_BYTES), ("1 MiB", _KAFKA_DEFAULT_FETCH_BYTES)):
-                theirs = partial(topic.load, "reads", _RAMP_S, self.seconds, f"-fetch-bytes={limit}")
-                title = f"reads of 32 messages / Kafka's of {what}"
-                self._compare(title, ours.pulls, theirs, {RATE: 1.0, CPU: None}, writes=False)
-
-    def _consumers(self, topic: peers.PeerTopic) -> None:
-        messages = round(self.seconds * _CONSUMED_PER_S)
-
-        def client_round(client: str, address: str, workload: str) -> Figures:
-            command = [sys.executable, "-m", "benchmarks.harness.client_round", client, workload]
-            command += [f"--address={address}", "--topic=consumed", f"--group=g{time.time_ns()}"]
-            return peers.run_generator([*command, f"--messages={messages}"], 120.0)
-
-        with self._quorate() as ours:
-            clients = partial(client_round, OURS, ours.namesrv), partial(client_round, "aiokafka", topic.addresses)
-            log_progress(f"  sending {messages:,} messages to each system for the consumers")
-            for client in clients:
-                client("buffered")
-            subject, baseline = (partial(client, "consumes") for client in clients)
-            self._compare("Python consumer / aiokafka", subject, baseline, {RATE: 1.2}, writes=False)
 
     def _follower(self) -> None:
         with self._quorate() as ours:
@@ -428,13 +318,3 @@ class PairedRun:
         finally:  # a failure keeps the rounds before it
             for what in filter(pairs.get, goals):
                 self._add(f"{what}, {title}", pairs[what], goals[what], _ROUNDS_PER_START)
-
-
-def _prepare_tools(chosen: Sequence[str]) -> None:
-    """Download and build what the comparisons need, so that this disturbs no measurement. Raises java.ToolMissing."""
-    if "consumer" in chosen and importlib.util.find_spec("aiokafka") is None:
-        raise java.ToolMissing("aiokafka is not installed; run this command with `uv run --group benchmarks`")
-    if {"kafka", "consumer"} & set(chosen):
-        java.class_path("kafka_server", kafka.VERSION)
-    if {"kafka", "consumer", "nats"} & set(chosen):
-        peers.build()

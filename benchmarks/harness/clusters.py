@@ -48,10 +48,8 @@ class Cluster(ABC):
     """Number of brokers that store each message."""
     admin: wire.Keys | None = None
     """The keys that sign the requests for setup and probing, or None without access control."""
-    generator_options: Sequence[str] = ()
-    """The arguments that the load generator needs to connect."""
     security = Security()
-    """The same settings for a load generator that runs in this process."""
+    """The keys and the CA certificate with which the load generator connects."""
 
     def __enter__(self) -> Self:
         return self

@@ -54,8 +54,6 @@ BATCH_FRAMES = 32
 PULL_MESSAGES = 32
 REST_S = 0.0002
 _RECEIVE_BYTES = 1 << 20
-_PREFAULT_BYTES = 5 << 30
-"""Memory to prefault before a write load. It exceeds what three logs grow by in one 8 s measurement."""
 _LENGTH = struct.Struct(">I")
 
 
@@ -506,7 +504,6 @@ def _parse_arguments() -> argparse.Namespace:
     parser.add_argument("--credentials", type=Path, help="sign with the access_key and secret_key of this TOML file")
     parser.add_argument("--client", choices=list(stock_sends()), help="send this stock client's recorded frames")
     parser.add_argument("--ca", help="connect with TLS, and trust this CA certificate")
-    parser.add_argument("--prefault", type=Path, help="prefault the page cache through this directory before sending")
     options = parser.parse_args()
     if options.client and (options.credentials or options.mode not in ("sends", "latency")):
         parser.error("--client works only with the modes sends and latency, and without --credentials")
@@ -565,8 +562,6 @@ def main() -> None:
                     rate=options.rate,
                     pids=pids,
                     security=security,
-                    prefault=options.prefault
-                    and partial(kernel.prefault_page_cache, options.prefault, _PREFAULT_BYTES),
                     client=options.client,
                 )
     except (wire.WireError, wire.Rejected, OSError) as error:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import shutil
 import subprocess
 import tempfile
@@ -36,7 +35,7 @@ def class_path(folder: str, version: str) -> str:
             return found
     for tool in ("java", "mvn"):
         if shutil.which(tool) is None:
-            raise ToolMissing(f"{tool} is not on PATH; install it to run the servers of benchmarks/{folder}")
+            raise ToolMissing(f"{tool} is not on PATH; install it to run benchmarks/{folder}")
     target.parent.mkdir(parents=True, exist_ok=True)
     command = ["mvn", "-q", "-B", "-f", str(pom), "dependency:build-classpath", f"-Dserver.version={version}"]
     command += ["-Dmdep.includeScope=runtime", f"-Dmdep.outputFile={target}"]
@@ -77,17 +76,6 @@ class Server:
             self.process = subprocess.Popen(
                 self.command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, preexec_fn=kernel.die_with_parent
             )
-
-
-def compiler_seconds(pids: Iterable[int]) -> float:
-    """Return the CPU time that the just-in-time compilers of these JVMs have used."""
-    total = 0.0
-    for pid in pids:
-        for thread in Path(f"/proc/{pid}/task").iterdir():
-            with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # The thread has exited.
-                if "CompilerThre" in (thread / "comm").read_text():
-                    total += int((thread / "schedstat").read_text().split()[0]) / 1e9
-    return total
 
 
 class ServerGroup:

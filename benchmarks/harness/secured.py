@@ -38,7 +38,6 @@ class SecuredCluster(QuorateCluster):
         self.title = "Quorate with TLS" if has_tls else "Quorate with signatures"
         self.admin = wire.Keys("bench-admin", secrets.token_hex(16))
         self._user = wire.Keys("bench-user", secrets.token_hex(16))
-        self.generator_options = [f"--credentials={_write_keys(folder / 'user.toml', self._user)}"]
         self.security = Security(self._user, str(folder / "ca.crt") if has_tls else None)
         _write_keys(folder / "admin.toml", self.admin)
         config = (REPOSITORY / "cluster.toml").read_text()
@@ -50,7 +49,6 @@ class SecuredCluster(QuorateCluster):
             between_nodes = "enforcing" if has_peer_tls else "disabled"
             config += f'\n[tls]\nmode = "permissive"\nbetween_nodes = "{between_nodes}"\n'
             config += 'ca = "ca.crt"\ncert = "node.crt"\nkey = "node.key"\n'
-            self.generator_options.append(f"--ca={folder / 'ca.crt'}")
         _FILES.write_atomic(str(folder / "cluster.toml"), config.encode())
 
     def start(self) -> None:
@@ -71,9 +69,8 @@ class SecuredCluster(QuorateCluster):
                     raise wire.Rejected(f"creating user {name}", response)
 
 
-def _write_keys(path: Path, keys: wire.Keys) -> Path:
+def _write_keys(path: Path, keys: wire.Keys) -> None:
     _FILES.write_atomic(str(path), format_credentials(Credentials(keys.access_key, keys.secret_key)).encode())
-    return path
 
 
 def _write_certificates(folder: Path) -> None:

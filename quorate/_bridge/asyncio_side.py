@@ -59,6 +59,8 @@ class AsyncioPortal(Portal[T]):
     def stopping_on_signals(self, stop: Callable[[], object]) -> Iterator[None]:
         """Call `stop` in the event loop on the first SIGTERM or SIGINT during the `with` block."""
 
+        timer: asyncio.Handle
+
         def wake_regularly() -> None:
             nonlocal timer
             timer = self.loop.call_later(signals.HANDLER_DELAY_S, wake_regularly)
