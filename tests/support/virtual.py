@@ -6,8 +6,10 @@ its computation, and its result does not depend on the speed or the load of the 
 
 from __future__ import annotations
 
+import itertools
 import math
 from collections.abc import Awaitable, Callable
+from heapq import heappop, heappush
 from random import Random
 from typing import Any, TypeVar
 
@@ -15,7 +17,7 @@ import trio
 from attrs import evolve
 from trio._core._run import GLOBAL_RUN_CONTEXT
 
-from chaos.sim.machines.clock import EPOCH_MS, EventQueue, NodeClock, VirtualTime, repeatable_scheduler
+from chaos.sim.machines.clock import EPOCH_MS, NodeClock, VirtualTime, repeatable_scheduler
 from chaos.sim.machines.disk import Disk
 from chaos.sim.machines.machine import Machine
 from chaos.sim.machines.network import Network
@@ -31,32 +33,70 @@ LATENCY_S = 0.0005
 THREAD_S = 0.0005
 """The time that every call in a worker thread takes, such as an fdatasync."""
 
-_trio_run = trio.run
+_trio_run, _trio_sleep = trio.run, trio.sleep
 
 
 class JumpingTime(trio.abc.Clock):
-    """Like trio's `MockClock` with autojump, but without an extra pass of the event loop for each jump."""
+    """Like trio's `MockClock` with autojump, but without an extra pass of the event loop for each jump.
+
+    It also runs the network's events and ends sleeps, which costs a fraction of what a cancel scope for each would.
+    """
 
     def __init__(self) -> None:
         self.now = 0.0
+        self._numbers = itertools.count()
+        self._due: list[tuple[float, int, Callable[[], None]]] = []
 
     def start_clock(self) -> None:
         self._runner = GLOBAL_RUN_CONTEXT.runner
+        self._due.clear()
 
     def current_time(self) -> float:
         return self.now
 
     def jump(self, seconds: float) -> None:
         self.now += seconds
+        while self._due and self._due[0][0] <= self.now:
+            heappop(self._due)[2]()
+
+    def call_at(self, when: float, act: Callable[[], None]) -> None:
+        heappush(self._due, (when, next(self._numbers), act))
+
+    def call_after(self, seconds: float, act: Callable[[], None]) -> None:
+        self.call_at(self.now + seconds, act)
 
     def deadline_to_sleep_time(self, deadline: float) -> float:
         """trio calls this when no task is runnable. `wait_all_tasks_blocked` and `run_sync_soon` precede a jump."""
-        if deadline <= self.now or self._runner.entry_queue.size():
-            return 0.0
-        if deadline == math.inf or self._runner.waiting_for_idle:
-            return math.inf
-        self.jump(deadline - self.now)
+        if self._due:
+            deadline = min(deadline, self._due[0][0])
+        if deadline > self.now:
+            if self._runner.entry_queue.size():
+                return 0.0
+            if deadline == math.inf or self._runner.waiting_for_idle:
+                return math.inf
+        self.jump(max(0.0, deadline - self.now))
         return 0.0
+
+
+async def sleep(seconds: float, *, shield: bool = False) -> None:
+    """Replace `trio.sleep`."""
+    clock = trio.lowlevel.current_clock()
+    if not isinstance(clock, JumpingTime) or not 0 < seconds < math.inf:
+        return await _trio_sleep(seconds)
+    waiting = [trio.lowlevel.current_task()]
+
+    def wake() -> None:
+        if waiting:
+            trio.lowlevel.reschedule(waiting.pop())
+
+    def abort(_raise_cancel: object) -> trio.lowlevel.Abort:
+        if shield:
+            return trio.lowlevel.Abort.FAILED
+        waiting.clear()
+        return trio.lowlevel.Abort.SUCCEEDED
+
+    clock.call_after(seconds, wake)
+    await trio.lowlevel.wait_task_rescheduled(abort)
 
 
 class _Clock(RealClock):
@@ -93,17 +133,13 @@ class VirtualMachine:
         """Return the network of this trio run, which starts on first use."""
         net = self._net.get()
         if net is None:
-            time: Any = self.clock  # the simulator reads only `now`
-            event_queue = EventQueue(time)
-            network = Network(self.seed, event_queue, self.clock.current_time, lambda link, data: None)
+            time: Any = self.clock  # it stands in for the simulator's time and event queue
+            network = Network(self.seed, time, self.clock.current_time, lambda link, data: None)
             network.link(HOST, HOST).latency = LATENCY_S
-            machine = Machine(
-                "test", HOST, self.seed, time, event_queue, NodeClock(time), Disk("test", Random(self.seed))
-            )
+            machine = Machine("test", HOST, self.seed, time, time, NodeClock(time), Disk("test", Random(self.seed)))
             network.hosts[HOST] = machine
             net = Process(machine, network).env.net
             self._net.set(net)
-            trio.lowlevel.spawn_system_task(event_queue.run)
         return net
 
 
@@ -119,6 +155,5 @@ async def run_in_simulated_thread(
     not block.
     """
     async with limiter or trio.to_thread.current_default_thread_limiter():
-        with trio.move_on_after(THREAD_S, shield=not abandon_on_cancel):
-            await trio.sleep_forever()
+        await sleep(THREAD_S, shield=not abandon_on_cancel)
         return function(*args)

@@ -22,7 +22,7 @@ from quorate.runtime import real, write_marker
 from quorate.runtime.env import Env
 from quorate.runtime.simulated import simulated_env
 from tests.support import env
-from tests.support.virtual import JumpingTime, VirtualMachine, run_in_simulated_thread
+from tests.support.virtual import JumpingTime, VirtualMachine, run_in_simulated_thread, sleep
 
 HAS_MEMORY = Path(write_marker.MOUNTS_FILE).exists() and write_marker._is_memory(write_marker.MEMORY_FOLDER)
 FORBIDDEN = {
@@ -67,6 +67,7 @@ def virtual_machine(request: pytest.FixtureRequest, marker_folder: str | None) -
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(env, "virtual_machine", machine)
         patch.setattr(trio, "run", machine.run)
+        patch.setattr(trio, "sleep", sleep)
         patch.setattr(trio.to_thread, "run_sync", run_in_simulated_thread)
         # No unit test can observe a sync, and its duration depends on the disk. fstat also rejects a closed descriptor.
         patch.setattr(os, "fsync", os.fstat)
