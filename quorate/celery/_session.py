@@ -16,9 +16,11 @@ import trio
 from quorate._admin.group_progress import GroupReader
 from quorate._bridge.thread_side import ThreadPortal
 from quorate._consume.queue_puller import REFUSED_PULL_S, SUSPEND_S
+from quorate.celery._direct import DirectSender
 from quorate.client import Client
 from quorate.errors import AccessDenied, InvalidArgument, NoTopic, QuorateError, RequestRefused
-from quorate.remoting.message import PROPERTY_PRIORITY, MessageQueue
+from quorate.producer import Preferred, set_priority
+from quorate.remoting.message import PROPERTY_PRIORITY, Message, MessageQueue
 from quorate.remoting.message_types import parse_priority
 from quorate.remoting.pop_info import pop_retry_topic
 from quorate.runtime.delay_levels import LONGEST_DAYS
@@ -83,7 +85,13 @@ class Session(ThreadPortal[Client]):
             return False
         return True
 
+    def begun(self) -> None:
+        self._direct = DirectSender(self.value.producer)
+
     def ended(self) -> None:
+        self._prepared.clear()  # later sends must report that the session has ended
+        if hasattr(self, "_direct"):
+            self._direct.close()
         self._notifier.close()  # also wakes the delivering thread
 
     def abandon(self) -> None:
@@ -101,10 +109,13 @@ class Session(ThreadPortal[Client]):
             return False
         return True
 
+    def _is_prepared(self, topic: str) -> bool:
+        route = self.value.routes.known(topic) if topic in self._prepared else None
+        return route is not None and not route.provisional
+
     async def prepare(self, topic: str, *, is_queue: bool) -> None:
         """Create the topic and the group of a queue or an exchange, unless that has been done."""
-        route = self.value.routes.known(topic)
-        if topic in self._prepared and route is not None and not route.provisional:
+        if self._is_prepared(topic):
             return
         admin = self.value.admin
         # A send to a deleted topic recreates it without attributes.
@@ -153,6 +164,18 @@ class Session(ThreadPortal[Client]):
         return waiting
 
     # ------------------------------------------------------------------------------------------------------------ sends
+
+    def put_blocking(self, topic: str, body: bytes, priority: int, due_ms: int) -> None:
+        """Like `put`, but called from another thread."""
+        if due_ms or not self._is_prepared(topic):
+            self.call(self.put, topic, body, priority, due_ms)
+            return
+        message = Message(topic=topic, body=body, properties={})
+        set_priority(message, priority)
+        is_stored, tried = self._direct.send(message)
+        if not is_stored:
+            queue = None if tried is None else Preferred.of(tried)
+            self.call(self.value.producer.send, message, queue=queue, timeout=SEND_S)
 
     async def put(self, topic: str, body: bytes, priority: int, due_ms: int) -> None:
         """Store a message in a queue. The broker holds it until the Unix time `due_ms`, unless that is near."""

@@ -9,8 +9,8 @@ from __future__ import annotations
 import re
 import ssl
 import weakref
-from collections.abc import Awaitable, Callable
-from contextlib import ExitStack
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from heapq import heappop, heappush
 from importlib.metadata import version
@@ -179,7 +179,8 @@ class Channel(virtual.Channel):
     def _put(self, queue: str, message: Envelope, **_: Any) -> None:
         transport, due_ms = self.connection, _due_ms(message["headers"])
         body, priority = dumps(message).encode(), self._get_message_priority(message)
-        transport.call(transport.session.put, self._topic(queue), body, priority, due_ms)
+        with _retried_by_kombu():
+            transport.session.put_blocking(self._topic(queue), body, priority, due_ms)
 
     # -------------------------------------------------------------------------------------------------------- consuming
 
@@ -360,13 +361,9 @@ class Transport(virtual.Transport):
         return topic_name(self._namespace, kind, name)
 
     def call(self, function: Callable[..., Awaitable[R]], *args: Any) -> R:
-        """Run `function` in the session's thread. Only an error that can pass becomes one that kombu retries."""
-        try:
+        """Run `function` in the session's thread."""
+        with _retried_by_kombu():
             return self.session.call(function, *args)
-        except (AccessDenied, CertificateError):
-            raise
-        except (NoRoute, SendFailed, Unavailable) as error:
-            raise RecoverableConnectionError(str(error)) from error
 
     def establish_connection(self) -> Any:
         try:
@@ -435,6 +432,17 @@ class Transport(virtual.Transport):
         loop.call_soon = call_soon
         loop.add_reader(descriptor := session.arrivals.fileno(), deliver)
         self._leave_hub = lambda: loop.readers.get(descriptor, [None])[0] is deliver and loop.remove(descriptor)
+
+
+@contextmanager
+def _retried_by_kombu() -> Iterator[None]:
+    """Turn the errors that can pass into one that kombu retries."""
+    try:
+        yield
+    except (AccessDenied, CertificateError):
+        raise
+    except (NoRoute, SendFailed, Unavailable) as error:
+        raise RecoverableConnectionError(str(error)) from error
 
 
 def _allowance(qos: Any, held: dict[int, Any]) -> int:

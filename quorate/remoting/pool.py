@@ -95,7 +95,7 @@ class RemotingClient:
         self._log = log
         self._on_request = on_request
         self._on_lost = on_lost
-        self._sign = sign
+        self.sign = sign
         self._on_connect = on_connect
         self._closed_unheard = "closed by peer" + (f" without any response ({silence_hint})" if silence_hint else "")
         self._limits = limits or Limits()
@@ -264,8 +264,8 @@ class RemotingClient:
             started = self._env.clock.monotonic()
             connection = await self.connect(address, timeout=min(timeout, self._connect_timeout_s))
             timeout = max(0.001, timeout - (self._env.clock.monotonic() - started))
-        if self._sign is not None:
-            self._sign(command)
+        if self.sign is not None:
+            self.sign(command)
         return await connection.request(command, timeout)
 
     async def ask(self, address: str, command: Command, timeout: float, event: trio.Event) -> Asked:
@@ -281,16 +281,16 @@ class RemotingClient:
         connection = slot.connection if slot is not None else None
         if connection is None or connection.closed_reason is not None:
             connection = await self.connect(address, timeout=min(timeout, self._connect_timeout_s))
-        if self._sign is not None:
-            self._sign(command)
+        if self.sign is not None:
+            self.sign(command)
         return connection.ask(command, event)
 
     async def invoke_oneway(self, address: str, command: Command, timeout: float = 3.0) -> None:
         """Send a one-way request. Raises ConnectFailed or ConnectionLost. Cancel-safe."""
         connection = await self.connect(address, timeout=timeout)
         await connection.wait_writable()
-        if self._sign is not None:
-            self._sign(command)
+        if self.sign is not None:
+            self.sign(command)
         connection.send_oneway(command)
 
     def request(self, code: int, ext: Mapping[str, object] | None = None, body: bytes = b"") -> Command:
