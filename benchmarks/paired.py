@@ -105,6 +105,9 @@ class _Loads:
     def pulls(self) -> Figures:
         return self._run(generator.run_pull, pids=self.target.pids)
 
+    def through_follower(self, **options: Any) -> Figures:
+        return evolve(self, target=evolve(self.target, address=self.followers[0])).sends(**options)
+
     def flow(self, run: Callable[[flows.Target, int], generator.LoadResult]) -> Figures:
         return asdict(run(self.target, round(self.seconds * _FLOW_MESSAGES_PER_S)))
 
@@ -176,7 +179,9 @@ class PairedRun:
         with cluster:
             cluster.start()
             leader = cluster.make_topic(_TOPIC, flows.QUEUES)
-            target = flows.Target(leader, _TOPIC, cluster.broker_pids, cluster.broker_name)
+            target = flows.Target(
+                leader, _TOPIC, cluster.broker_pids, cluster.broker_name, cluster.security.keys, cluster.admin
+            )
             followers = [node.address for node in cluster.brokers if node.address != leader]
             pids = [node.pid for node in cluster.nodes]
             try:
@@ -243,8 +248,9 @@ class PairedRun:
 
     def _follower(self) -> None:
         with self._quorate() as ours:
-            through = evolve(ours, target=evolve(ours.target, address=ours.followers[0]))
-            self._compare("sends through a follower / direct", through.sends, ours.sends, {RATE: 0.5, CPU: None})
+            self._compare(
+                "sends through a follower / direct", ours.through_follower, ours.sends, {RATE: 0.5, CPU: None}
+            )
 
     def _flow(self, name: str) -> None:
         with self._quorate() as ours:
@@ -267,6 +273,8 @@ class PairedRun:
             "one in flight": {LATENCY: None},
             "pulls": {RATE: pulls_goal},
         }
+        if name == SIGNED:  # Pops need the messages of the transactions, which retention deletes under later loads.
+            goals = {**{load: {CPU: 1.3} for load in ("transactions", "pop", "sends through a follower")}, **goals}
         self._compare_clusters(f"{VARIANTS[name]} / default", partial(self._quorate, name), self._quorate, goals)
 
     def _baseline(self) -> None:
@@ -296,6 +304,8 @@ class PairedRun:
             "batches": partial(_Loads.batches, prefault=self._prefault),
             "one in flight": _Loads.latency,
             "pulls": _Loads.pulls,
+            "sends through a follower": partial(_Loads.through_follower, prefault=self._prefault),
+            **{name: partial(_Loads.flow, run=flows.FLOWS[name]) for name in _FLOWS},
         }
         pairs = defaultdict[str, list[Pair]](list)
         try:

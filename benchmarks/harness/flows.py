@@ -50,6 +50,9 @@ class Target:
     topic: str
     pids: list[int]
     broker_name: str = "broker-a"
+    keys: wire.Keys | None = None
+    """The keys that sign the load."""
+    admin: wire.Keys | None = None
 
 
 class _Header(msgspec.Struct):
@@ -62,14 +65,22 @@ class _Header(msgspec.Struct):
 _decode = msgspec.json.Decoder(_Header).decode
 
 
-def _template(code: int, fields: dict[str, str], flag: int = 0) -> bytes:
-    """Return a request header as a format string, which takes the placeholders in `fields` and then the request id."""
-    header = wire.encode_request(code, 0, fields)[_PREFIX.size :]
-    return header.replace(b'"opaque":0', b'"opaque":%d').replace(b'"flag":0', b'"flag":%d' % flag)
+class _Template:
+    """A request without a body, whose `fields` have placeholders such as `%(name)s`."""
 
+    def __init__(self, code: int, fields: dict[str, str], keys: wire.Keys | None, flag: int = 0) -> None:
+        self._keys = keys
+        if keys is not None:
+            self._signed_text = keys.signed_text(fields).decode()
+            fields = {"AccessKey": keys.access_key, **fields, "Signature": "%(signature)s"}
+        header = wire.encode_request(code, 0, fields)[_PREFIX.size :].decode()
+        self._header = header.replace('"opaque":0', '"opaque":%(opaque)d').replace('"flag":0', f'"flag":{flag}')
 
-def _frame(header: bytes) -> bytes:
-    return _PREFIX.pack(4 + len(header), len(header)) + header
+    def frame(self, **values: object) -> bytes:
+        if self._keys is not None:
+            values["signature"] = self._keys.signature((self._signed_text % values).encode()).decode()
+        header = (self._header % values).encode()
+        return _PREFIX.pack(4 + len(header), len(header)) + header
 
 
 class _Client(ABC):
@@ -121,15 +132,16 @@ class _Producer(_Client):
             connection=number,
             frames=2 * WINDOW,
             batch=1,
+            keys=target.keys,
             properties=properties,
             sys_flag=sys_flag,
         )
         self._in_flight = 0
         self._commits = sys_flag == _PREPARED
-        fields = {"producerGroup": _GROUP, "tranStateTableOffset": "%b", "commitLogOffset": "%d"}
-        fields |= {"commitOrRollback": str(_COMMIT), "fromTransactionCheck": "false", "msgId": "%b"}
-        fields |= {"transactionId": "%b", "topic": target.topic, "bname": target.broker_name}
-        self._end = _template(wire.END_TRANSACTION, fields, _ONEWAY)
+        fields = {"producerGroup": _GROUP, "tranStateTableOffset": "%(offset)s", "commitLogOffset": "%(position)d"}
+        fields |= {"commitOrRollback": str(_COMMIT), "fromTransactionCheck": "false", "msgId": "%(key)s"}
+        fields |= {"transactionId": "%(key)s", "topic": target.topic, "bname": target.broker_name}
+        self._end = _Template(wire.END_TRANSACTION, fields, target.keys, _ONEWAY)
 
     def fill(self) -> None:
         while (free := min(WINDOW, self.left) - self._in_flight) > 0:
@@ -142,8 +154,8 @@ class _Producer(_Client):
         self.left -= 1
         if self.is_success(header) and self._commits:
             ext = header.ext
-            key, position = ext["transactionId"].encode(), int(ext["msgId"][-16:], 16)
-            self.unsent += _frame(self._end % (ext["queueOffset"].encode(), position, key, key, 0))
+            key, position = ext["transactionId"], int(ext["msgId"][-16:], 16)
+            self.unsent += self._end.frame(offset=ext["queueOffset"], position=position, key=key, opaque=0)
 
 
 class _Popper(_Client):
@@ -152,10 +164,11 @@ class _Popper(_Client):
     def __init__(self, target: Target, group: str, messages: int) -> None:
         super().__init__(messages)
         names = {"consumerGroup": group, "topic": target.topic, "bname": target.broker_name}
-        pop = {"queueId": "-1", "maxMsgNums": "%d", "invisibleTime": str(_INVISIBLE_MS), "pollTime": "15000"}
-        pop |= {"bornTime": "%d", "initMode": "0", "expType": "TAG", "exp": "*", "order": "false"}
-        self._pop = _template(wire.POP_MESSAGE, names | pop)
-        self._ack = _template(wire.ACK_MESSAGE, names | {"queueId": "%b", "extraInfo": "%b %b", "offset": "%b"})
+        pop = {"queueId": "-1", "maxMsgNums": "%(count)d", "invisibleTime": str(_INVISIBLE_MS), "pollTime": "15000"}
+        pop |= {"bornTime": "%(now_ms)d", "initMode": "0", "expType": "TAG", "exp": "*", "order": "false"}
+        self._pop = _Template(wire.POP_MESSAGE, names | pop, target.keys)
+        ack = {"queueId": "%(queue)s", "extraInfo": "%(info)s %(offset)s", "offset": "%(offset)s"}
+        self._ack = _Template(wire.ACK_MESSAGE, names | ack, target.keys)
         self._broker_name = target.broker_name
         self._asked: dict[int, int] = {}
         """The number of messages that each pop in flight asks for, by request id."""
@@ -170,7 +183,7 @@ class _Popper(_Client):
                 return
             self._opaque += 1
             self._asked[self._opaque] = count
-            self.unsent += _frame(self._pop % (count, time.time() * 1000, self._opaque))
+            self.unsent += self._pop.frame(count=count, now_ms=time.time() * 1000, opaque=self._opaque)
 
     def handle(self, header: _Header) -> None:
         if self._asked.pop(header.opaque, None) is None:
@@ -184,11 +197,10 @@ class _Popper(_Client):
         for start, offsets in zip(ext["startOffsetInfo"].split(";"), ext["msgOffsetInfo"].split(";"), strict=True):
             kind, queue, first = start.split()
             info = f"{first} {ext['popTime']} {_INVISIBLE_MS} {ext['reviveQid']} {kind} {self._broker_name} {queue}"
-            queue_id, receipt = queue.encode(), info.encode()
-            for offset in offsets.split()[2].encode().split(b","):
+            for offset in offsets.split()[2].split(","):
                 self._acks += 1
                 self._opaque += 1
-                self.unsent += _frame(self._ack % (queue_id, receipt, offset, offset, self._opaque))
+                self.unsent += self._ack.frame(queue=queue, info=info, offset=offset, opaque=self._opaque)
 
 
 def _exchange(connections: dict[socket.socket, _Client]) -> None:
@@ -220,7 +232,7 @@ def _measure(target: Target, clients: Sequence[_Client], *, visible_after_s: flo
     """
     messages = sum(client.left for client in clients)
     with contextlib.ExitStack() as opened:
-        admin = opened.enter_context(wire.Connection(target.address))
+        admin = opened.enter_context(wire.Connection(target.address, keys=target.admin))
         connections = {opened.enter_context(wire.connect(target.address, 5.0)): client for client in clients}
         for connection in connections:
             connection.setblocking(False)
@@ -271,7 +283,7 @@ def run_transactions(target: Target, messages: int) -> LoadResult:
 def run_pop(target: Target, messages: int) -> LoadResult:
     """Measure pops and acks of a new consumer group. The topic must hold at least `messages` messages."""
     group = f"{_GROUP}_{time.time_ns():x}"
-    with wire.Connection(target.address) as admin:
+    with wire.Connection(target.address, keys=target.admin) as admin:
         wire.create_group(admin, group)
     return _measure(target, [_Popper(target, group, messages // CONNECTIONS) for _ in range(CONNECTIONS)])
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import binascii
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
@@ -18,6 +19,7 @@ from broker.remoting.responses import (
 from broker.service import Failure
 from broker.state.pop_batches import SPAN_MAX, BatchKey
 from quorate._limits import REQUEST_ACKS
+from quorate.access.model import Action
 from quorate.remoting.bodies import BatchAck, BatchAckMessageRequestBody, from_plain
 from quorate.remoting.codes import RETRY_TOPIC_PREFIX, SERIALIZE_JSON, RequestCode, ResponseCode
 from quorate.remoting.command import Command, Int32, encode_response
@@ -77,6 +79,7 @@ class PopAckProcessor:
     def __init__(self, broker: BrokerContext) -> None:
         self._loop = broker.loop
         self._service = broker.acks
+        self._access = broker.authorizer
 
     def ack(self, request: Command, conn: Client) -> None:
         _info, receipt = receipt_of(request)
@@ -88,8 +91,14 @@ class PopAckProcessor:
         These clients send one request per message. The requests for one popped batch differ only in the offset, so they
         are parsed, validated and logged together. Returns the index of the first frame that was not handled.
         """
-        batches, end = _leading_acks(frames, at)
-        loop, service = self._loop, self._service
+        loop, service, access = self._loop, self._service, self._access
+
+        def is_allowed(key: BatchKey) -> bool:
+            return not access.is_on or access.allows(
+                conn.principal, access.group_rights(Action.SUB, key.group, [key.topic])
+            )
+
+        batches, end = _leading_acks(frames, at, is_allowed)
         for key, is_ordered, offsets, opaques in batches:
             done = respond_to_all_when_done(loop, opaques, conn)
             if service.ack_all(conn, key, offsets, done, is_ordered=is_ordered) is not None:
@@ -123,11 +132,11 @@ class PopAckProcessor:
         self._service.change_invisible_time(conn, receipt, invisible_ms, done, suspend=suspend)
 
 
-def _leading_acks(frames: list[Frame], at: int) -> tuple[list[_Acks], int]:
+def _leading_acks(frames: list[Frame], at: int, is_allowed: Callable[[BatchKey], bool]) -> tuple[list[_Acks], int]:
     """Group the typical ACK_MESSAGE requests from `frames[at]` on by popped batch.
 
-    Also returns the index of the first other frame. A typical request is well-formed, is not one-way, and has the
-    message's offset as the last part of `extraInfo`.
+    Also returns the index of the first other frame. A typical request is well-formed, allowed and not one-way, and has
+    the message's offset as the last part of `extraInfo`.
     """
     batches: dict[tuple[str, str, str, str], _Acks] = {}
     try:
@@ -146,6 +155,8 @@ def _leading_acks(frames: list[Frame], at: int) -> tuple[list[_Acks], int]:
                 if info.offset is not None:
                     break
                 key = _key_of(info, fields.consumer_group, fields.topic, parse_int(fields.queue_id, "queueId", 32))
+                if not is_allowed(key):
+                    break
                 acks = batches[batch] = _Acks(key, info.is_ordered, [], [])
             acks.offsets.append(int(offset))
             acks.opaques.append(header.opaque)

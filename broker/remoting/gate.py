@@ -6,15 +6,18 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, cast
 
 from broker.cluster.forwarding import ForwardedConnection
+from broker.remoting.native_access import NativeAccess
 from broker.remoting.permissions import Attempt, Permission
 from broker.remoting.responses import Client
 from broker.service import ErrorCode, Failure
-from quorate.access.authentication import authenticate
+from quorate._native import hot
+from quorate.access.authentication import authenticate, identify
 from quorate.access.nodes import node_principal
 from quorate.remoting.codes import FLAG_ONEWAY, RequestCode, ResponseCode
 from quorate.remoting.command import Command
 from quorate.remoting.connection import Connection
 from quorate.remoting.errors import BodyError, HeaderError, RemoteProtocolError
+from quorate.remoting.fast_headers import decode_send
 from quorate.remoting.frames import Frame, FrameReader, decode_frame
 from quorate.remoting.signature import ACCESS_KEY
 
@@ -31,6 +34,7 @@ class Gate:
         self._control = broker.access
         self._access = broker.authorizer
         self._permissions = permissions
+        self._native = None if hot is None else NativeAccess(broker.authorizer)
 
     def admit(self, code: int, request: Command, frame: Frame, conn: Client) -> Failure | bool:
         """Authenticate and authorize a request, and set `conn.principal` to its sender.
@@ -59,6 +63,27 @@ class Gate:
                 cast(Connection, conn).is_authenticated = True
         conn.principal = principal
         return self._check(permission, Attempt(self._broker, principal, request, frame)) or True
+
+    def count_signed(self, code: int, request: Command, frames: list[Frame], conn: Client, *, are_sends: bool) -> int:
+        """Return how many of the first frames have this code and one sender, and set `conn.principal` to that sender.
+
+        `request` is the first frame, decoded. Sends count only while they go to the first one's topic, which the sender
+        may use. For other requests the caller must check the rights. This logs nothing: what it does not count needs
+        `admit`.
+        """
+        if self._native is None or conn.is_forwarded or len(frames) < 2:
+            return 0
+        principal, topic = identify(self._control, request, conn.peer[0]), None
+        if isinstance(principal, str):
+            return 0
+        conn.principal = principal
+        cast(Connection, conn).is_authenticated = True
+        if are_sends:
+            topic = decode_send(frames[0]).topic
+            if self._broker.state.topics.get(topic) is None or not self._access.can_cache_send(principal, topic):
+                return 0
+        key = self._native.key_of(principal)
+        return hot.count_signed(frames, code, principal.user.encode(), key, None if topic is None else topic.encode())
 
     def _check(self, permission: Permission, attempt: Attempt) -> Failure | None:
         is_node = attempt.principal.is_node and permission.is_for_nodes

@@ -57,8 +57,10 @@ class NativeAccess:
         self._control = access.control
         self._keys: dict[str, SigningKey] = {}
         self._keys_version = self._control.version
+        self._forwarded: dict[str, SendGrants] = {}
+        """The permissions of forwarded sends, by the client's host. Each forwarded batch has a new connection."""
 
-    def _key_of(self, principal: Principal) -> SigningKey:
+    def key_of(self, principal: Principal) -> SigningKey:
         """Return the cached key for verifying a user's request signatures. The user must exist."""
         if self._keys_version != self._control.version:
             self._keys, self._keys_version = {}, self._control.version
@@ -71,9 +73,12 @@ class NativeAccess:
 
     def send_grants(self, conn: Client) -> SendGrants:
         """Return the connection's cached send permissions that are still valid."""
-        grants: SendGrants | None = conn.attributes.get(GRANTS)
+        cache, key = (self._forwarded, conn.peer[0]) if conn.is_forwarded else (conn.attributes, GRANTS)
+        grants: SendGrants | None = cache.get(key)
         if grants is None or grants.version != self._control.version:
-            grants = conn.attributes[GRANTS] = SendGrants(self._control.version)
+            if len(self._forwarded) >= GRANTS_MAX:
+                self._forwarded.clear()
+            grants = cache[key] = SendGrants(self._control.version)
         return grants
 
     def remember_send(self, conn: Client, topic: str) -> None:
@@ -85,7 +90,7 @@ class NativeAccess:
         if names not in grants and self._access.can_cache_send(principal, topic):
             if len(grants) >= GRANTS_MAX:
                 grants.clear()
-            grants[names] = self._key_of(principal)
+            grants[names] = self.key_of(principal)
 
     def pull_check(
         self, principal: Principal | None, group: str, topic: str, fields: Mapping[str, str]
@@ -101,4 +106,4 @@ class NativeAccess:
         values = [fields[name].encode(errors="replace") for name in names]
         first, second = names.index("commitOffset"), names.index("queueOffset")
         texts = values[:first], values[first + 1 : second], values[second + 1 :]
-        return SignatureCheck(self._key_of(principal), *map(b"".join, texts))
+        return SignatureCheck(self.key_of(principal), *map(b"".join, texts))

@@ -49,6 +49,8 @@ BAD_INPUT: Final = (HeaderError, BodyError)
 """The errors of a malformed request. The client gets SYSTEM_ERROR with the error's text."""
 PULLED_AT_ONCE_BYTES: Final = 65_536
 """If a client has more than this many bytes of unsent responses, its next pull waits until the socket drains."""
+SIGNED_AT_ONCE: Final = 256
+"""The most requests whose signatures are verified together."""
 _QUERY_OFFSET_CODE: Final = int(RequestCode.QUERY_CONSUMER_OFFSET)
 
 
@@ -86,9 +88,7 @@ class Router:
         self._gate: Gate | None = None
         if broker.access.is_on:
             self._gate = Gate(broker, {int(code): route.permission for code, route in routes.items()})
-        self._runs = {
-            code: route.serve_run for code, route in self._routes.items() if route.serve_run and self._gate is None
-        }
+        self._runs = {code: route.serve_run for code, route in self._routes.items() if route.serve_run}
         self._pulls = {code: self._guarded(code, each.handler) for code, each in hot.items() if each.node is ANY}
         self._sends = {code: self._guarded(code, each.handler) for code, each in hot.items() if each.node is LEADER}
         self._store_fast = send.store_fast
@@ -239,8 +239,16 @@ class Router:
         return 1
 
     def _handle_others(self, code: int, frames: list[Frame], at: int, conn: Client, is_leader: bool) -> int:
-        if is_leader and code in self._runs and (end := self._runs[code](frames, at, conn)) > at:
+        serve_run, gate = self._runs.get(code) if is_leader else None, self._gate
+        if serve_run is not None and gate is None and (end := serve_run(frames, at, conn)) > at:
             return end - at
+        if serve_run is not None and gate is not None:
+            run = frames[at : at + SIGNED_AT_ONCE]
+            if count := gate.count_signed(code, decode_frame(run[0]), run, conn, are_sends=False):
+                # Otherwise each frame that is left would have all later signatures verified again.
+                for frame in run[serve_run(run[:count], 0, conn) : count]:
+                    self._handle_all(conn, [frame], can_pause=False)
+                return count
         self._dispatch(code, frames[at], conn, is_leader)
         return 1
 
@@ -308,16 +316,20 @@ class Router:
             self._forwarder.submit_batch(SendBatch(state, loop, conn, sends))
             return
         batches: list[SendBatch] = []
-        for opaque, frame in sends.items():
-            code = peek_code(frame)
+        opaques, frames, at = list(sends), list(sends.values()), 0
+        while at < len(frames):
+            frame, code, count = frames[at], peek_code(frames[at]), 1
             with _RequestBoundary(self, code, frame, conn):
                 request = decode_frame(frame)
-                if not self._admit(gate, code, request, frame, conn):
-                    continue
-                if not batches or batches[-1].principal != conn.principal:
-                    batches.append(SendBatch(state, loop, conn, {}))
-                batches[-1].sends[opaque] = frame
-                batches[-1].rechecks[opaque] = gate.recheck(request, frame, conn)
+                signed = gate.count_signed(code, request, frames[at : at + SIGNED_AT_ONCE], conn, are_sends=True)
+                if signed or self._admit(gate, code, request, frame, conn):
+                    count = signed or 1
+                    if not batches or batches[-1].principal != conn.principal:
+                        batches.append(SendBatch(state, loop, conn, {}))
+                    admitted = opaques[at : at + count]
+                    batches[-1].sends.update(zip(admitted, frames[at : at + count], strict=True))
+                    batches[-1].rechecks.update(dict.fromkeys(admitted, gate.recheck(request, frame, conn)))
+            at += count
         for batch in batches:
             self._forwarder.submit_batch(batch)
 

@@ -118,9 +118,10 @@ class Route(NamedTuple):
     effect: Effect
     permission: needs.Permission
     serve_run: Callable[[list[Frame], int, Any], int] | None = None
-    """An optional handler for consecutive requests, which the leader uses if access control is off.
+    """An optional handler for consecutive requests, which the leader uses.
 
-    `serve_run(frames, at, conn)` returns the index of the first frame that it leaves to `handler`.
+    `serve_run(frames, at, conn)` returns the index of the first frame that it leaves to `handler`. With access control,
+    all frames are signed by `conn.principal`, whose rights it must check instead of `permission`.
     """
 
 

@@ -6,7 +6,7 @@ A transaction begins with a send (`broker.produce`). Its id is the queue offset 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from functools import partial
+from functools import cache, partial
 from typing import TYPE_CHECKING, Final
 
 from broker.access.service import real_topic
@@ -31,6 +31,8 @@ if TYPE_CHECKING:
 _GIVEN_UP: Final = CHECK_MAX_TIME_TOPIC.encode()
 _NOT_FOUND: Final = Failure(ErrorCode.INVALID_TRANSACTION, "Find prepared transaction message failed")
 
+_Claim = tuple[bytes, int, bytes]
+"""The producer group, the log position and the topic of a half message."""
 End = tuple[int, str, int, Decision]
 """A producer's decision: (transaction id, producer group, log position of the half message, decision)."""
 
@@ -69,18 +71,25 @@ class TransactionService:
         """
         while ends:
             halves: list[bytes | None] = [None] * len(ends)
-            claims: Sequence[tuple[bytes, int] | None] = [None] * len(ends)
-            if hot is not None and not self._access.is_on:
+            claims: Sequence[_Claim | None] = [None] * len(ends)
+            if hot is not None:
                 halves = self.resolver.read_cached([end[0] for end in ends])
                 claims = hot.read_claims(halves)
             self._settle_confirmed(caller, zip(ends, halves, claims, strict=False))
             ends = ends[len(halves) :]
 
-    def _settle_confirmed(self, caller: Caller, rows: Iterable[tuple[End, bytes | None, object]]) -> None:
-        """Carry out requests, each given with its half message and that message's (producer group, log position)."""
+    def _settle_confirmed(self, caller: Caller, rows: Iterable[tuple[End, bytes | None, _Claim | None]]) -> None:
+        """Carry out requests, each given with its half message and what the C extension has read from that."""
         valid: dict[int, Resolution] = {}
+        access = self._access
+
+        @cache
+        def is_allowed(topic: bytes) -> bool:
+            rights = access.topic_rights(Action.PUB, topic.decode(errors="replace"))
+            return not access.is_on or (bool(topic) and access.allows(caller.principal, rights))
+
         for (transaction, group, position, decision), half, claim in rows:
-            if half is not None and claim == (group.encode(), position):
+            if half and claim and claim[:2] == (group.encode(), position) and is_allowed(claim[2]):
                 valid.setdefault(transaction, (decision, half))
                 continue
             if valid:  # the decisions take effect in the order of their requests

@@ -99,8 +99,14 @@ def release_held(
     Returns a `Draft` (see broker/produce/reappend.py) for each of `records`, or None if it needs the Python path.
     """
 
-def read_claims(records: Sequence[bytes | None], /) -> list[tuple[bytes, int] | None]:
-    """Return the producer group and the first log position of each half message, or None if it is unusual."""
+def read_claims(records: Sequence[bytes | None], /) -> list[tuple[bytes, int, bytes] | None]:
+    """Return the producer group, first log position and topic of each half message, or None if it is unusual."""
+
+def count_signed(frames: list[Any], code: int, user: bytes, key: SigningKey, topic: bytes | None, /) -> int:
+    """Return how many of the first frames have this request code, and are signed by this user with this key.
+
+    With `topic`, they must also be sends to it. A header that needs Python's decoder ends the count.
+    """
 
 class SigningKey:
     """A user's secret key, prepared for computing request signatures."""

@@ -363,14 +363,16 @@ static PyObject *draft_of(PyObject *record, const Release *release)
     return Py_BuildValue("((y#L)N)", topic.start, (Py_ssize_t)topic.length, (long long)queue_id, draft);
 }
 
-/* Return (producer group, first log position) of a half message, None if Python must read them, or NULL on error. */
+/* Return (producer group, first log position, topic) of a half message, None if Python must read them, or NULL on error. */
 static PyObject *claim_of(PyObject *record, const Release *Py_UNUSED(release))
 {
     Stored half;
     Text group = read_stored(record, &half) ? value_of(&half.pairs, TEXT("PGROUP")) : TEXT("");
     if (!group.length)
         Py_RETURN_NONE;
-    return Py_BuildValue("(y#L)", group.start, (Py_ssize_t)group.length, (long long)first_position(&half));
+    Text topic = value_of(&half.pairs, TEXT("REAL_TOPIC"));
+    return Py_BuildValue("(y#Ly#)", group.start, (Py_ssize_t)group.length, (long long)first_position(&half),
+                         topic.length ? (const char *)topic.start : "", (Py_ssize_t)topic.length);
 }
 
 /* Return a list with the result of `convert` for each of `records`, or NULL on error. */

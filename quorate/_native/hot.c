@@ -151,6 +151,7 @@ static PyObject *stage(PyObject *Py_UNUSED(self), PyObject *const *args, Py_ssiz
 
 static PyMethodDef methods[] = {
     {"stage", (PyCFunction)(void (*)(void))stage, METH_FASTCALL, "See _hot.pyi."},
+    {"count_signed", count_signed, METH_VARARGS, "See _hot.pyi."},
     {"crc32", crc32_of_buffer, METH_VARARGS, "See _hot.pyi."},
     {"build_pull_response", build_pull_response, METH_VARARGS, "See _hot.pyi."},
     {"cut_frames", cut_frames, METH_VARARGS, "See _hot.pyi."},

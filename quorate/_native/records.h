@@ -225,6 +225,7 @@ PyObject *pull_key(PyObject *module, PyObject *args);
 PyObject *read_appends(PyObject *module, PyObject *const *args, Py_ssize_t count);
 PyObject *serve_pulls(PyObject *module, PyObject *args);
 int prepare_pulls(void);
+PyObject *count_signed(PyObject *module, PyObject *args);
 PyObject *encode_sends(PyObject *module, PyObject *args, PyObject *keywords);
 PyObject *unfilled(PyObject *module, PyObject *length);
 int prepare_sends(void);

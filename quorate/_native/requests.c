@@ -402,17 +402,30 @@ int read_frame(Input *input, Frame *frame)
     return 1;
 }
 
-int read_send(const Frame *frame, Request *request, Field *fields, Scratch *scratch)
+static inline int read_header(const Frame *frame, Header *header, Request *request, Field *fields, Scratch *scratch)
 {
     Input input = {frame->header.start, frame->header.start + frame->header.length};
     request->body = frame->body;
     request->fields = fields;
     request->opaque = request->field_count = 0;
+    header->request = request;
+    header->scratch = scratch;
+    header->code = header->flag = header->has_code = header->has_fields = header->by_letter.seen = header->by_name.seen = 0;
+    int is_read = frame->serialization == 1 ? read_binary(&input, header) : !frame->serialization && read_json(&input, header);
+    request->code = header->code;
+    return is_read;
+}
+
+int read_any_request(const Frame *frame, Request *request, Field *fields, Scratch *scratch)
+{
     Header header;
-    header.request = request;
-    header.scratch = scratch;
-    header.code = header.flag = header.has_code = header.has_fields = header.by_letter.seen = header.by_name.seen = 0;
-    if (!(frame->serialization == 1 ? read_binary(&input, &header) : !frame->serialization && read_json(&input, &header)))
+    return read_header(frame, &header, request, fields, scratch);
+}
+
+int read_send(const Frame *frame, Request *request, Field *fields, Scratch *scratch)
+{
+    Header header;
+    if (!read_header(frame, &header, request, fields, scratch))
         return 0;
     /* Either kind of names is valid with any code. The producer group's name shows which one the client uses. */
     int has_letters = header.by_letter.seen >> GROUP & 1, has_names = header.by_name.seen >> GROUP & 1;

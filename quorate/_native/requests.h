@@ -15,7 +15,7 @@ typedef struct {
 } Field;
 
 typedef struct {
-    int64_t opaque, queue_id, sys_flag, born_ms, message_flag, reconsume_times;
+    int64_t code, opaque, queue_id, sys_flag, born_ms, message_flag, reconsume_times;
     Text topic, properties, body;
     int is_batch, is_oneway;
     int is_decoded; /* not a remoting frame: the response is just the queue offset */
@@ -49,6 +49,9 @@ int read_frame(Input *input, Frame *frame);
 /* Parse a send frame. `request` points into the frame and into `scratch`, which must outlive it. Returns 0 if the frame
    needs the Python decoder, or if `scratch` is too full. `fields` is NULL, or an array of FIELDS_MAX items. */
 int read_send(const Frame *frame, Request *request, Field *fields, Scratch *scratch);
+
+/* Like `read_send` for a request of any kind, of which it sets only the code, the id, the fields and the body. */
+int read_any_request(const Frame *frame, Request *request, Field *fields, Scratch *scratch);
 
 /* A send's access key and signature, and the values that the signature covers, in order. */
 typedef struct {

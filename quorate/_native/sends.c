@@ -637,6 +637,30 @@ static int read_parsed(PyObject *tuple, Frame *frame)
     return 1;
 }
 
+PyObject *count_signed(PyObject *Py_UNUSED(module), PyObject *args)
+{
+    PyObject *frames, *key;
+    long long code;
+    const char *user, *topic;
+    Py_ssize_t user_length, topic_length, count = 0;
+    if (!PyArg_ParseTuple(args, "O!Ly#O!z#", &PyList_Type, &frames, &code, &user, &user_length, &signing_key_type, &key,
+                          &topic, &topic_length))
+        return NULL;
+    Parsed one;
+    Scratch scratch;
+    Frame frame;
+    for (SignedText *text = &one.signed_text; count < PyList_GET_SIZE(frames); count++) {
+        scratch.used = 0;
+        if (!read_parsed(PyList_GET_ITEM(frames, count), &frame)
+            || !(topic ? read_send : read_any_request)(&frame, &one.request, one.fields, &scratch)
+            || one.request.code != code || (topic && !is_text(one.request.topic, topic, topic_length))
+            || !read_signed_text(&one.request, text) || !is_text(text->access_key, user, user_length)
+            || !is_signature_of(text->signature, (const SigningKey *)key, text->parts, text->count))
+            break;
+    }
+    return PyLong_FromSsize_t(count);
+}
+
 /* Parse the send at `at`, an index or byte offset like `run->next`. Returns 0 if it needs Python's decoder. */
 static int read_request(const Run *run, Py_ssize_t at, Parsed *send, Scratch *scratch)
 {

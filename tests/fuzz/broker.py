@@ -17,13 +17,15 @@ from benchmarks.harness.recorded import recorded_frames
 from broker.grpc.front import Front
 from broker.importing.apache_store import ImportRefused
 from broker.importing.convert import Destination, import_store
+from quorate._native import hot
 from quorate.access.config import AccessConfig, AccessMode
 from quorate.grpc import messages as pb
 from quorate.grpc.relay import RelayedCall, Sender
 from quorate.remoting.codes import RequestCode
 from quorate.remoting.errors import RemoteProtocolError
 from quorate.remoting.fast_headers import decode_pull, decode_send
-from quorate.remoting.frames import Frame, encode_frames
+from quorate.remoting.frames import Frame, decode_frame, encode_frames
+from quorate.remoting.signature import is_signed_by
 from tests.support.apache_stores import sample_store
 from tests.support.broker.native_rig import ADMIN, RECORDER, Client, mapped_rig, serve_decrypted, signed, table_of
 from tests.support.broker.processor_rig import ProcessorRig, RigConnection
@@ -96,6 +98,18 @@ def sends(data: bytes) -> None:
     rig.router.on_read_done()
     rig.group.commit()
     rig.conn.received()
+
+
+def signed_runs(data: bytes) -> None:
+    """`count_signed` counts only a request in which Python finds the same code, user, signature and topic."""
+    frame, key = frame_of(data), hot.SigningKey(RECORDER.secret.encode())
+    for code in (RequestCode.SEND_MESSAGE, RequestCode.SEND_MESSAGE_V2, RequestCode.PULL_MESSAGE):
+        for topic in (None, *_topics()):
+            if hot.count_signed([frame], code, RECORDER.name.encode(), key, topic and topic.encode()):
+                request = decode_frame(frame)
+                assert (request.code, request.ext["AccessKey"]) == (code, RECORDER.name)
+                assert is_signed_by(request, RECORDER.secret)
+                assert topic is None or decode_send(frame).topic == topic
 
 
 @cache
@@ -221,6 +235,7 @@ _SERVICES = ("broker.produce", "broker.consume", "broker.pop")
 TARGETS = {
     "requests": Target(requests, lambda: map(input_of, seed_frames()), ("broker.remoting", *_SERVICES)),
     "sends": Target(sends, lambda: _recorded("send", "batch", "oneway"), ("broker.produce",)),
+    "signed": Target(signed_runs, lambda: _recorded("send", "pull"), ("quorate.remoting.signature",)),
     "pulls": Target(pulls, lambda: _recorded("pull"), ("broker.remoting.pull_native",)),
     "grpc": Target(grpc_calls, _call_seeds, ("broker.grpc", *_SERVICES)),
     "importer": Target(importer, _importer_seeds, ("broker.importing",)),

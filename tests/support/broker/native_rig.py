@@ -57,6 +57,26 @@ def secured_rig(folder: Path, mode: AccessMode = AccessMode.ENFORCE) -> Processo
     return rig
 
 
+def popped(rig: ProcessorRig, topic: str) -> list[dict[str, Any]]:
+    """Pop the messages of a topic, and return the fields of their acknowledgements."""
+    names = {"consumerGroup": "CG", "topic": topic, "queueId": 0}
+    pop = {"maxMsgNums": 32, "invisibleTime": 60_000, "pollTime": 0, "bornTime": 0, "initMode": 0, "order": "false"}
+    ext = rig.ask(RequestCode.POP_MESSAGE, signed(names | pop, ADMIN)).ext
+    receipt = f"0 {ext['popTime']} 60000 {ext['reviveQid']} 0 broker-a 0"
+    return [names | {"extraInfo": f"{receipt} {offset}", "offset": offset} for offset in range(12)]
+
+
+def begun(rig: ProcessorRig, topic: str) -> list[dict[str, Any]]:
+    """Begin transactions in a topic, and return the fields of their commits."""
+    commits = []
+    for number in range(40):
+        half = {"f": 4, "i": f"UNIQ_KEY\x01{topic}{number}\x02TRAN_MSG\x01true\x02PGROUP\x01PG\x02"}
+        ext = rig.ask(RequestCode.SEND_MESSAGE_V2, signed(rig.send_ext(topic) | half, ADMIN, b"half"), b"half").ext
+        place = {"tranStateTableOffset": ext["queueOffset"], "commitLogOffset": int(ext["msgId"][-16:], 16)}
+        commits.append({"producerGroup": "PG", "commitOrRollback": 8, **place})
+    return commits
+
+
 def fix_new_keys(rig: ProcessorRig, monkeypatch: pytest.MonkeyPatch) -> None:
     """Make the keys that the node gives to messages without a UNIQ_KEY the same on every node."""
     monkeypatch.setattr(rig.broker.sends.completer, "_unique_keys", UniqKeyGenerator(bytes(4), 1, bytes(4)))

@@ -19,10 +19,13 @@ from quorate.remoting.codes import RequestCode, ResponseCode
 from tests.support.broker.native_rig import (
     ADMIN,
     ALICE,
+    begun,
+    popped,
     secured_rig,
     serve_decrypted,
     signed,
     table_of,
+    take_read,
     user_with,
     written_out,
 )
@@ -36,9 +39,10 @@ REQUESTS = pytest.mark.parametrize("kind", ["send", "pull"])
 def extension(monkeypatch: pytest.MonkeyPatch) -> None:
     """Use the C extension even with QUORATE_NATIVE=0, which is how the mutants run."""
     hot = pytest.importorskip("_quorate_hot")
-    for module in ("send", "pull_native", "native_access"):
+    for module in ("send", "pull_native", "native_access", "gate"):
         monkeypatch.setattr(f"broker.remoting.{module}.hot", hot)
     monkeypatch.setattr("broker.produce.native.hot", hot)
+    monkeypatch.setattr("broker.transactions.service.hot", hot)
     monkeypatch.setattr("broker.storage.dedup.KeyTable", hot.KeyTable)
 
 
@@ -90,6 +94,38 @@ async def test_a_right_for_one_address_does_not_serve_another(kind: str, tmp_pat
     rig.broker.access.set_table(table_of(local))
     assert ask(rig, kind, local) == ResponseCode.SUCCESS
     assert ask(rig, kind, local, conn=RigConnection(("10.0.0.1", 50001))) == ResponseCode.NO_PERMISSION
+
+
+async def test_a_right_for_one_address_does_not_serve_the_forwarded_sends_of_another(tmp_path: Path) -> None:
+    rig = secured_rig(tmp_path)
+    local = user_with("local", "local-secret", "*", sources=("127.0.0.1",))
+    rig.broker.access.set_table(table_of(local))
+    for host, code in (("127.0.0.1", ResponseCode.SUCCESS), ("10.0.0.1", ResponseCode.NO_PERMISSION)):
+        conn = RigConnection((host, 50001))
+        conn.is_forwarded = True
+        assert ask(rig, "send", local, conn=conn) == code
+
+
+async def test_each_ack_of_one_read_needs_the_right_to_its_topic(tmp_path: Path) -> None:
+    rig = secured_rig(tmp_path)
+    acks = [*popped(rig, "T")[:2], *popped(rig, "U")[:2]]
+    take_read(
+        rig, rig.conn, [rig.frame(RequestCode.ACK_MESSAGE, signed(ack, ALICE)) for ack in acks], is_unparsed=False
+    )
+    rig.group.commit()
+    rig.group.commit()
+    codes = [code for _, code in sorted((each.opaque, each.code) for each in rig.conn.received())]
+    assert codes == [ResponseCode.SUCCESS] * 2 + [ResponseCode.NO_PERMISSION] * 2
+
+
+async def test_each_commit_of_one_read_needs_the_right_to_its_topic(tmp_path: Path) -> None:
+    rig = secured_rig(tmp_path)
+    commits = [*begun(rig, "T")[:2], *begun(rig, "U")[:2]]
+    frames = [rig.frame(RequestCode.END_TRANSACTION, signed(each, ALICE), oneway=True) for each in commits]
+    take_read(rig, rig.conn, frames, is_unparsed=False)
+    rig.group.commit()
+    rig.group.commit()
+    assert [rig.state.queues.max_offset(topic, 0) for topic in "TU"] == [14, 12]
 
 
 @REQUESTS

@@ -125,6 +125,7 @@ def test_released_messages_are_alike(
             assert claim == (
                 find_property(half.properties, b"PGROUP\x01"),
                 half.prepared_offset or half.physical_offset,
+                find_property(half.properties, b"REAL_TOPIC\x01") or b"",
             )
     in_c = [released(record) for record in records]
     monkeypatch.setattr(reappend, "hot", None)

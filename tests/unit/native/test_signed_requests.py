@@ -6,6 +6,7 @@ import json
 import random
 import struct
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -23,7 +24,9 @@ from quorate.remoting.message_codec import encode_batch_item
 from tests.support.broker.native_rig import (
     ALICE,
     Client,
+    begun,
     fix_new_keys,
+    popped,
     pull_in_python,
     secured_rig,
     serve_decrypted,
@@ -151,7 +154,7 @@ class Writer:
                 pairs = [(n, v[:spot] + "A" + v[spot + 1 :] if n == "Signature" else v) for n, v in pairs]
             case 7:
                 pairs = [(n, rng.choice(["", "\4", v[:27], v + "="]) if n == "Signature" else v) for n, v in pairs]
-        is_binary = self.style in ("binary", "doubled")
+        is_binary = self.style in ("binary", "doubled") and code < 1 << 15
         header = binary_header(code, opaque, pairs) if is_binary else json_header(code, opaque, pairs, self.style)
         if rng.random() < 0.08:
             at = rng.randrange(len(header))
@@ -228,6 +231,52 @@ async def test_both_paths_agree_on_random_and_corrupt_requests(
     ]
     assert admitted.count(conns[0]) < admitted.count(conns[1]) - 40
     assert native.broker.access.audit.totals.total() > 40
+
+
+@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("kind", ["acks", "commits", "sends to a follower"])
+async def test_requests_that_are_verified_together_fare_like_single_ones(
+    kind: str, seed: int, tmp_path: Path, admitted: list[Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    rng = random.Random(f"{kind} {seed}")
+    mode = AccessMode.AUDIT if seed % 4 == 1 else AccessMode.ENFORCE
+    together, single = rigs = [secured_rig(tmp_path / name, mode) for name in "ab"]
+    single.router._gate._native = None
+    forwarded: dict[ProcessorRig, list[Any]] = {together: [], single: []}
+    for rig in rigs:
+        rig.broker.access.set_table(TABLES[0])
+        fields = {topic: (begun if kind == "commits" else popped)(rig, topic) for topic in "TU"}
+        if kind == "sends to a follower":
+            rig.group.follow()
+
+            def submit(batch: Any, found: list[Any] = forwarded[rig]) -> None:
+                found += [(batch.principal, send, batch.rechecks[n] is None) for n, send in batch.sends.items()]
+
+            monkeypatch.setattr(rig.forwarder, "submit_batch", submit)
+    admitted.clear()
+
+    def request(writer: Writer, opaque: int) -> Frame:
+        if kind == "sends to a follower":
+            return writer.frame(RequestCode.SEND_MESSAGE_V2, opaque, together.send_ext(writer.topic()), b"body")
+        code = RequestCode.ACK_MESSAGE if kind == "acks" else RequestCode.END_TRANSACTION
+        serialization, header, body = writer.frame(code, opaque, rng.choice(fields[writer.topic()]))
+        return serialization, header.replace(b'"flag":0', b'"flag":2') if kind == "commits" else header, body
+
+    def outcome(rig: ProcessorRig, frames: list[Frame]) -> object:
+        with suppress(RemoteProtocolError):
+            take_read(rig, rig.conn, frames, is_unparsed=False)
+        rig.group.commit()
+        rig.group.commit()  # decisions wait for the entry of the previous ones
+        responses = sorted((each.opaque, each.code, each.remark or "") for each in rig.conn.received())
+        ended = dict(rig.state.transactions.ends)
+        return responses, rig.broker.access.audit.totals, forwarded[rig], ended, list(rig.state.offsets.snapshot())
+
+    for first in range(0, 400, 10):
+        writers = [Writer(rng, user) for user in rng.sample([ALICE, BOB], 2)]
+        frames = [request(writers[rng.random() < 0.1], opaque) for opaque in range(first, first + 10)]
+        assert outcome(together, frames) == outcome(single, frames), frames
+    assert admitted.count(together.conn) < admitted.count(single.conn) - 20
+    assert together.broker.access.audit.totals.total() > 20
 
 
 @pytest.mark.parametrize("is_unparsed", [False, True])
