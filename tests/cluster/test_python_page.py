@@ -55,9 +55,9 @@ def give_up_a_message(namesrv: str) -> None:
 def test_groups_are_watched_and_managed(project: Path, quorate_cluster: Cluster) -> None:
     give_up_a_message(quorate_cluster.namesrv)
     assert "billing is 0 messages behind" in run("lag.py")
-    assert len(COMMANDS) == 5
+    assert len(COMMANDS) == 6
     for command in COMMANDS:
-        needs_yes = ["--yes"] if command.startswith("dlq resend") else []  # there is nobody to ask
+        needs_yes = ["--yes"] if command.startswith(("dlq resend", "dlq dismiss")) else []  # there is nobody to ask
         printed = run("-P", "-m", "quorate", *command.split(), *needs_yes)
         assert printed, command
 
