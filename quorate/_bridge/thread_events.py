@@ -6,18 +6,12 @@ RuntimeError or leaves the lock held forever. This module therefore uses only pr
 
 from __future__ import annotations
 
-import math
 import threading
 from _queue import Empty, SimpleQueue  # gevent replaces those in `queue` with ones that other threads cannot wake
 from contextlib import suppress
 from threading import Lock as ThreadLock
 
 from quorate.runtime.system.signals import HANDLER_DELAY_S
-
-
-def longest_wait() -> float:
-    """Return how long this thread may block in one call, in seconds."""
-    return HANDLER_DELAY_S if threading.current_thread() is threading.main_thread() else threading.TIMEOUT_MAX
 
 
 class ThreadEvent:
@@ -43,7 +37,8 @@ class ThreadEvent:
     def wait(self, timeout: float | None = None) -> bool:
         """Block until the event is set and return True, or return False after `timeout` seconds."""
         waiter: SimpleQueue[bool] = SimpleQueue()
-        remaining, step = math.inf if timeout is None else timeout, longest_wait()
+        remaining = threading.TIMEOUT_MAX if timeout is None else timeout
+        step = HANDLER_DELAY_S if threading.current_thread() is threading.main_thread() else threading.TIMEOUT_MAX
         try:
             self._waiting.add(waiter)
             while not self._is_set and remaining > 0:
@@ -55,4 +50,4 @@ class ThreadEvent:
             self._waiting.discard(waiter)
 
 
-__all__ = ["ThreadEvent", "ThreadLock", "longest_wait"]
+__all__ = ["ThreadEvent", "ThreadLock"]

@@ -16,7 +16,7 @@ from typing import Any, Generic, ParamSpec, TypeVar
 import trio
 
 from quorate._bridge.portal import Call, Closed, HeldContext, Portal, PrefetchBuffer, ending_of
-from quorate._bridge.thread_events import ThreadEvent, longest_wait
+from quorate._bridge.thread_events import ThreadEvent
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -53,7 +53,7 @@ class ThreadPortal(Portal[T]):
 
     def call(self, function: Callable[P, Awaitable[R]], *args: P.args, **kwargs: P.kwargs) -> R:
         """Await `function(*args, **kwargs)` in the trio thread and return its result. Ctrl-C cancels the call."""
-        call = _LockCall(partial(function, *args, **kwargs))
+        call = _BlockingCall(partial(function, *args, **kwargs))
         value: R = self._wait(call, call.cancel, is_patient=False)
         return value
 
@@ -63,7 +63,7 @@ class ThreadPortal(Portal[T]):
         Ctrl-C cancels the function, but this method still waits until the function has ended. A second Ctrl-C ends the
         wait.
         """
-        call = _LockCall(partial(function, *args, **kwargs))
+        call = _BlockingCall(partial(function, *args, **kwargs))
         value: R = self._wait(call, call.cancel, is_patient=True)
         return value
 
@@ -74,17 +74,17 @@ class ThreadPortal(Portal[T]):
 
         On Ctrl-C, this method calls `stop` in the trio thread and keeps waiting. The function is not cancelled.
         """
-        value: R = self._wait(_LockCall(partial(function, *args, **kwargs)), stop, is_patient=True)
+        value: R = self._wait(_BlockingCall(partial(function, *args, **kwargs)), stop, is_patient=True)
         return value
 
-    def _wait(self, call: _LockCall, interrupt: Callable[[], object], *, is_patient: bool) -> Any:
+    def _wait(self, call: _BlockingCall, interrupt: Callable[[], object], *, is_patient: bool) -> Any:
         self.submit(call)
         try:
-            call.wait()
+            call.done.wait()
         except BaseException:
             self.post(interrupt)
-            if is_patient and not call.is_finished:
-                call.wait()
+            if is_patient:
+                call.done.wait()
             raise
         if call.error is not None:
             raise call.error
@@ -102,22 +102,15 @@ class ThreadPortal(Portal[T]):
             self.run_posted()  # the caller relies on callbacks that the function posted
 
 
-class _LockCall(Call):
-    __slots__ = ("done", "is_finished")
+class _BlockingCall(Call):
+    __slots__ = ("done",)
 
     def __init__(self, function: Callable[[], Awaitable[Any]]) -> None:
         super().__init__(function)
-        self.is_finished = False
-        self.done = threading.Lock()
-        self.done.acquire()
+        self.done = ThreadEvent()
 
     def finish(self) -> None:
-        self.is_finished = True
-        self.done.release()
-
-    def wait(self) -> None:
-        while not self.done.acquire(timeout=longest_wait()):
-            pass
+        self.done.set()
 
 
 class ThreadPrefetchBuffer(PrefetchBuffer[T]):
