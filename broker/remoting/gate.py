@@ -64,16 +64,15 @@ class Gate:
         conn.principal = principal
         return self._check(permission, Attempt(self._broker, principal, request, frame)) or True
 
-    def count_signed(self, code: int, request: Command, frames: list[Frame], conn: Client, *, are_sends: bool) -> int:
+    def count_signed(self, code: int, frames: list[Frame], conn: Client, *, are_sends: bool) -> int:
         """Return how many of the first frames have this code and one sender, and set `conn.principal` to that sender.
 
-        `request` is the first frame, decoded. Sends count only while they go to the first one's topic, which the sender
-        may use. For other requests the caller must check the rights. This logs nothing: what it does not count needs
-        `admit`.
+        Sends count only while they go to the first one's topic, which the sender may use. For other requests the caller
+        must check the rights. This logs nothing: what it does not count needs `admit`.
         """
         if self._native is None or conn.is_forwarded or len(frames) < 2:
             return 0
-        principal, topic = identify(self._control, request, conn.peer[0]), None
+        principal, topic = identify(self._control, decode_frame(frames[0]), conn.peer[0]), None
         if isinstance(principal, str):
             return 0
         conn.principal = principal

@@ -244,7 +244,7 @@ class Router:
             return end - at
         if serve_run is not None and gate is not None:
             run = frames[at : at + SIGNED_AT_ONCE]
-            if count := gate.count_signed(code, decode_frame(run[0]), run, conn, are_sends=False):
+            if count := gate.count_signed(code, run, conn, are_sends=False):
                 # Otherwise each frame that is left would have all later signatures verified again.
                 for frame in run[serve_run(run[:count], 0, conn) : count]:
                     self._handle_all(conn, [frame], can_pause=False)
@@ -321,7 +321,7 @@ class Router:
             frame, code, count = frames[at], peek_code(frames[at]), 1
             with _RequestBoundary(self, code, frame, conn):
                 request = decode_frame(frame)
-                signed = gate.count_signed(code, request, frames[at : at + SIGNED_AT_ONCE], conn, are_sends=True)
+                signed = gate.count_signed(code, frames[at : at + SIGNED_AT_ONCE], conn, are_sends=True)
                 if signed or self._admit(gate, code, request, frame, conn):
                     count = signed or 1
                     if not batches or batches[-1].principal != conn.principal:
