@@ -217,9 +217,9 @@ class Comparison:
         with system.topic(topic) as address:
             pids = system.pids()
             if load == "idle":
-                time.sleep(seconds / 2)
+                time.sleep(seconds / 2)  # the work of the start is no idle cost
                 meter = generator.Meter(pids)
-                time.sleep(seconds / 2)
+                time.sleep(seconds / 2)  # the measured interval
                 memory = statistics.fmean(map(kernel.unique_megabytes, pids))
                 return {IDLE.field: meter.read(0).broker_cpu * 100, "megabytes": memory}
             if load == "ceiling":

@@ -66,7 +66,7 @@ _decode = msgspec.json.Decoder(_Header).decode
 
 
 class _Template:
-    """A request without a body, whose `fields` have placeholders such as `%(name)s`."""
+    """A request without a body, whose `fields` are format strings such as `%(name)s`, which `frame` fills."""
 
     def __init__(self, code: int, fields: dict[str, str], keys: wire.Keys | None, flag: int = 0) -> None:
         self._keys = keys

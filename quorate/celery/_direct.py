@@ -1,6 +1,6 @@
 """Makes the first attempt of a send in the calling thread.
 
-Passing a send to the client's thread and back costs more CPU time than Celery spends on the task's message. Only a
+Passing a send to the client's thread and back costs about as much CPU time as the rest of `delay()`. Only a
 stored message ends here. The client's producer repeats any other attempt with the same id, which brokers deduplicate.
 """
 
