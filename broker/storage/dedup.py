@@ -323,10 +323,10 @@ class DedupWindow:
         if last_store_ms - self.current_start_ms >= self.window_ms or len(self.current) >= self._keys_per_generation:
             # Keys that are staged but not applied must not be dropped with the generation in which they were staged.
             staged = self.previous.rows(start + 1)
-            self.previous = self.current
+            self.previous, self.current = self.current, self.previous
             for key, position in reversed(staged):
                 self.previous[key] = position
-            self.current = KeyTable()
+            self.current.clear()
             self.previous_start_index, self.previous_start_ms = self.current_start_index, self.current_start_ms
             self.current_start_index = index + 1
             self.current_start_ms = last_store_ms

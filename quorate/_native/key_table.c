@@ -202,6 +202,20 @@ static PyObject *rows(KeyTable *table, PyObject *args)
     return found;
 }
 
+/* Remove all keys. A table that was well used keeps its slots, because growing again would block the event loop. */
+static PyObject *clear(KeyTable *table, PyObject *Py_UNUSED(ignored))
+{
+    if (table->slots && (size_t)table->used >= (size_t)1 << (table->bits - 3)) {
+        memset(table->slots, 0, sizeof(Slot) << table->bits);
+    } else {
+        free_slots(table);
+        table->slots = NULL;
+        table->bits = 0;
+    }
+    table->used = 0;
+    Py_RETURN_NONE;
+}
+
 static Py_ssize_t length_of(KeyTable *table)
 {
     return table->used;
@@ -232,6 +246,7 @@ static void free_table(KeyTable *table)
 static PySequenceMethods as_sequence = {.sq_contains = (objobjproc)contains};
 static PyMappingMethods as_mapping = {.mp_length = (lenfunc)length_of, .mp_ass_subscript = (objobjargproc)set_item};
 static PyMethodDef methods[] = {
+    {"clear", (PyCFunction)clear, METH_NOARGS, "As for a dict."},
     {"enter", (PyCFunction)enter, METH_VARARGS, "See broker/storage/dedup.py."},
     {"get", (PyCFunction)get, METH_O, "See broker/storage/dedup.py."},
     {"rows", (PyCFunction)rows, METH_VARARGS, "See broker/storage/dedup.py."},

@@ -40,6 +40,9 @@ def test_both_know_the_same_keys(seed: int) -> None:
                 sought = rng.choice(some)
                 assert table.get(sought) == wanted.get(sought)
                 assert (sought in table) == (sought in wanted)
+        if not rng.randrange(1_500):
+            table.clear()
+            wanted.clear()
         assert len(table) == len(wanted)
     assert sorted(table.rows()) == sorted(wanted.items())
     assert sorted(table.rows(60_000)) == sorted(row for row in wanted.items() if row[1] >= 60_000)
@@ -51,6 +54,15 @@ def test_a_large_table_knows_every_key() -> None:
     table = native.hot.KeyTable()
     table.enter(rows)
     assert sorted(table.rows()) == [(key, key + 1) for key in range(0, 300_000, 2)]
+
+
+def test_a_cleared_table_is_empty_whether_it_keeps_its_memory_or_not() -> None:
+    table = native.hot.KeyTable()
+    for first, keys in ((0, 150_000), (1, 10), (2, 0), (3, 150_000)):
+        table.enter(array("Q", range(first, first + 2 * keys)))
+        assert (len(table), table.get(first)) == (keys, first + 1 if keys else None)
+        table.clear()
+        assert (len(table), table.rows(), table.get(first)) == (0, [], None)
 
 
 def test_an_invalid_key_is_rejected() -> None:
