@@ -97,27 +97,31 @@ class FastSends:
                 capacity = raft.packed_capacity(needed_bytes)
             except (NotLeader, Overloaded, TooLarge):
                 return StoredSends(stored, wire_bytes, "overload")
-            store_ms = state.staging.next_store_ms()  # read anew, because a delay level counts from it
+            store_ms = state.staging.peek_store_ms()  # read anew, because a delay level counts from it
             encoded = None
-            with self._boundary:
+            try:  # keywords would cost more than encoding a send
                 encoded = hot.encode_sends(
                     self._terms,
                     sends[wire_bytes:] if wire_bytes else sends,
-                    first=0 if wire_bytes else first + stored,
-                    born_host=born_host,
-                    capacity=capacity,
-                    store_ms=store_ms,
-                    recent_keys=dedup.current if dedup.enabled else KeyTable(),
-                    older_keys=dedup.previous,
-                    grants=grants,
-                    quotas=(quotas.client_allowance(caller), quotas.topic_allowance) if quotas.are_set else None,
+                    0 if wire_bytes else first + stored,
+                    born_host,
+                    capacity,
+                    store_ms,
+                    dedup.current if dedup.enabled else KeyTable(),
+                    dedup.previous,
+                    grants,
+                    (quotas.client_allowance(caller), quotas.topic_allowance) if quotas.are_set else None,
                 )
+            except Exception:
+                with self._boundary:
+                    raise
             if encoded is None:
                 return StoredSends(stored, wire_bytes, "special")  # the send service responds to the next send
             if encoded.sends:
                 stored += encoded.sends
                 wire_bytes += encoded.wire_bytes
                 with PENDING_CHANGE:
+                    state.staging.last_store_ms = store_ms
                     staged = state.proposer.open_staged(capacity.position)
                     staged.store_ms = store_ms
                     raft.add_packed(encoded.records, encoded.messages)

@@ -209,11 +209,13 @@ class Staging:
 
     def next_store_ms(self) -> int:
         """Return the store time for a new record. Store times never decrease, even if the wall clock does."""
-        now = self._wall_ms()
-        if now > self.last_store_ms:
-            self.last_store_ms = now
-            return now
+        self.last_store_ms = self.peek_store_ms()
         return self.last_store_ms
+
+    def peek_store_ms(self) -> int:
+        """Like `next_store_ms`, but keep `last_store_ms`, which retention reads as the newest record's time."""
+        now = self._wall_ms()
+        return now if now > self.last_store_ms else self.last_store_ms
 
     # ------------------------------------------------------------------------------------------ the leader's records
 

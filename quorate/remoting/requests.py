@@ -19,7 +19,9 @@ AT_ONCE: Final = 1024
 Frames that a `TakeUnparsed` function handles are not counted, because each takes only microseconds.
 """
 UNPARSED_FROM_BYTES: Final = 8192
-"""Reads of at least this size are offered to the server's `TakeUnparsed` function. Smaller ones are cheap to parse."""
+"""Reads of at least this size are always offered to the server's `TakeUnparsed` function."""
+UNOFFERED_READS: Final = 16
+"""After that function has handled nothing of a read, it is not offered the connection's next few smaller reads."""
 UNCOUNTED_BYTES: Final = 8192
 """An authenticated connection may hold this much without the cost of being counted in the server's memory budget."""
 _FRAME_OVERHEAD_BYTES: Final = 160
@@ -78,6 +80,7 @@ class Requests:
         "_slices",
         "_take_unparsed",
         "_unfinished",
+        "_unoffered",
         "connection",
     )
 
@@ -103,6 +106,7 @@ class Requests:
         reader.header_limit = HEADER_BYTES if connection.is_authenticated else UNAUTHENTICATED_HEADER_BYTES
         self._handler = handler
         self._take_unparsed = None if take_unparsed is None else lambda data: take_unparsed(connection, data)
+        self._unoffered = 0
         self._slices = slices
         self._clock = clock
         self._log = log
@@ -122,8 +126,14 @@ class Requests:
             self.connection.close("closed by peer")
             return False
         is_offered = False
-        if len(data) >= UNPARSED_FROM_BYTES and self._take_unparsed is not None and self._partial is None:
-            data, is_offered = self._reader.offer(data, self._take_unparsed), True
+        if self._unoffered and len(data) < UNPARSED_FROM_BYTES:
+            self._unoffered -= 1
+        elif self._take_unparsed is not None and self._partial is None:
+            rest, is_offered = self._reader.offer(data, self._take_unparsed), True
+            self._unoffered = 0 if len(rest) < len(data) else UNOFFERED_READS
+            if not rest and not self._is_counted:
+                return True
+            data = rest
         try:
             frames = self._reader.parse(data)
         except RefusedFrame as error:

@@ -266,8 +266,11 @@ class _Server:
         return reader
 
     def _end_read(self, on_read_done: Callable[[], None]) -> None:
-        with self._read_done_boundary:
+        try:
             on_read_done()
+        except Exception:
+            with self._read_done_boundary:
+                raise
 
     async def _exchange(
         self,

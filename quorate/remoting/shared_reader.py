@@ -15,14 +15,14 @@ import trio
 
 from quorate.remoting.connection import Connection
 from quorate.remoting.time_slices import HARD_LIMIT_S, TimeSlices
-from quorate.runtime.boundaries import Boundaries
+from quorate.runtime.boundaries import Boundaries, Boundary
 from quorate.runtime.env import Buffer, Clock
 from quorate.runtime.net import SocketStream
 from quorate.runtime.poller import read_while
 from quorate.runtime.readable import ReadableStreams
 
 AGAIN_S: Final = 0.001
-"""How many seconds the reading task may keep polling for new requests before it yields to other tasks."""
+"""How many seconds the reading task may keep polling for new requests, while several connections have some."""
 
 ShortCut: TypeAlias = Callable[[int, dict[int, Any]], tuple[list[int], tuple[int, Buffer | None] | None] | None]
 """The type of the C function `f(epoll, known)` that reads repeated requests and serves them from a cache.
@@ -77,7 +77,6 @@ class SharedReader:
         self._fast_path = fast_path
         self._boundaries = boundaries
         self._fast_path_boundary = boundaries.connection("-", self._close_cached)
-        self._receive_boundary = boundaries.connection("-")
         self._streams = ReadableStreams[Receiver]()
         self._ready: list[tuple[SocketStream, Receiver]] = []
         """Readable connections, which are served next."""
@@ -104,6 +103,7 @@ class SharedReader:
         self._slices.reset()
         self._ready = self._ready or self._poll()
         while self._ready or self._blocked:
+            is_busy = len(self._ready) > 1
             self._serve(self._ready)
             for stream, requests in self._blocked:
                 self._streams.remove(stream)
@@ -111,7 +111,7 @@ class SharedReader:
             self._blocked = []
             if self._ready:
                 return False
-            if self._slices.spent < AGAIN_S:
+            if is_busy and self._slices.spent < AGAIN_S:
                 self._ready = self._poll()
         return True
 
@@ -154,16 +154,18 @@ class SharedReader:
         while ready and slices.spent <= HARD_LIMIT_S:
             stream, requests = ready.pop()
             data: Buffer | None = b""
-            with self._receive_boundary:
-                try:
-                    data = stream.receive_nowait(self._read_bytes)
-                except trio.BrokenResourceError:
-                    pass
+            try:
+                data = stream.receive_nowait(self._read_bytes)
+            except trio.BrokenResourceError:
+                pass
+            except Exception:
+                with self._boundary_of(requests.connection):
+                    raise
             if data is not None:
                 requests.connection.last_activity = now
                 is_taken = self._take(stream, requests, data) or is_taken
-            slices.spent += monotonic() - now
-            now = monotonic()
+            began, now = now, monotonic()
+            slices.spent += now - began
         if is_taken:
             self._on_read_done()
             slices.spent += monotonic() - now
@@ -174,9 +176,12 @@ class SharedReader:
         Return True if the handler got any requests. The caller must then call `self._on_read_done`.
         """
         connection, is_taken = requests.connection, True
-        with self._boundaries.connection(connection.peer_text, connection.close):
+        try:
             is_taken = data is not None and requests.take(data)
             connection.flush()
+        except Exception:
+            with self._boundary_of(connection):
+                raise
         if requests.must_wait:
             self._blocked.append((stream, requests))
         elif requests.has_partial_frame:
@@ -185,7 +190,10 @@ class SharedReader:
 
     async def _catch_up(self, stream: SocketStream, requests: Receiver) -> None:
         connection = requests.connection
-        with self._boundaries.connection(connection.peer_text, connection.close):
+        with self._boundary_of(connection):
             await requests.catch_up()
         if not connection.is_closed:
             self.add(stream, requests)
+
+    def _boundary_of(self, connection: Connection) -> Boundary:
+        return self._boundaries.connection(connection.peer_text, connection.close)

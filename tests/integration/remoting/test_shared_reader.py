@@ -17,7 +17,7 @@ from quorate.remoting.codes import RequestCode
 from quorate.remoting.command import Command, encode_command
 from quorate.remoting.connection import Connection
 from quorate.remoting.frames import Frame
-from quorate.remoting.requests import AT_ONCE
+from quorate.remoting.requests import AT_ONCE, UNOFFERED_READS, TakeUnparsed
 from quorate.remoting.server import serve
 from quorate.remoting.time_slices import HARD_LIMIT_S
 from quorate.runtime.clock import RealClock
@@ -63,11 +63,11 @@ class Busy:
 
 
 @asynccontextmanager
-async def clients_of(handler: Busy, count: int) -> AsyncIterator[list[Stream]]:
+async def clients_of(handler: Busy, count: int, take: TakeUnparsed | None = None) -> AsyncIterator[list[Stream]]:
     env: Env = evolve(test_env(), clock=RealClock(lambda: handler.now))
     listener = await env.net.listen("127.0.0.1", 0)
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(lambda: serve(env, listener, handler, log=get_logger("test")))
+        nursery.start_soon(lambda: serve(env, listener, handler, log=get_logger("test"), take_unparsed=take))
         streams = [await env.net.dial(*listener.address, timeout=HANG_S) for _ in range(count)]
         await wait_until(lambda: len(handler.opened) == count, what="all connections")
         yield streams
@@ -114,6 +114,21 @@ async def test_thousands_of_requests_in_one_read_are_handled_in_steps() -> None:
         assert stream.send_nowait([sent]) == len(sent)
         await wait_until(lambda: handler.requests == 2 * AT_ONCE + 5, what="all requests")
         assert (handler.reads, handler.most) == (3, AT_ONCE)
+
+
+@pytest.mark.parametrize("is_taken", [True, False])
+async def test_small_reads_are_offered_unparsed_while_they_are_taken(is_taken: bool) -> None:
+    handler, offered, reads = Busy(), [], 2 * (UNOFFERED_READS + 1)
+
+    def take(_connection: Connection, data: memoryview) -> int:
+        offered.append(bytes(data))
+        return len(data) if is_taken else 0
+
+    async with clients_of(handler, 1, take) as [stream]:
+        for sent in range(1, reads + 1):
+            stream.send_nowait([REQUEST])
+            await wait_until(lambda sent=sent: handler.reads_done == sent, what="the end of the read")
+    assert (offered, handler.requests) == (([REQUEST] * reads, 0) if is_taken else ([REQUEST] * 2, reads))
 
 
 async def test_a_connection_that_ends_in_the_same_pass_is_read_no_more() -> None:

@@ -187,7 +187,7 @@ def written_out(frame: Frame) -> bytes:
 
 
 def take_read(rig: ProcessorRig, conn: RigConnection, frames: list[Frame], *, is_unparsed: bool) -> None:
-    """Pass the frames of one read to a node, like `Requests.take` for a large read or else for a small one."""
+    """Pass the frames of one read to a node, like `Requests.take` for a read that it offers unparsed or not."""
     if is_unparsed:
         data = encode_frames(frames)
         frames = FrameReader().parse(data[rig.router.take_unparsed(conn, memoryview(data)) :])

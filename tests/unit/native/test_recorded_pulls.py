@@ -130,7 +130,7 @@ def remarks(responses: bytes) -> list[str | None]:
 
 @pytest.fixture
 def client(monkeypatch: pytest.MonkeyPatch) -> Iterator[Client]:
-    monkeypatch.setattr(Staging, "next_store_ms", lambda _self: 1_700_000_000_000)
+    monkeypatch.setattr(Staging, "peek_store_ms", lambda _self: 1_700_000_000_000)
     made = Client()
     with made.socket, made.served, made.epoll:
         yield made

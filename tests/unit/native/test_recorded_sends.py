@@ -53,7 +53,7 @@ def outcome_of(rig: ProcessorRig, frame: Frame) -> Any:
 async def test_recorded_sends_and_their_mutations_give_the_same_bytes(
     client: str, is_signed: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(Staging, "next_store_ms", lambda _self: 1_700_000_000_000)
+    monkeypatch.setattr(Staging, "peek_store_ms", lambda _self: 1_700_000_000_000)
     wanted = (one for one in recorded_frames() if (one.client, one.is_signed) == (client, is_signed))
     frames = [one.frame for one in wanted if one.kind != "pull"]
     assert frames

@@ -384,6 +384,14 @@ def test_a_single_send_is_read_once(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     assert sorted(node.answers()) == [7]
 
 
+def test_a_read_without_sends_does_not_advance_the_time_of_the_newest_message(tmp_path: Path) -> None:
+    node = new_node(tmp_path)
+    node.state.staging.last_store_ms = 1
+    heartbeat = encode_command(Command(RequestCode.HEART_BEAT, 7))
+    assert node.send.store_fast(memoryview(heartbeat), 0, node.conn).sends == 0
+    assert node.state.staging.last_store_ms == 1
+
+
 @pytest.mark.parametrize(("sends", "is_early"), [(1, True), (2, False)])
 def test_a_lone_send_is_acknowledged_after_its_commit_and_before_its_dispatch(
     tmp_path: Path, sends: int, is_early: bool

@@ -204,7 +204,7 @@ def exchange(rig: ProcessorRig, conn: RigConnection, frame: Frame, path: str = "
 async def test_both_paths_agree_on_random_and_corrupt_requests(
     path: str, seed: int, tmp_path: Path, client: Client, admitted: list[Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(Staging, "next_store_ms", lambda _self: 1_700_000_000_000)
+    monkeypatch.setattr(Staging, "peek_store_ms", lambda _self: 1_700_000_000_000)
     rng = random.Random(f"{path} {seed}")
     mode = AccessMode.AUDIT if seed % 4 == 3 else AccessMode.ENFORCE
     native, python = rigs = [secured_rig(tmp_path / name, mode) for name in "ab"]
