@@ -12,7 +12,7 @@ from tests.support.env import HANG_S
 from tests.support.env import test_env as make_env
 
 GEVENT = "import gevent.monkey; gevent.monkey.patch_all"
-EVENTLET = "import eventlet; eventlet.monkey_patch"
+EVENTLET = "import quorate.blocking, eventlet; eventlet.monkey_patch"
 PROGRAM = """
 import sys, quorate.blocking
 with quorate.blocking.connect(sys.argv[1]) as mq, mq.subscribe("t", group="g", start="first") as inbox:
