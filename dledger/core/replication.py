@@ -10,7 +10,7 @@ old connection are dropped.
 
 If exactly one entry is uncommitted, the leader first sends it to just enough of the fastest peers for a quorum. Sending
 it to all peers would delay the commit, especially if they share a machine. The remaining peers are *spared*: they get
-the entry in a batch within `spare_pause`, or at once if a fast peer does not reply.
+the entry in a batch after `spare_pause`, or at once if a fast peer does not reply.
 
 SEGMENTS: the peer needs trimmed entries or is too far behind. It gets a `SegmentsOffer` in place of each heartbeat, and
 no entries. The offer names the first entry that the leader will replicate, and the peer fetches all earlier ones as
@@ -40,8 +40,6 @@ from dledger.core.types import Entry
 PROBE_BYTES_MAX = 64 * 1024
 """The size limit of a probe, an Append that tests whether a peer's log matches. It is small because the peer may reject
 it."""
-SPARED_ENTRIES_MAX = 12
-"""A spared peer gets its entries once they are this many. A longer batch would delay a commit on a shared machine."""
 
 
 class Replication:
@@ -257,8 +255,7 @@ class Replication:
         recent = now - self._config.spare_pause
         for progress in others:
             since = progress.last_sent_at if progress.spared_since is None else progress.spared_since
-            unsent = log.last_index + 1 - progress.next_index
-            if since > recent and progress.state is PeerState.REPLICATE and 0 < unsent < SPARED_ENTRIES_MAX:
+            if since > recent and progress.state is PeerState.REPLICATE and progress.next_index <= log.last_index:
                 progress.spared_since = since
             else:
                 served.append(progress)

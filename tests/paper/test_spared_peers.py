@@ -8,7 +8,6 @@ from dledger.core.config import RaftConfig
 from dledger.core.events import DiskState, PeerLost, Receive, Tick, Transfer
 from dledger.core.membership import AddLearner
 from dledger.core.messages import Append, AppendReply
-from dledger.core.replication import SPARED_ENTRIES_MAX
 from dledger.core.types import Role
 from tests.support.raft.harness import Group, led_group
 
@@ -66,15 +65,6 @@ def test_a_spared_peer_gets_the_entries_of_a_moment_together() -> None:
     group["n0"].propose()
     assert in_flight(group) == {quick: [[4]], spared: [[2, 3, 4]]}
     assert next(peer for _, peer, _ in group.wire) == quick, "the quorum comes first"
-
-
-def test_a_spared_peer_gets_a_full_batch_before_the_pause_ends() -> None:
-    group, batches = led(), []
-    for _ in range(SPARED_ENTRIES_MAX):
-        group["n0"].propose()
-        batches = sorted(len(indexes) for messages in in_flight(group).values() for indexes in messages)
-        acknowledge(group)
-    assert batches == [1, SPARED_ENTRIES_MAX]
 
 
 def test_an_entry_after_a_pause_goes_to_all_peers_at_once() -> None:
