@@ -26,6 +26,11 @@ public final class Busy {
     }
 
     public static void main(String[] args) throws Exception {
+        // The client's threads would keep a failed program alive, and its test waiting.
+        Thread.currentThread().setUncaughtExceptionHandler((thread, error) -> {
+            error.printStackTrace();
+            System.exit(1);
+        });
         DefaultMQProducer producer = new DefaultMQProducer("P_busy_" + args[1]);
         producer.setNamesrvAddr(args[0]);
         producer.start();
