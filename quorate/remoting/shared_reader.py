@@ -125,8 +125,11 @@ class SharedReader:
             return streams.ready()
         began = monotonic()
         done = None
-        with self._fast_path_boundary:
+        try:
             done = self._fast_path(streams.descriptor, streams.known)
+        except Exception:
+            with self._fast_path_boundary:
+                raise
         if done is None:
             return streams.ready()
         others, rest = done
