@@ -227,11 +227,8 @@ class BrokerContext:
     def _dispatched(self, topic: str, queue_id: int, max_offset: int, units: bytes) -> None:
         """Count the newly committed messages of one queue, and notify the pulls that wait for them."""
         if self.state.ready:
-            try:
+            with self._statistics_boundary:
                 self.stats.count_put(topic, len(units) // UNIT_BYTES, bytes_of_messages(units))
-            except Exception:
-                with self._statistics_boundary:
-                    raise
         if self.long_poll:
             self.long_poll.notify(topic, queue_id, max_offset, units)
             self.loop.defer(self.long_poll.wake_notified)

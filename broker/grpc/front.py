@@ -248,14 +248,11 @@ class Front:
 
     def _contain(self, rpc: Rpc, step: Callable[..., None], *arguments: Any) -> None:
         """Run one step of a call inside the call's failure boundary."""
-        try:
+        with self._broker.failures.request(rpc.method, rpc.peer_text, partial(rpc.interrupt, _INTERNAL)):
             try:
                 step(*arguments)
             except (NotLeader, Overloaded, TooLarge) as error:
                 rpc.fail(failure_of(error))
-        except Exception:
-            with self._broker.failures.request(rpc.method, rpc.peer_text, partial(rpc.interrupt, _INTERNAL)):
-                raise
 
     def confirm_leader(self, rpc: Rpc, then: Callable[[], None]) -> None:
         """Call `then` once a quorum has confirmed that this node leads (ReadIndex, Raft paper, section 8)."""

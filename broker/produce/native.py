@@ -99,7 +99,7 @@ class FastSends:
                 return StoredSends(stored, wire_bytes, "overload")
             store_ms = state.staging.peek_store_ms()  # read anew, because a delay level counts from it
             encoded = None
-            try:  # keywords would cost more than encoding a send
+            with self._boundary:  # keywords would cost more than encoding a send
                 encoded = hot.encode_sends(
                     self._terms,
                     sends[wire_bytes:] if wire_bytes else sends,
@@ -112,9 +112,6 @@ class FastSends:
                     grants,
                     (quotas.client_allowance(caller), quotas.topic_allowance) if quotas.are_set else None,
                 )
-            except Exception:
-                with self._boundary:
-                    raise
             if encoded is None:
                 return StoredSends(stored, wire_bytes, "special")  # the send service responds to the next send
             if encoded.sends:

@@ -266,11 +266,8 @@ class _Server:
         return reader
 
     def _end_read(self, on_read_done: Callable[[], None]) -> None:
-        try:
+        with self._read_done_boundary:
             on_read_done()
-        except Exception:
-            with self._read_done_boundary:
-                raise
 
     async def _exchange(
         self,

@@ -15,7 +15,7 @@ import trio
 
 from quorate.remoting.connection import Connection
 from quorate.remoting.time_slices import HARD_LIMIT_S, TimeSlices
-from quorate.runtime.boundaries import Boundaries, Boundary
+from quorate.runtime.boundaries import Boundaries
 from quorate.runtime.env import Buffer, Clock
 from quorate.runtime.net import SocketStream
 from quorate.runtime.poller import read_while
@@ -77,6 +77,7 @@ class SharedReader:
         self._fast_path = fast_path
         self._boundaries = boundaries
         self._fast_path_boundary = boundaries.connection("-", self._close_cached)
+        self._receive_boundary = boundaries.connection("-")
         self._streams = ReadableStreams[Receiver]()
         self._ready: list[tuple[SocketStream, Receiver]] = []
         """Readable connections, which are served next."""
@@ -125,11 +126,8 @@ class SharedReader:
             return streams.ready()
         began = monotonic()
         done = None
-        try:
+        with self._fast_path_boundary:
             done = self._fast_path(streams.descriptor, streams.known)
-        except Exception:
-            with self._fast_path_boundary:
-                raise
         if done is None:
             return streams.ready()
         others, rest = done
@@ -157,13 +155,11 @@ class SharedReader:
         while ready and slices.spent <= HARD_LIMIT_S:
             stream, requests = ready.pop()
             data: Buffer | None = b""
-            try:
-                data = stream.receive_nowait(self._read_bytes)
-            except trio.BrokenResourceError:
-                pass
-            except Exception:
-                with self._boundary_of(requests.connection):
-                    raise
+            with self._receive_boundary:
+                try:
+                    data = stream.receive_nowait(self._read_bytes)
+                except trio.BrokenResourceError:
+                    pass
             if data is not None:
                 requests.connection.last_activity = now
                 is_taken = self._take(stream, requests, data) or is_taken
@@ -179,12 +175,9 @@ class SharedReader:
         Return True if the handler got any requests. The caller must then call `self._on_read_done`.
         """
         connection, is_taken = requests.connection, True
-        try:
+        with self._boundaries.connection(connection.peer_text, connection.close):
             is_taken = data is not None and requests.take(data)
             connection.flush()
-        except Exception:
-            with self._boundary_of(connection):
-                raise
         if requests.must_wait:
             self._blocked.append((stream, requests))
         elif requests.has_partial_frame:
@@ -193,10 +186,7 @@ class SharedReader:
 
     async def _catch_up(self, stream: SocketStream, requests: Receiver) -> None:
         connection = requests.connection
-        with self._boundary_of(connection):
+        with self._boundaries.connection(connection.peer_text, connection.close):
             await requests.catch_up()
         if not connection.is_closed:
             self.add(stream, requests)
-
-    def _boundary_of(self, connection: Connection) -> Boundary:
-        return self._boundaries.connection(connection.peer_text, connection.close)

@@ -57,10 +57,7 @@ class ExceptionLog(Protocol):
 
 
 class Boundary:
-    """A context manager that contains any exception except `FailStop`. It has no state, so it can be reused.
-
-    A `with` block costs two calls. Hot paths therefore enter the boundary in an `except` clause, and raise again in it.
-    """
+    """A context manager that contains any exception except `FailStop`. It has no state, so it can be reused."""
 
     __slots__ = ("_boundaries", "_name", "_on_failure", "_peer", "_scope")
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import ast
-import re
 
 import pytest
 
@@ -42,10 +41,7 @@ def _handler_faults(node: ast.ExceptHandler) -> str | None:
         return "Cancelled is trio's own; never catch it"
     if not names & WIDE:
         return None
-    last = node.body[-1]
-    if isinstance(last, ast.With) and re.search(r"boundary|failures\.", ast.unparse(last.items[0])):
-        last = last.body[-1]  # it raises the error in a failure boundary
-    if isinstance(last, ast.Raise):
+    if isinstance(node.body[-1], ast.Raise):
         return None  # it cleans up or gives the error a better name, and raises it again
     return f"a wide except ({', '.join(sorted(names & WIDE))}); name what is caught"
 
@@ -100,7 +96,6 @@ def test_the_product_is_tidy() -> None:
         "try:\n    f()\nexcept Exception:\n    if log():\n        raise",
         "try:\n    f()\nexcept (ValueError, Exception) as error:\n    log(error)",
         "try:\n    f()\nexcept BaseException:\n    log()",
-        "try:\n    f()\nexcept Exception:\n    with suppress(OSError):\n        raise",
         "try:\n    f()\nexcept trio.Cancelled:\n    log()\n    raise",
         "trio.open_memory_channel(math.inf)",
         "trio.open_memory_channel(float('inf'))",
@@ -118,7 +113,6 @@ def test_an_untidy_line_is_found(text: str) -> None:
         "try:\n    f()\nexcept BaseException:\n    close()\n    raise",
         "try:\n    f()\nexcept Exception as error:\n    raise Better() from error",
         "try:\n    f()\nexcept trio.Cancelled:\n    raise",
-        "try:\n    f()\nexcept Exception:\n    with boundary:\n        raise",
         "try:\n    f()\nexcept* (OSError, ValueError):\n    log()",
         "trio.open_memory_channel(limit)",
         "never = math.inf",
