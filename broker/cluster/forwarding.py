@@ -86,6 +86,8 @@ class Retry(Enum):
     DEDUPLICATED = auto()
     """A send that is safe to retry: if the first attempt was stored, the new leader detects the duplicate."""
     NEVER = auto()
+    NOT_NEEDED = auto()
+    """The operation itself changes the leader, so the former leader's response is still awaited."""
 
 
 class Operation(Protocol):
@@ -220,6 +222,10 @@ class _SentBatch:
     def pending(self, index: int, operation: Operation) -> _Pending:
         """Return the state of the request at `index`, as if it had been forwarded alone."""
         return _Pending(operation.caller, operation.payload, operation, self.arrived, self.order + index)
+
+
+def _changes_leader(sent: _Pending | _SentBatch) -> bool:
+    return isinstance(sent, _Pending) and sent.operation is not None and sent.operation.retry is Retry.NOT_NEEDED
 
 
 class ForwardedConnection:
@@ -560,7 +566,11 @@ class Forwarder:
         target = raft.node_id if here else raft.leader_id
         if target is not None and (here or target != raft.node_id):
             # The node that these were sent to no longer leads, so the responses may never come.
-            lost = [i for i, sent in self._in_flight.items() if sent.sent_to != target or sent.sent_term != raft.term]
+            lost = [
+                request_id
+                for request_id, sent in self._in_flight.items()
+                if (sent.sent_to != target or sent.sent_term != raft.term) and not _changes_leader(sent)
+            ]
             for pending, operation in self._take_in_flight(*lost):
                 retry = operation.retry
                 if retry is Retry.NEVER:

@@ -105,6 +105,8 @@ class RemotingOperation:
     def retry(self) -> Retry:
         if self._is_idempotent:
             return Retry.IDEMPOTENT
+        if self._request.code == RequestCode.RAFT_TRANSFER:
+            return Retry.NOT_NEEDED
         _serialize, header, body = self.payload
         properties = body if self._request.code == RequestCode.SEND_BATCH_MESSAGE else header
         return Retry.DEDUPLICATED if self.is_send and b"UNIQ_KEY" in properties else Retry.NEVER

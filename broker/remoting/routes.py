@@ -104,7 +104,7 @@ class Effect(Enum):
     CHANGES = "changes"
     """The request is not idempotent, so the client gets the error "outcome unknown" instead of a retry.
 
-    The exception is a send that the broker can deduplicate, which is retried.
+    A send that the broker can deduplicate is retried anyway, and a leadership transfer waits for its response.
     """
 
 

@@ -53,7 +53,11 @@ class RaftAdmin:
         return await self._change(address, "promote", node, "")
 
     async def remove(self, address: str, node: str) -> dict[str, Any]:
-        """Remove a voter or learner from the group. Returns the remaining voters and learners."""
+        """Remove a voter or learner from the group. Returns the remaining voters and learners.
+
+        To remove the leader, use its own address. Another member may disconnect from it before the response arrives,
+        and then reports "outcome unknown".
+        """
         return await self._change(address, "remove", node, "")
 
     async def accept_loss(self, address: str) -> dict[str, Any]:

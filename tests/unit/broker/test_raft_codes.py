@@ -15,9 +15,12 @@ from broker.remoting.raft import BACKUP_IDLE_S, BACKUP_LEASE_S
 from dledger.core.membership import AddLearner, Promote, Remove
 from dledger.errors import LedgerError, NotLeader
 from dledger.store.checkpoint import unpack_checkpoint, write_checkpoint
+from quorate import QuorateError
 from quorate.remoting.codes import RequestCode, ResponseCode
 from quorate.remoting.command import Command
 from tests.support.broker.processor_rig import ProcessorRig
+from tests.support.client.whole_cluster import whole_cluster
+from tests.support.env import wait_until
 
 
 @pytest.fixture
@@ -76,6 +79,40 @@ async def test_a_transfer_validates_its_target_and_reports_its_outcome(rig: Proc
         ResponseCode.SYSTEM_ERROR,
         "leadership was not transferred: n2 is far behind",
     )
+
+
+@pytest.mark.parametrize("target", ["the follower", "the third node", None])
+async def test_a_transfer_through_a_follower_reports_the_new_leader(tmp_path: Path, target: str | None) -> None:
+    async with whole_cluster(tmp_path, 3) as (mq, _, cluster):
+        former = await cluster.leader()
+        follower, third = sorted(cluster.nodes.keys() - {former})
+        await wait_until(lambda: cluster.nodes[follower].group.leader_id == former, what="a known leader")
+        wanted = {"the follower": follower, "the third node": third, None: None}[target]
+        leader = await mq.admin.raft.transfer_leadership(cluster.address(follower), wanted)
+        assert leader == await cluster.leader() != former
+        assert wanted in (leader, None)
+
+
+async def test_a_transfer_through_a_follower_has_an_unknown_outcome_if_the_leader_dies(tmp_path: Path) -> None:
+    async with whole_cluster(tmp_path, 3) as (mq, _, cluster):
+        former = await cluster.leader()
+        follower = min(cluster.nodes.keys() - {former})
+        await wait_until(lambda: cluster.nodes[follower].group.leader_id == former, what="a known leader")
+        arrived = trio.Event()
+
+        async def hang(_target: str | None) -> None:
+            arrived.set()
+            await trio.sleep_forever()
+
+        async def kill() -> None:
+            await arrived.wait()
+            await cluster.kill(former)
+
+        cluster.nodes[former].group.transfer_and_wait = hang
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(kill)
+            with pytest.raises(QuorateError, match="outcome unknown"):
+                await mq.admin.raft.transfer_leadership(cluster.address(follower))
 
 
 @pytest.mark.parametrize(
