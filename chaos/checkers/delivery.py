@@ -34,6 +34,7 @@ from chaos.history import (
     Sent,
     Subscribed,
 )
+from quorate.remoting.codes import RETRY_TOPIC_PREFIX
 
 BURSTS_S: Final = 3.0
 """How many seconds' worth of its rate a group may be ahead. Every broker that starts allows a new burst."""
@@ -294,9 +295,6 @@ class PoliciesKept:
         self._stored_ms = Column()
         self._hidden_ms = Column()
         self._purged = Column()
-        self._maybe_returned = Column()
-        """The hidden messages that a stopping consumer may have returned before, as retries that cost no attempt."""
-        self._interrupted_ms = -1
         self._is_purge_asked = False
         self._purged_before = 0.0
         self._joined: dict[str, float] = {}
@@ -315,8 +313,6 @@ class PoliciesKept:
                 self._stored_ms[event.message] = math.ceil(event.at * 1000)
             case Joined():
                 self._joined[event.by] = event.at
-            case Interrupted():
-                self._interrupted_ms = math.ceil(event.at * 1000)
             case Purging():
                 self._is_purge_asked = True
             case Purged():
@@ -337,16 +333,15 @@ class PoliciesKept:
         if self._hidden_ms[number] != EMPTY:
             return None
         self._hidden_ms[number] = math.ceil(event.at * 1000)
-        if not event.is_purged and self._interrupted_ms > self._sending_ms[number]:
-            self._maybe_returned[number] = 1
         age_s = event.at - self._sending_ms[number] / 1000
         is_allowed = self._is_purge_asked if event.is_purged else 0 < reserve_s * (1 - clocks_differ) <= age_s
         return None if is_allowed else f"message {number} is hidden after {age_s:.2f} s, without a purge"
 
     def _first_receipt(self, event: Received, clocks_differ: float) -> str | None:
         hidden_ms, rate = self._hidden_ms[event.message], self._configured.rate
-        # A retry that was already due outlives the original.
-        is_retry = event.times or self._maybe_returned[event.message] != EMPTY
+        # A retry that was already due outlives the original, also one that a stopping consumer returned unread.
+        is_returned = event.topic.startswith(RETRY_TOPIC_PREFIX) and self._purged[event.message] == EMPTY
+        is_retry = event.times or is_returned
         if hidden_ms != EMPTY and not is_retry and hidden_ms < self._joined.get(event.by, 0.0) * 1000:
             return f"message {event.message} was hidden before {event.by} started, which has received it"
         # Consumers buffer messages, so only the total since the start is certain.

@@ -6,9 +6,10 @@ from typing import ClassVar, Final
 
 from attrs import Factory, define
 
+from chaos.checkers.column import EMPTY, Column
 from chaos.checkers.readers import Queue, SequentialReadChecker
 from chaos.checkers.verdict import Verdict
-from chaos.history import Acknowledged, Acknowledging, Event, Received
+from chaos.history import Acknowledged, Acknowledging, Event, Received, Removed
 
 REPEATED_S: Final = 0.1
 """An offset commit that took at least this many seconds may have been retried, and so may take effect twice."""
@@ -43,6 +44,9 @@ class OffsetsKept(SequentialReadChecker):
         self._places: dict[Queue, _Place] = {}
         self._queue_of: dict[str, Queue] = {}
         """The queue that each consumer reads, by consumer name."""
+        self._previous = Column()
+        """For each message, the one that the group received before it from the same queue."""
+        self._removed = Column()
         self._commits = 0
         self._again = 0
 
@@ -59,6 +63,9 @@ class OffsetsKept(SequentialReadChecker):
                 if event.outcome == "done":
                     place.committed = place.received
                     self._commits += 1
+            case Removed():
+                self._removed[event.message] = 1
+                super().feed(event)
             case _:
                 super().feed(event)
 
@@ -69,15 +76,26 @@ class OffsetsKept(SequentialReadChecker):
         highest = self.reads_on(event)
         if place is None:
             place = self._places[queue] = _Place(event)
-        elif event.offset in place.late:
-            place.committed = place.late[event.offset]
+        elif (late := self._late_commit_before(event, place)) is not None:
+            place.committed = late
         elif place.committed is not None and event.offset <= place.committed.offset:
             sentence = (
                 f"offset {event.offset} of queue {event.queue} is redelivered after commit {place.committed.offset}"
             )
             self.fail(sentence, place.committed, event)
+        if event.offset > highest >= 0:
+            self._previous[event.message] = place.received.message
         self._again += event.offset <= highest
         place.received = event
+
+    def _late_commit_before(self, event: Received, place: _Place) -> Received | None:
+        """Return the late commit, if any, after which the group would resume at this message."""
+        previous = self._previous[event.message]
+        if previous == EMPTY or self._removed[previous] == EMPTY:
+            return place.late.get(event.offset)
+        # Retention has deleted the messages before this one, so a pull from any of their offsets moves on to it.
+        offsets = [offset for offset in place.late if offset <= event.offset]
+        return place.late[max(offsets)] if offsets else None
 
     def finish(self) -> Verdict:
         sentence = f"none of {self._commits:,} committed offsets went back; {self._again:,} messages were redelivered"

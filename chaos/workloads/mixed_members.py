@@ -92,8 +92,9 @@ class Member:
             return False
         return True
 
-    def delivery_of(self, body: bytes, times: int) -> Received:
-        return Received(self._history.now(), self.name, number_in(body), self.group.name, TOPIC, -1, -1, times)
+    def delivery_of(self, body: bytes, topic: str, times: int) -> Received:
+        """Return the event for a received message. `topic` is a retry topic if the message is a copy."""
+        return Received(self._history.now(), self.name, number_in(body), self.group.name, topic, -1, -1, times)
 
     async def _run_remoting(self, stop: trio.Event, *, is_pop: bool) -> None:
         group, history = self.group, self._history
@@ -115,7 +116,7 @@ class Member:
             if is_pop:
                 nursery.start_soon(self._assume_lost_responses)
             while (message := await inbox.receive()) is not None:
-                history.add(received := self.delivery_of(message.body, message.reconsume_times))
+                history.add(received := self.delivery_of(message.body, message.queue.topic, message.reconsume_times))
                 if await self.listen(received.message):
                     history.add(Acknowledging(history.now(), self.name, received.message, group.name))
                     message.ack()
@@ -158,7 +159,8 @@ class _GrpcMember(GrpcConsumer):
         self._member = member
 
     def delivery_of(self, message: Any, at: float, hidden_s: float) -> Received:
-        return self._member.delivery_of(message.body, message.system_properties.delivery_attempt - 1)
+        received = super().delivery_of(message, at, hidden_s)
+        return self._member.delivery_of(message.body, received.topic, received.times)
 
     async def handle(self, queue: Any, message: Any) -> None:
         system = message.system_properties

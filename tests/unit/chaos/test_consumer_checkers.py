@@ -19,6 +19,8 @@ def done(offset: int, by: str = "ann", outcome: Outcome = "done") -> tuple[Event
 
 
 GONE = Removed(1.3, "all", 1)
+LATE = got(0), *done(0, outcome="unknown"), got(1), got(2), got(3), *done(3)
+"""A history in which the commit of offset 1 may still take effect after that of offset 4."""
 
 
 @pytest.mark.parametrize(
@@ -30,6 +32,10 @@ GONE = Removed(1.3, "all", 1)
         ((got(0), *done(0), got(2)), "queue 0 gives offset 2 after offset 0"),
         ((got(0), *done(0), GONE, got(2)), "none of 1 committed offsets went back"),
         ((got(0), *done(0, outcome="unknown"), got(1), *done(1), got(1)), "went back; 1 messages were redelivered"),
+        ((*LATE, GONE, got(2), got(3)), "went back; 2 messages were redelivered"),
+        ((*LATE, got(2)), "offset 2 of queue 0 is redelivered after commit 3"),
+        ((*LATE, GONE, got(3)), "offset 3 of queue 0 is redelivered after commit 3"),
+        ((got(0), got(1), got(2), *done(2), GONE, got(2)), "offset 2 of queue 0 is redelivered after commit 2"),
     ],
 )
 def test_a_committed_offset_stays(events: tuple[Event, ...], says: str) -> None:

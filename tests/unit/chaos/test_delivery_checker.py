@@ -37,9 +37,9 @@ def send(message: int = 1, tag: str = "red") -> tuple[Event, ...]:
     return Sending(0, "p", message, "T", tag=tag), Sent(0, "p", message, "done", 0, message)
 
 
-def consume(at: float, message: int = 1, group: str = "G") -> tuple[Event, ...]:
+def consume(at: float, message: int = 1, group: str = "G", topic: str = "T") -> tuple[Event, ...]:
     return (
-        Received(at, "c", message, group, "T", -1, -1),
+        Received(at, "c", message, group, topic, -1, -1),
         Acknowledging(at, "c", message, group),
         Acknowledged(at, "c", message, group, "done"),
     )
@@ -128,9 +128,10 @@ def test_only_old_or_purged_messages_are_hidden_and_they_stay_hidden() -> None:
     assert violations(*sent, Joined(4, "c", "G"), hidden, *consume(7), END) == []
     again = ["message 1 was hidden before c started, which has received it"]
     assert violations(*sent, hidden, Joined(6, "c", "G"), *consume(7), END) == again
-    stop, later = Interrupted(2, "b", "G"), (Joined(6, "c", "G"), *consume(7), END)
-    assert violations(*sent, stop, hidden, *later) == []
-    assert violations(*sent, stop, Purging(4, "operator"), Hidden(5, "all", 1, True), *later) == again
+    assert violations(*sent, Interrupted(2, "b", "G"), hidden, Joined(6, "c", "G"), *consume(7), END) == again
+    returned = Joined(6, "c", "G"), *consume(7, topic="%RETRY%G"), END
+    assert violations(*sent, hidden, *returned) == []
+    assert violations(*sent, Purging(4, "operator"), Hidden(5, "all", 1, True), *returned) == again
     assert violations(*sent, *consume(1), Purged(3, "operator", 2), END) == ["message 1 has survived a purge"]
 
 
