@@ -64,6 +64,9 @@ class Relay:
             try:
                 await self._client.connect(address, timeout=share_s)
                 timeout_s = min(share_s if is_repeatable else left_s, deadline - self._clock.monotonic())
+                if timeout_s <= 0:
+                    problem = f"the call timed out before it reached the broker at {address}"
+                    break
                 request = relay_request(replace(call, timeout_s=timeout_s))
                 response = await self._client.invoke(address, request, timeout_s)
                 if response.code == ResponseCode.SUCCESS:

@@ -271,7 +271,7 @@ class Inbox:
         queue or POP batch that it came from.
         """
         while True:
-            await self._clock.sleep(max(0.0, min(REDELIVER_S, due_at - self._now())))
+            await self._clock.sleep(min(REDELIVER_S, due_at - self._now()))
             delay_s = due_at - self._now()
             if delay_s <= 0:
                 break

@@ -137,7 +137,7 @@ async def _wait(admin: DrainAdmin, clock: Clock, report: DrainReport, options: _
     while report.status.draining and not report.is_finished and clock.monotonic() < deadline:
         if not options.as_json:
             click.echo(f"{options.group}: {_progress(report)}", err=True)
-        await clock.sleep(min(POLL_S, max(0.0, deadline - clock.monotonic())))
+        await clock.sleep(min(POLL_S, deadline - clock.monotonic()))
         report = await admin.report(options.group)
     return report
 

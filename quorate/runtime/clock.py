@@ -60,7 +60,7 @@ class RealClock:
 
     async def sleep(self, seconds: float) -> None:
         """Sleep for `seconds`. Cancel-safe."""
-        await trio.sleep(seconds)
+        await trio.sleep(max(seconds, 0.0))
 
     async def sleep_until(self, deadline: float) -> None:
         """Sleep until `deadline`, in `monotonic` seconds. Cancel-safe."""
@@ -72,11 +72,11 @@ class RealClock:
 
     def move_on_after(self, seconds: float) -> AbstractContextManager[trio.CancelScope]:
         """Return a scope that silently cancels its body after `seconds`."""
-        return trio.move_on_after(seconds)
+        return trio.move_on_after(max(seconds, 0.0))
 
     def fail_after(self, seconds: float) -> AbstractContextManager[trio.CancelScope]:
         """Return a scope that raises trio.TooSlowError if its body takes longer than `seconds`."""
-        return trio.fail_after(seconds)
+        return trio.fail_after(max(seconds, 0.0))
 
 
 class MisdatedClock(RealClock):

@@ -22,7 +22,10 @@ FileIdentity = tuple[int, int, int]
 
 
 class Clock(Protocol):
-    """Provides wall-clock time for message timestamps, and monotonic time for timeouts and sleeps."""
+    """Provides wall-clock time for message timestamps, and monotonic time for timeouts and sleeps.
+
+    A negative duration counts as 0, because the time that is left until a deadline can become negative at any moment.
+    """
 
     def wall_ms(self) -> int:
         """Return milliseconds since the Unix epoch. The value may jump."""

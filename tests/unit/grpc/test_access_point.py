@@ -13,6 +13,7 @@ from quorate.access.config import AccessMode
 from quorate.grpc import messages as pb
 from quorate.grpc.relay import RENEW_S
 from quorate.grpc.routes import DOTNET, RUST, GroupRoute, Viewer, route_queues
+from quorate.remoting.pool import RemotingClient
 from tests.support.broker.secured import NO_KEY, G, T
 from tests.support.env import wait_until
 from tests.support.grpc.client import CLIENT_ID, GrpcClient
@@ -132,6 +133,21 @@ async def test_a_send_is_not_repeated_if_a_broker_may_have_stored_it(tmp_path: P
         (await rig.front()).serve_relayed = lambda _call, source: source.connection.close("test")
         assert await code_of(await rig.client(NAME_SERVER), "SendMessage", send_request()) == pb.Code.PROXY_TIMEOUT
         assert await rig.receive(wait_s=0) == []
+
+
+async def test_a_call_is_not_relayed_if_its_deadline_passes_while_connecting(tmp_path: Path, monkeypatch: Any) -> None:
+    connect = RemotingClient.connect
+
+    async def connect_and_stall(*arguments: Any, **options: Any) -> Any:
+        connection = await connect(*arguments, **options)
+        await trio.sleep(1)
+        return connection
+
+    async with grpc_rig(tmp_path) as rig:
+        client = await rig.client(NAME_SERVER)
+        monkeypatch.setattr(RemotingClient, "connect", connect_and_stall)
+        client.start("SendMessage", send_request(), timeout=0.5)
+        assert await rig.receive(wait_s=5) == []
 
 
 async def test_waiting_receives_are_limited_and_leave_room_for_other_calls(tmp_path: Path, monkeypatch: Any) -> None:

@@ -7,6 +7,17 @@ from quorate.runtime.real import RealIds, real_env
 from tests.support.env import test_env, wait_until
 
 
+async def test_a_negative_duration_has_already_passed() -> None:
+    clock = real_env().clock
+    start = clock.monotonic()
+    await clock.sleep(-1)
+    with clock.move_on_after(-1):
+        await trio.sleep_forever()
+    with pytest.raises(trio.TooSlowError), clock.fail_after(-1):
+        await trio.sleep_forever()
+    assert clock.monotonic() == start
+
+
 async def test_the_clock_follows_trio() -> None:
     clock = real_env().clock
     start = clock.monotonic()
