@@ -66,10 +66,10 @@ class RemotingOperation:
     """
 
     __slots__ = (
-        "_is_idempotent",
         "_loop",
         "_recheck",
         "_request",
+        "_retry",
         "_state",
         "caller",
         "is_oneway",
@@ -86,14 +86,14 @@ class RemotingOperation:
         conn: Client,
         request: Command,
         frame: Frame,
-        is_idempotent: bool,
+        retry: Retry,
         recheck: Recheck | None,
     ) -> None:
         self._recheck = recheck
         self._state = state
         self._loop = loop
         self._request = request
-        self._is_idempotent = is_idempotent
+        self._retry = retry
         self.caller = conn
         self.principal = conn.principal
         self.payload = frame
@@ -103,13 +103,9 @@ class RemotingOperation:
 
     @property
     def retry(self) -> Retry:
-        if self._is_idempotent:
-            return Retry.IDEMPOTENT
-        if self._request.code == RequestCode.RAFT_TRANSFER:
-            return Retry.NOT_NEEDED
         _serialize, header, body = self.payload
         properties = body if self._request.code == RequestCode.SEND_BATCH_MESSAGE else header
-        return Retry.DEDUPLICATED if self.is_send and b"UNIQ_KEY" in properties else Retry.NEVER
+        return Retry.DEDUPLICATED if self.is_send and b"UNIQ_KEY" in properties else self._retry
 
     def withdrawn(self) -> Failure | None:
         return None if self._recheck is None else self._recheck()
@@ -229,7 +225,7 @@ class SendBatch:
     def _operation(self, opaque: int, send: Frame) -> RemotingOperation:
         request = Command(peek_code(send), opaque, serialize=send[0])
         operation = RemotingOperation(
-            self._state, self._loop, self.caller, request, send, False, self.rechecks.get(opaque)
+            self._state, self._loop, self.caller, request, send, Retry.NEVER, self.rechecks.get(opaque)
         )
         operation.principal = self.principal  # another user's request may have arrived meanwhile
         return operation

@@ -11,7 +11,7 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Final, cast
 
-from broker.cluster.forwarding import BATCH_ENCODING, BatchConnection, Payload
+from broker.cluster.forwarding import BATCH_ENCODING, BatchConnection, Payload, Retry
 from broker.remoting.forward import RemotingOperation, SendBatch, leading_sends, parse_frames, rejection_fields
 from broker.remoting.gate import Gate
 from broker.remoting.overload import PAUSE_S, Overload, is_oneway
@@ -22,7 +22,6 @@ from broker.remoting.routes import (
     HOLDER,
     LEADER,
     LOG,
-    READS,
     WITH_OFFSETS,
     HotHandler,
     HotRoute,
@@ -345,8 +344,8 @@ class Router:
     def _operation(self, route: Route | None, request: Command, frame: Frame, conn: Client) -> RemotingOperation:
         """Wrap a request for forwarding. `route` is None for a send."""
         recheck = None if self._gate is None else self._gate.recheck(request, frame, conn)
-        is_idempotent = route is not None and route.effect is READS
-        return RemotingOperation(self._broker.state, self._broker.loop, conn, request, frame, is_idempotent, recheck)
+        retry = Retry.NEVER if route is None else route.effect.value
+        return RemotingOperation(self._broker.state, self._broker.loop, conn, request, frame, retry, recheck)
 
     def _confirm(self, route: Route, request: Command, frame: Frame, conn: Client) -> None:
         """Serve the request once a quorum has confirmed that this node leads."""

@@ -13,6 +13,7 @@ from enum import Enum
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from broker.cluster.forwarding import Retry
 from broker.remoting import permissions as needs
 from broker.remoting.ack import PopAckProcessor
 from broker.remoting.admin import AdminProcessor
@@ -99,13 +100,15 @@ class Log(Enum):
 class Effect(Enum):
     """Whether a forwarded request may be retried if the leader changes before responding."""
 
-    READS = "reads"
+    READS = Retry.IDEMPOTENT
     """The request is idempotent, so it is retried."""
-    CHANGES = "changes"
+    CHANGES = Retry.NEVER
     """The request is not idempotent, so the client gets the error "outcome unknown" instead of a retry.
 
-    A send that the broker can deduplicate is retried anyway, and a leadership transfer waits for its response.
+    A send that the broker can deduplicate is retried anyway.
     """
+    CHANGES_LEADER = Retry.NOT_NEEDED
+    """The change of leader is the request's own result, so its response is still awaited."""
 
 
 class Route(NamedTuple):
@@ -152,6 +155,7 @@ LOG: Final = Log.NEEDED
 NO_LOG: Final = Log.NOT_NEEDED
 READS: Final = Effect.READS
 CHANGES: Final = Effect.CHANGES
+CHANGES_LEADER: Final = Effect.CHANGES_LEADER
 
 
 def routes_of(broker: BrokerContext, send: SendProcessor, pull: PullProcessor) -> Routes:
@@ -403,7 +407,7 @@ def _raft(raft: RaftProcessor) -> Routes:
         ),
         RequestCode.RAFT_DESCRIBE: Route(raft.describe, ANY, ASSUMED, NO_LOG, READS, needs.GET_CLUSTER),
         RequestCode.NODE_HEALTH: Route(raft.health, ANY, ASSUMED, NO_LOG, READS, needs.GET_CLUSTER),
-        RequestCode.RAFT_TRANSFER: Route(raft.transfer, LEADER, ASSUMED, LOG, CHANGES, needs.TRANSFER),
+        RequestCode.RAFT_TRANSFER: Route(raft.transfer, LEADER, ASSUMED, LOG, CHANGES_LEADER, needs.TRANSFER),
         RequestCode.RAFT_CHANGE_MEMBERS: Route(raft.change_members, LEADER, ASSUMED, LOG, CHANGES, needs.SUPER_CHANGE),
         RequestCode.RAFT_ACCEPT_LOSS: Route(raft.accept_loss, ANY, ASSUMED, NO_LOG, CHANGES, needs.SUPER_CHANGE),
         RequestCode.RAFT_DELETE_EXPIRED: Route(raft.delete_expired, LEADER, ASSUMED, LOG, CHANGES, needs.SUPER_CHANGE),
