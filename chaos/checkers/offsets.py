@@ -51,6 +51,7 @@ class OffsetsKept(SequentialReadChecker):
         self._again = 0
 
     def feed(self, event: Event) -> None:
+        super().feed(event)
         match event:
             case Received(group=self._group):
                 self._received(event)
@@ -65,9 +66,6 @@ class OffsetsKept(SequentialReadChecker):
                     self._commits += 1
             case Removed():
                 self._removed[event.message] = 1
-                super().feed(event)
-            case _:
-                super().feed(event)
 
     def _received(self, event: Received) -> None:
         queue = event.topic, event.queue
