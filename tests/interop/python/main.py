@@ -90,7 +90,7 @@ class Producing:
 class Consuming:
     """A started consumer that keeps what it got; `handle` may raise to have a message again."""
 
-    def __init__(self, name, topic, expression="*", handle=lambda found: None, **options):
+    def __init__(self, name, topic, expression="*", handle=lambda found: None, own_instance=False, **options):
         self.got = []
         self.stored = []
         """Body, store time and stored size."""
@@ -98,6 +98,8 @@ class Consuming:
         self._handle = handle
         self.consumer = PushConsumer(f"C_python_{name}_{SUFFIX}", **options)
         configure(self.consumer, "INTEROP_CONSUMER")
+        if own_instance:
+            self.consumer.set_instance_name(name)
         self.consumer.set_thread_count(2)
         self.consumer.subscribe(topic, self._take, expression)
 
@@ -245,7 +247,12 @@ def retries():
 
     with Producing("retries") as producer:
         until_done(producer.send_sync, message(topic, "first"))
-        with Consuming("retries", topic, handle=fail_once), Consuming("failing", topic, handle=fail) as failing:
+        # The second consumer of an instance takes its queues only after 10 s, when the first leader is killed. If its
+        # offset query is lost with that leader, the library skips to the end of the queue.
+        with (
+            Consuming("retries", topic, handle=fail_once),
+            Consuming("failing", topic, handle=fail, own_instance=True) as failing,
+        ):
             for number in lasting():
                 sent.append(f"fails-{number}")
                 until_done(producer.send_sync, message(topic, sent[-1]))
