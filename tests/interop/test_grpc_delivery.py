@@ -23,6 +23,8 @@ pytestmark = [pytest.mark.interop, pytest.mark.timeout(600)]
 
 FROZEN_S = 30
 CATCH_UP_S = 60
+SEND_EVERY_S = 0.05
+"""Limits the backlog of a freeze to 600 messages, because Go's ordered consumer needs a round trip for each."""
 WITH_NAMES = ("check_back", "dead_letter", "change_invisible_time", "recall", "normal", "push", "fifo", "transaction")
 """These features together make every call that names a topic or a group."""
 
@@ -88,7 +90,7 @@ def test_push_consumers_catch_up_after_each_node_was_frozen(tmp_path):
         kinds = [(session, kind) for session in sessions for kind in ("NORMAL", "FIFO")]
         streams = [Stream(evolve(session, word=kind), kind, "push") for session, kind in kinds]
         stack.callback(stop.set)
-        senders = [pool.submit(stream.send, stop) for stream in streams]
+        senders = [pool.submit(stream.send, stop, SEND_EVERY_S) for stream in streams]
         seconds = {}
         for name in BROKERS:
             wait_for_progress(streams)
