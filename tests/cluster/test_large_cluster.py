@@ -105,6 +105,12 @@ def check_listings(running: Cluster) -> None:
     ]
 
 
+def has_all_routes(running: Cluster) -> bool:
+    """The command fails until a broker has registered with a restarted name server."""
+    ran = quorate("topic", "list", "--json", "--data", str(running.data), check=False)
+    return ran.returncode == 0 and len(json.loads(ran.stdout)) == TOPICS
+
+
 def check_stock_requests(leader: str) -> None:
     with wire.Connection(leader, HANG_S) as connection:
         for code in (
@@ -157,7 +163,7 @@ def test_every_listing_works_without_an_election(tmp_path: Path, other_ports: in
             check_peak_memory(running)  # a restart resets it
             with timed(f"restart of {other}"):
                 running.restart(other)
-        wait_for(lambda: len(running.run_json("topic", "list")) == TOPICS, HANG_S, "the routes", 1.0)
+        wait_for(lambda: has_all_routes(running), HANG_S, "the routes", 1.0)
         assert terms(running) == term
         check_peak_memory(running)
         with timed("restart of the leader"):
