@@ -36,6 +36,11 @@ record KafkaClient(String addresses) implements Client {
             var created = new NewTopic(topic, PARTITIONS, (short) 3).configs(Map.of("file.delete.delay.ms", "0"));
             admin.createTopics(List.of(created)).all().get();
         }
+        // Wait until every partition's leader serves. If it rejects a producer's first batch and accepts the second,
+        // the first stays out of sequence, and the producer retries it for two minutes.
+        try (var consumer = consumer(topic)) {
+            consumer.endOffsets(consumer.assignment());
+        }
     }
 
     @Override
