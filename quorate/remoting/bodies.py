@@ -602,9 +602,18 @@ class ConsumeStatsList(Body):
 
 
 def _members(data: bytes | memoryview | str | Mapping[str, Any], budget: Budget | None = None) -> Mapping[str, Any]:
-    plain = data if isinstance(data, Mapping) else loads(data, budget)
+    return data if isinstance(data, Mapping) else _object(loads(data, budget))
+
+
+def _object(plain: Any) -> Mapping[str, Any]:
     if not isinstance(plain, Mapping):
         raise BodyError("an object was expected")
+    return plain
+
+
+def _array(plain: Any) -> list[Any]:
+    if not isinstance(plain, list):
+        raise BodyError("an array was expected")
     return plain
 
 
@@ -678,9 +687,13 @@ def decode_consumer_status(data: bytes | memoryview | str, budget: Budget | None
 
 def decode_consume_stats_list(data: bytes | memoryview | str) -> ConsumeStatsList:
     members = _members(data)
-    rows: list[dict[str, list[ConsumeStats]]] = []
-    for row in members.get("consumeStatsList") or []:
-        rows.append({str(group): [decode_consume_stats(item) for item in items] for group, items in row.items()})
+    rows = [
+        {
+            str(group): [decode_consume_stats(_object(item)) for item in _array(items)]
+            for group, items in _object(row).items()
+        }
+        for row in _array(members.get("consumeStatsList") or [])
+    ]
     return ConsumeStatsList(
         consume_stats_list=rows,
         broker_addr=str(members.get("brokerAddr") or ""),
