@@ -273,6 +273,10 @@ class RouteHandlers:
         Only the Raft groups that have the topic know its type, so any other group passes the call on.
         """
         if isinstance(route, Failure):
+            raft = self._broker.raft
+            if route.code is ErrorCode.UNAVAILABLE and raft.leader_id not in (None, raft.node_id):
+                # Name servers relay these calls to leaders, so the leader may have the route in its cache.
+                route = Failure(ErrorCode.NOT_LEADER, route.message)
             rpc.fail(route)
             return
         names = [group.broker_name for group in route.groups]

@@ -141,7 +141,7 @@ def test_the_clients_broker_is_frozen(tmp_path, has_address, role):
 
 def test_the_only_name_server_is_down(tmp_path):
     with cluster(tmp_path / "data", "--no-restart") as running:
-        running.leader()
+        make_leader(running, "n1")  # Go moves to the next address, a follower that has never looked up the route
         several = ";".join([running.namesrv, *("{}:{}".format(*running.address(name)) for name in BROKERS)])
         kinds = {
             "java": (JAVA, "NORMAL", running.namesrv),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -119,10 +120,11 @@ async def assignment(rig: GrpcRig, group: str, topic: str = T, at: str = NAME_SE
     return (await rig.call("QueryAssignment", request, at, who, timeout=3))[0]
 
 
-async def test_a_route_is_the_same_at_every_access_point_and_after_a_failover(tmp_path: Path) -> None:
-    async def unreachable(_topic: str) -> None:
-        raise ConnectFailed("refused")
+async def unreachable(_topic: str) -> None:
+    raise ConnectFailed("refused")
 
+
+async def test_a_route_is_the_same_at_every_access_point_and_after_a_failover(tmp_path: Path) -> None:
     async with grpc_rig(tmp_path, 3) as rig:
         before = await route(rig)
         assert [len(hosts_of(queue)) for queue in before.message_queues] == [3] * 4
@@ -132,7 +134,18 @@ async def test_a_route_is_the_same_at_every_access_point_and_after_a_failover(tm
             await rig.find_leader()
         rig.broker(rig.follower).registration.route = unreachable
         assert await route(rig, at=rig.follower) == before
-        assert (await route(rig, "new", rig.follower)).status.code == pb.Code.HA_NOT_AVAILABLE
+
+
+@pytest.mark.parametrize("ask", [route, partial(assignment, group=G)], ids=["route", "assignment"])
+async def test_without_a_name_server_a_follower_gets_the_route_that_its_leader_knows(tmp_path: Path, ask: Any) -> None:
+    async with grpc_rig(tmp_path, 3) as rig:
+        before = await ask(rig)
+        assert before.status.code == pb.Code.OK
+        for name in (rig.leader, rig.follower):
+            rig.broker(name).registration.route = unreachable
+        assert await ask(rig, at=rig.follower) == before
+        unknown = (await ask(rig, topic="new", at=rig.follower)).status
+        assert unknown.code == pb.Code.HA_NOT_AVAILABLE and "no name server returned the route" in unknown.message
 
 
 async def test_host_names_are_resolved_for_a_group_with_several_members(tmp_path: Path) -> None:
