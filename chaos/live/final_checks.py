@@ -85,9 +85,10 @@ async def compare(
 
 
 async def _wait_for_catch_up(cluster: Cluster) -> str | None:
+    """Wait until all brokers have synced the committed log: with power cuts, only synced writes reach the files."""
     clock = cluster.env.clock
     deadline = clock.monotonic() + CATCH_UP_TIMEOUT_S
-    while (reason := await why_not_caught_up(cluster)) is not None and clock.monotonic() < deadline:
+    while (reason := await why_not_caught_up(cluster, needs_sync=True)) is not None and clock.monotonic() < deadline:
         await clock.sleep(POLL_S)
     return reason
 

@@ -23,8 +23,11 @@ async def are_caught_up(cluster: Cluster) -> bool:
     return await why_not_caught_up(cluster) is None
 
 
-async def why_not_caught_up(cluster: Cluster) -> str | None:
-    """Describe a broker that has not caught up with the leader's commit index, or return None if all have."""
+async def why_not_caught_up(cluster: Cluster, *, needs_sync: bool = False) -> str | None:
+    """Describe a broker that has not caught up with the leader's commit index, or return None if all have.
+
+    With `needs_sync`, an entry counts only once it is synced, even under asynchronous flush.
+    """
     leader = cluster.leader()
     if leader is None:
         return "no broker leads"
@@ -40,13 +43,14 @@ async def why_not_caught_up(cluster: Cluster) -> str | None:
             status = {name: await ask(name) for name in cluster.remaining_brokers()}
     except (RequestRefused, Unavailable) as error:
         return f"a broker does not respond: {error}"
-    return next((reason for name, each in status.items() if (reason := _lacks(name, each, committed))), None)
+    reasons = (_lacks(name, each, committed, needs_sync=needs_sync) for name, each in status.items())
+    return next(filter(None, reasons), None)
 
 
-def _lacks(name: str, status: RaftReport, committed: int) -> str | None:
+def _lacks(name: str, status: RaftReport, committed: int, *, needs_sync: bool) -> str | None:
     if status.state != "serving" or status.recovering or status.damaged:
         return f"{name} is not serving, or its log is unconfirmed or damaged"
-    stored = status.durable_index if status.flush == "sync" else status.written_index
+    stored = status.durable_index if needs_sync or status.flush == "sync" else status.written_index
     has = min(stored, status.applied_index)
     return None if has >= committed else f"{name} has {has:,} of {committed:,} entries"
 

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
-from chaos.live.final_checks import OPENED_MAX, _count_installs, _count_open, digest_of_log
+from chaos.live.final_checks import OPENED_MAX, _count_installs, _count_open, _wait_for_catch_up, digest_of_log
+from chaos.live.replication import are_caught_up
 from tests.support.env import test_env as make_env
 
 FILES = make_env().files
@@ -26,6 +29,26 @@ def test_logs_are_compared_where_both_have_something(tmp_path: Path) -> None:
     assert digest_of_log(FILES, whole, 8, 14) == digest_of_log(FILES, trimmed, 8, 14)
     assert digest_of_log(FILES, whole, 8, 14) != digest_of_log(FILES, wrong, 8, 14)
     assert digest_of_log(FILES, whole, 2, 14) != digest_of_log(FILES, whole, 3, 14)
+
+
+async def test_logs_are_compared_only_once_they_are_synced(autojump_clock: object) -> None:
+    env = make_env()
+    synced_at = env.clock.monotonic() + 0.5
+
+    async def describe(_address: str, **_options: float) -> dict[str, object]:
+        durable = 7 if env.clock.monotonic() >= synced_at else 5
+        return {"flush": "async", "commit_index": 7, "applied_index": 7, "written_index": 7, "durable_index": durable}
+
+    cluster = SimpleNamespace(
+        env=env,
+        leader=lambda: "n0",
+        remaining_brokers=lambda: ["n0"],
+        nodes=lambda: {"n0": SimpleNamespace(listen="")},
+        connect=lambda: nullcontext(SimpleNamespace(admin=SimpleNamespace(raft=SimpleNamespace(describe=describe)))),
+    )
+    assert await are_caught_up(cluster)
+    assert await _wait_for_catch_up(cluster) is None
+    assert env.clock.monotonic() >= synced_at
 
 
 @pytest.mark.parametrize(("now", "outcome"), [(20 + OPENED_MAX, "valid"), (21 + OPENED_MAX, "broken")])
