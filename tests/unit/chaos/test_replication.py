@@ -32,4 +32,4 @@ WHOLE = {
     ],
 )
 def test_a_broker_is_caught_up_once_log_and_tables_have_everything(change: dict[str, object], why: str | None) -> None:
-    assert _lacks("n1", SimpleNamespace(**WHOLE | change), 9) == why
+    assert _lacks("n1", SimpleNamespace(**WHOLE | change), 9, needs_sync=False) == why
