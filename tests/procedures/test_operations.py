@@ -31,8 +31,11 @@ def test_install_and_the_loss_of_a_host(hosts: Hosts, load: Load) -> None:
     load.start()
     load.check()
     leader = json.loads(hosts.run("quorate raft list --json"))[0]["leader"]
-    hosts.kill_units(HOSTS[int(leader[1])])
+    lost = HOSTS[int(leader[1])]
+    hosts.kill_units(lost)
     load.keep_going()
+    # As the clients guide advises: a starting Java 5.3 consumer asks one name server at random, and tries no other.
+    load.namesrv = ";".join(f"{host}:9876" for host in HOSTS if host != lost)
     load.check_stored()
 
 
