@@ -22,6 +22,8 @@ from rocketmq.exceptions import RocketMQException
 
 PATIENCE_S = 60
 NAMESRV, SUFFIX, *CHOSEN = sys.argv[1:]
+KILLS_S = int(os.environ.get("INTEROP_SECONDS", "0"))
+LEFT_RUNNING = []
 
 
 def topic_of(name):
@@ -37,7 +39,7 @@ def until(condition, what):
 
 def lasting():
     """0, 1, 2...: 20 numbers at least, and until the time is up."""
-    end = time.monotonic() + int(os.environ.get("INTEROP_SECONDS", "0"))
+    end = time.monotonic() + KILLS_S
     number = 0
     while number < 20 or time.monotonic() < end:
         yield number
@@ -72,6 +74,14 @@ def configure(client, variable):
         client.set_session_credentials(*os.environ[variable].split(":"), "ALIYUN")
 
 
+def finish(client):
+    """Shut a client down, except where leaders are killed: the library crashes if a route changes during a shutdown."""
+    if KILLS_S:
+        LEFT_RUNNING.append(client)  # its finalizer would shut it down
+    else:
+        client.shutdown()
+
+
 class Producing:
     """A started producer, ended with the block."""
 
@@ -84,7 +94,7 @@ class Producing:
         return self.producer
 
     def __exit__(self, *_):
-        self.producer.shutdown()
+        finish(self.producer)
 
 
 class Consuming:
@@ -122,7 +132,7 @@ class Consuming:
         return self
 
     def __exit__(self, *_):
-        self.consumer.shutdown()
+        finish(self.consumer)
 
 
 def sync():
@@ -308,7 +318,7 @@ def locks():
         for number in lasting():
             if number == 10:
                 inbox.wait_for(sent)
-                inbox.__exit__()
+                inbox.consumer.shutdown()
                 bodies += inbox.bodies()
                 inbox = Consuming("locks", topic, orderly=True)
                 inbox.__enter__()

@@ -169,7 +169,9 @@ def run_program(command: Sequence[str], **environment: str) -> dict[str, Outcome
             said: dict[str, Any] = json.loads(line)
             outcomes[said["scenario"]] = Outcome(said["ok"], said["detail"], said["ms"])
     assert outcomes, f"{command[0]} said nothing: {done.stdout[-2000:]}{done.stderr[-2000:]}"
-    assert (done.returncode == 0) == all(outcome.ok for outcome in outcomes.values()), "exit code and lines disagree"
+    assert (done.returncode == 0) == all(outcome.ok for outcome in outcomes.values()), (
+        f"exit code {done.returncode} disagrees with the outcomes of {sorted(outcomes)}: {done.stderr[-2000:]}"
+    )
     return outcomes
 
 
