@@ -8,6 +8,7 @@ import tomllib
 
 import pytest
 from celery import chain
+from kombu import pools
 
 from quorate import AccessDenied, CertificateError
 from tests.support.celery_app import make_app, runs, url_of, worker, worker_command, worker_environment
@@ -15,6 +16,13 @@ from tests.support.cluster.harness import cluster, quorate, wait_for
 
 pytestmark = pytest.mark.cluster
 WAIT_S = 120
+
+
+@pytest.fixture(autouse=True)
+def fresh_connections():
+    """kombu pools connections by URL for the whole process, and a later cluster may get the same ports."""
+    yield
+    pools.reset()
 
 
 @pytest.fixture
