@@ -375,11 +375,12 @@ def ordinary():
     """The README of the interop tests describes this scenario."""
     topic = topic_of("ordinary")
     sent = []
+    # In a shared instance, the consumers would take their queues only after 10 s, and begin with a backlog.
     with (
         Producing("ordinary") as producer,
-        Consuming("ordinary_all", topic) as everything,
-        Consuming("ordinary_ascii", topic, "TagA") as in_ascii,
-        Consuming("ordinary_chinese", topic, "订单") as in_chinese,
+        Consuming("ordinary_all", topic, own_instance=True) as everything,
+        Consuming("ordinary_ascii", topic, "TagA", own_instance=True) as in_ascii,
+        Consuming("ordinary_chinese", topic, "订单", own_instance=True) as in_chinese,
     ):
         for _ in range(int(os.environ.get("INTEROP_ROUNDS", "3"))):
             for tag in ["TagA"] * 3 + ["订单"] * 3:
