@@ -37,6 +37,7 @@ from broker.pop.batcher import PopBatcher
 from broker.pop.dead_letters import DeadLetterService
 from broker.pop.lease_service import LeaseService
 from broker.pop.migration import RetryMigration
+from broker.pop.mover import Mover
 from broker.pop.revive import PopReviver
 from broker.pop.service import PopService
 from broker.produce.due_times import DueTimes
@@ -151,7 +152,7 @@ class BrokerContext:
         self.rates = ConsumeRates(state, loop)
         self.topic_retention = TopicRetention(state, self.jobs)
         self.consumers = groups = GroupService(state, settings, self.pop_waits, access, self.log)
-        self.clients = groups.clients
+        self.clients, self.subscribers = groups.clients, groups.subscribers
         self.sessions = SessionTable(state, loop, groups, access)
         self.lost_pulls = LostPulls(state, groups, self.registration.route)
         self.offsets = OffsetService(state, settings, self.clients, self.long_poll, self.pop_waits, self.jobs)
@@ -172,7 +173,7 @@ class BrokerContext:
         relay = ReplyRelay(state, loop, self.requesters, decode_reply)
         self.replies = ReplyService(state, self.settings, self.sends, relay)
         self.recalls = RecallService(state, due_times)
-        reappends = ReappendLimiter(state)
+        self._reappends = reappends = ReappendLimiter(state)
         self.delays = DelayService(state)
         self.timers = TimerService(state, due_times, reappends)
         self.transactions = TransactionService(state, due_times, self.jobs, access)
@@ -192,23 +193,28 @@ class BrokerContext:
         self.dead_letters = DeadLetterService(state, self.acks, self.send_backs)
         self.reviver = PopReviver(state, batcher, waits, self.stats)
         self.retry_migration = RetryMigration(state, batcher, self.pops, self.clients)
+        self.mover = Mover(state, batcher, self._reappends)
 
     def service_tasks(self) -> Iterator[Task]:
         """Yield the services' background tasks. Start them once the Raft group runs."""
         readers = self.delays, self.timers, self.check_back_scheduler, self.reviver, self.retry_migration, self.expired
-        yield from (_stopping_on_disk_errors(service.run) for service in (*readers, self.topic_retention))
+        yield from (_stopping_on_disk_errors(service.run) for service in (*readers, self.topic_retention, self.mover))
+        yield _stopping_on_disk_errors(self.expired.count_delayed)
         yield from (self.check_backs.run, self.leases.run, self.rates.run)
         yield from (self.forwarder.run, self.replies.relay.run, self.lost_pulls.run)
         yield from [self.pulls.run_cold_reader] * COLD_READERS
 
     def cluster_tasks(self) -> Iterator[Task]:
         """Yield the tasks that announce this node to the cluster. Start them once it accepts clients."""
-        yield from (self.registration.run, self._announce_topics)
+        yield from (self.registration.run, self._announce_topics, self._learn_subscriptions)
         if not self.config.group.may_begin_log:
             yield FirstStart(self.state, self.registration.invoke).run
 
     async def _announce_topics(self) -> None:
         await self.cluster_topics.run(self.registration.route, self.registration.invoke)
+
+    async def _learn_subscriptions(self) -> None:
+        await self.subscribers.run(self.registration)
 
     # ------------------------------------------------------------------------------------------------------ listeners
 

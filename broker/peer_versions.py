@@ -34,6 +34,9 @@ TIMER_CLOCK_SINCE: Final = 4  # the `timer_clock` operation
 ATTRIBUTES_SINCE: Final = 5  # honouring the attributes for holds, retention times and rates
 FLOORS_SINCE: Final = 5  # the tables of floors and purges
 
+# Release 0.5.0
+WORK_QUEUES_SINCE: Final = 6  # honouring `work.queue`, and the tables of moves and of known subscribers
+
 
 def upgrade_problem(raft: RaftGroup, version: int, action: str) -> str | None:
     """Return an error message if a member is too old to do `action`, which needs the protocol `version`."""

@@ -506,6 +506,20 @@ class RaftGroup:
         """
         return self._leading().trim_to(position, is_forced=is_forced)
 
+    def trim_limit(self) -> int:
+        """Return the position before which the segments are old enough for any trim, or 0 if there are none."""
+        return 0 if self._driver is None else self._driver.retention.limit(self.end_position)
+
+    def release_before(self, position: int) -> None:
+        """Let the leader delete the log before `position`, without waiting for a limit of age or size."""
+        if self._driver is not None:
+            self._driver.retention.release(position)
+
+    def keep_files_from(self, position: int | None) -> None:
+        """Keep this node's log readable from `position` on, even if it is trimmed. None ends that."""
+        if self._driver is not None:
+            self._driver.retention.read_from = position
+
     def delete_expired(self) -> None:
         """Delete the segments that are older than the retention time, without waiting for the configured `delete_hour`.
         Raises NotLeader."""

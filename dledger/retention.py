@@ -130,6 +130,8 @@ class Situation:
     files_end: int
     """The position where the segment files end, including preallocated ones."""
     floor: int
+    released: int = 0
+    """The position before which the state machine keeps nothing, so that the segments need not wait for a limit."""
     disk: Usage
     """The disk usage, not counting segments that are trimmed but not yet deleted."""
     are_ages_certain: bool = True
@@ -138,8 +140,8 @@ class Situation:
 
 
 def decide(config: GroupConfig, now: Situation, *, is_manual: bool = False) -> Plan | None:
-    """Decide how much of the log to delete because of disk usage, age or log size. Returns None if nothing should be
-    deleted.
+    """Decide how much of the log to delete because of disk usage, age or log size, or because it is released. Returns
+    None if nothing should be deleted.
 
     Expired segments are normally deleted at `config.delete_hour`. `is_manual` means that an operator asked to delete
     them now.
@@ -148,13 +150,13 @@ def decide(config: GroupConfig, now: Situation, *, is_manual: bool = False) -> P
     if not segments:
         return None
     early, forced, _ = config.disk_watermarks
-    usage = now.disk.share
+    usage, released = now.disk.share, min(now.released, now.floor)
     if usage > forced and config.delete_when_full:
         excess = now.disk.excess(forced)
         position = segments[0].end
         for segment in segments:
             position = segment.end
-            if position - now.first_position >= excess:
+            if position - now.first_position >= excess and position + segment.end - segment.base > released:
                 break
         return Plan(position, True, f"the disk is {usage:.0%} full")
     position = now.first_position
@@ -173,6 +175,8 @@ def decide(config: GroupConfig, now: Situation, *, is_manual: bool = False) -> P
             if segment.end > position:
                 position = segment.end
                 reason = f"its files hold more than {config.retention_bytes} bytes"
+    if released > position:
+        position, reason = released, "no topic keeps any of its messages"
     allowed = [segment.end for segment in segments if segment.end <= min(position, now.floor)]
     return Plan(allowed[-1], False, reason) if allowed else None
 
@@ -238,6 +242,13 @@ class Retention:
         self._is_reappending = False
         """Whether the state machine is copying still-needed messages to the end of the log, so that a trim can
         proceed."""
+        self._reappended_to = 0
+        """The position before which the state machine has had time to copy its messages."""
+        self._reappending_to = (0, 0.0)
+        """The next such position, and the monotonic time at which it was requested."""
+        self._released = 0
+        self.read_from: int | None = None
+        """The first position that the state machine still reads. Its file stays, even if it is trimmed."""
         self._wanted: dict[str, int] = {}
         self._refusing_until = 0.0
         self._checkpoints = (0, 0)
@@ -376,6 +387,12 @@ class Retention:
         self._is_manual = True
         self._decide_soon()
 
+    def release(self, position: int) -> None:
+        """Delete the log before `position` without waiting for a limit of age or size."""
+        self._released = position
+        if self.limit(position) > self.begin_position:
+            self._decide_soon()
+
     def _decide_soon(self) -> None:
         self._is_due = True
         self._wake_up.notify()
@@ -448,24 +465,37 @@ class Retention:
         is_certain = self._ages.are_certain(newest_ms, self._config.retention_hours * _HOUR_MS)
         now = evolve(self._situation(segments, now_ms), are_ages_certain=is_certain)
         plan = decide(self._config, now, is_manual=is_manual)
-        self._request_reappend(now, plan, is_manual=is_manual)
         reached = max(self.begin_position, plan.position if plan is not None else 0)
         for peer, position in wanted.items():
             allowed = self.limit(position)
             if allowed > reached:
                 reached = allowed
                 plan = Plan(allowed, True, f"the disk of {peer} is nearly full")
-        if plan is not None:
+        self._request_reappend(now, plan, is_manual=is_manual)
+        if plan is not None and plan.is_forced and not self._disk.is_full:
+            # Needed messages are deleted only after they have had the chance to be copied.
+            plan = evolve(plan, position=self.limit(min(plan.position, max(now.floor, self._reappended_to))))
+        if plan is not None and plan.position > self.begin_position:
             self._propose(plan)
 
     def _request_reappend(self, now: Situation, plan: Plan | None, *, is_manual: bool) -> None:
-        """If undelivered delayed messages are all that keeps old segments from being deleted, have the state machine
-        copy those messages to the end of the log."""
+        """Have the state machine copy the needed messages out of the segments that a limit deletes, or soon will."""
         wanted = decide(self._config, evolve(now, floor=self._store.position_end), is_manual=is_manual)
-        self._is_reappending = wanted is not None and (plan is None or wanted.position > plan.position)
-        if self._is_reappending and wanted is not None:
+        position = 0 if wanted is None else wanted.position
+        if self._config.delete_when_full:
+            early, forced, _ = self._config.disk_watermarks
+            margin = int((forced - early) / 2 * now.disk.total)
+            soon = (
+                plan.position if plan is not None and plan.is_forced else now.first_position + now.disk.excess(forced)
+            )
+            position = max(position, self.limit(soon + margin))
+        self._is_reappending = position > now.floor
+        if self._is_reappending:
             self._is_manual = is_manual
-            self._machine.reappend_before(wanted.position)
+            self._machine.reappend_before(position)
+            requested, at = self._reappending_to
+            if (now_s := self._env.clock.monotonic()) >= at + PRESSURE_DECIDE_SECONDS:
+                self._reappended_to, self._reappending_to = requested, (position, now_s)
 
     def _situation(self, segments: Sequence[Closed], now_ms: int) -> Situation:
         store, usage = self._store, self._disk.usage
@@ -476,6 +506,7 @@ class Retention:
             first_position=self.begin_position,
             files_end=self._files_end(),
             floor=self._machine.trim_floor(),
+            released=self._released,
             disk=Usage(usage.free + self.begin_position - store.first_position, usage.total),
         )
 
@@ -535,15 +566,13 @@ class Retention:
         A file is deleted only when all of these hold:
 
         - The decision to delete it is on stable storage.
-        - No peer or backup is reading it.
+        - No peer, backup or state machine is reading it.
         - The last two checkpoints both cover it, because a restart may replay the log from either one.
         """
         store = self._store
         position = max(self.trimmed_at(store.durable_index), self._local_trim or 0)
         covered = min(self._checkpoints)
-        leased = self._leased()
-        if leased is not None:
-            position = min(position, leased)
+        position = min(at for at in (position, self._leased(), self.read_from) if at is not None)
         target = store.first_position
         if position <= target:
             return

@@ -301,12 +301,16 @@ class Registration:
         response = await self._ask_any(RequestCode.GET_ROUTEINFO_BY_TOPIC, ext)
         return decode_topic_route(response.body) if response.code == ResponseCode.SUCCESS else None
 
-    async def members_of(self, broker_name: str) -> list[str]:
-        """Return the addresses of a Raft group's registered brokers, the leader's first. Raises RemotingError."""
+    async def cluster(self) -> ClusterInfo:
+        """Return the Raft groups that the first responding name server knows. Raises RemotingError."""
         response = await self._ask_any(RequestCode.GET_BROKER_CLUSTER_INFO, {})
         if response.code != ResponseCode.SUCCESS:
             raise ResponseError(response.code, response.remark, "the name server")
-        found = decode_body(response.body, ClusterInfo).broker_addr_table.get(broker_name)
+        return decode_body(response.body, ClusterInfo)
+
+    async def members_of(self, broker_name: str) -> list[str]:
+        """Return the addresses of a Raft group's registered brokers, the leader's first. Raises RemotingError."""
+        found = (await self.cluster()).broker_addr_table.get(broker_name)
         return [] if found is None else [address for _id, address in sorted(found.broker_addrs.items())]
 
     async def _ask_any(self, code: int, ext: dict[str, str]) -> Command:

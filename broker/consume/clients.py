@@ -127,6 +127,10 @@ class ConsumerGroup:
         reports = (self.reported.get(member.client_id, ()) for member in self.members.values())
         return any(all(topic in own for topic in topics) for own in reports)
 
+    def pulls(self, topic: str) -> bool:
+        """Return whether the members subscribe to the topic, and keep their own offsets while they run."""
+        return topic in self.subscriptions and self.consume_type != "CONSUME_POP"
+
     def drop_unsubscribed(self, topics: Iterable[str]) -> bool:
         """Remove those of the topics to which no member subscribes any more. Return whether there were any."""
         gone = [topic for topic in topics if topic in self.subscriptions and not self.has_subscriber(topic)]

@@ -1,19 +1,25 @@
 """Counts the messages that retention deleted before a consumer group had finished them. Purges do not count.
 
+That includes delayed messages and held dead letters. What is lost before any group subscribes counts for `NO_GROUP`.
+
 Every member of a Raft group counts for itself, from the log that it applies, so an election changes nothing. The counts
 are kept in memory. After a restart, a node knows only of the losses that no group's offset has passed yet.
 """
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final
 
 import trio
 
+from broker.access.service import real_topic
 from broker.state.pop_batches import QueueKey, offsets_of
-from quorate.remoting.codes import RETRY_TOPIC_PREFIX
+from broker.state.retry_topics import owner_of
+from broker.storage.records import decode_record
+from dledger.wake_up import WakeUp
+from quorate.remoting.codes import DLQ_TOPIC_PREFIX
 from quorate.runtime.clock import next_tick
 
 if TYPE_CHECKING:
@@ -26,6 +32,7 @@ OFFSETS_AT_ONCE: Final = 500
 """The number of offsets or queues that a scan examines before other tasks may run."""
 LOGGED_MAX: Final = 20
 """The number of (group, topic) pairs that one scan names in the log."""
+NO_GROUP: Final = ""
 
 
 class ExpiredMessages:
@@ -39,7 +46,10 @@ class ExpiredMessages:
         self._state = state
         self._clear()
         state.offsets.on_moving.append(self._offset_moving)
-        state.on_trim.append(self._count_in_flight)
+        self._delayed: deque[Iterator[int | None]] = deque()
+        """The positions of the delayed messages that each trim has deleted. Their files stay until they are counted."""
+        self._has_delayed = WakeUp()
+        state.on_loss.append(self._needed_deleted)
         state.on_reset.append(self._clear)
         state.on_topics_changed.append(self._topics_changed)
         state.on_groups_changed.append(self._groups_changed)
@@ -97,38 +107,73 @@ class ExpiredMessages:
         scanned = self._scanned[topic].get(queue_id, 0) if topic in self._scanned else 0
         if low <= scanned:
             return
-        offsets = self._state.offsets
-        offset = offsets.query(group, topic, queue_id)
-        if offset is None:
-            # A queue without an offset is newer than the group. Only an earlier scan shows that the group had begun.
-            has_begun = self._scanned_to is not None and offsets.has_offsets(group, topic)
-            offset = 0 if has_begun or group == _owner_of(topic) else low
+        offsets, offset = self._state.offsets, self._state.holds.offset_of(group, topic, queue_id)
+        if offsets.query(group, topic, queue_id) is None and group != owner_of(topic):
+            # Only an earlier scan shows that the messages were needed at the time of the trim.
+            has_begun = offsets.has_offsets(group, topic) or group == self._keeper_of(topic)
+            offset = offset if has_begun and self._scanned_to is not None else None
+        offset = low if offset is None else offset
         ahead = self._ahead.setdefault(topic, {}).setdefault(queue_id, {})
         purged = self._state.tables.floors.purged_to(topic, queue_id)
         self._add(group, topic, low - max(offset, scanned, purged, ahead.get(group, 0)))
         ahead[group] = max(low, ahead.get(group, 0))
 
-    def _count_in_flight(self) -> None:
+    def _keeper_of(self, topic: str) -> str | None:
+        """Return the group for which a topic's messages are held although it has no offsets in them, if any."""
+        holds, group = self._state.holds, topic.removeprefix(DLQ_TOPIC_PREFIX)
+        if group != topic and holds.is_holder(group) and not holds.is_work_queue(topic):
+            return group
+        return NO_GROUP if topic in holds and next(holds.subscribers(topic), None) is None else None
+
+    def _needed_deleted(self, delayed: Iterator[int | None]) -> None:
+        if self._is_in_log_order:
+            for _ in self._count_in_flight():
+                pass  # without a pause, because the next entry may remove them from the table
+            self._state.raft.keep_files_from(self._state.raft.first_position)
+            self._delayed.append(delayed)
+            self._has_delayed.notify()
+
+    def _count_in_flight(self) -> Iterator[None]:
         """Count the deleted messages that were popped and not acknowledged. Retention rarely deletes any."""
         state, table = self._state, self._state.tables.pop
-        if not self._is_in_log_order:
-            return
-        counted, self._in_flight = self._in_flight, {}
-        for group in table.in_flight_by_group:
-            for topic in state.offsets.topics_of(group):
-                for queue_id, first in table.first_in_flight(group, topic).items():
-                    queue, low = (group, topic, queue_id), state.queues.min_offset(topic, queue_id)
-                    if first < low:
-                        # After a reset, the messages from the group's offset on are counted as waiting.
-                        start = max(counted.get(queue, 0), state.tables.floors.purged_to(topic, queue_id))
-                        deleted = range(start, min(low, state.offsets.query(*queue) or 0))
-                        batches = (each for each in table.of_topic(group, topic) if each[0].queue_id == queue_id)
-                        offsets = (offset for key, batch in batches for offset in offsets_of(key.start, batch.bits))
-                        self._add(group, topic, sum(offset in deleted for offset in offsets))
-                        self._in_flight[queue] = low
+        for group, topic in table.readers():
+            for queue_id, first in table.first_in_flight(group, topic).items():
+                queue, low = (group, topic, queue_id), state.queues.min_offset(topic, queue_id)
+                if first < low:
+                    # After a reset, the messages from the group's offset on are counted as waiting.
+                    start = max(self._in_flight.get(queue, 0), state.tables.floors.purged_to(topic, queue_id))
+                    deleted = range(start, min(low, state.offsets.query(*queue) or 0))
+                    batches = (each for each in table.of_topic(group, topic) if each[0].queue_id == queue_id)
+                    offsets = (offset for key, batch in batches for offset in offsets_of(key.start, batch.bits))
+                    self._add(group, topic, sum(offset in deleted for offset in offsets))
+                    self._in_flight[queue] = low
+            yield
+
+    async def count_delayed(self) -> None:
+        """Count the delayed messages that trims have deleted, for their destination topics, until cancelled."""
+        state = self._state
+        while True:
+            lost: Counter[str] = Counter()
+            try:
+                while self._delayed:
+                    for number, position in enumerate(self._delayed.popleft()):
+                        if not number % OFFSETS_AT_ONCE:
+                            await trio.lowlevel.checkpoint()
+                        if position is not None and (data := await state.reader.read_anywhere(position)) is not None:
+                            record = decode_record(data)
+                            name, properties = real_topic(record).encode(), record.properties
+                            is_dropped = state.tables.is_dropped(name, properties, position)
+                            lost[name.decode()] += not is_dropped and not state.timers.is_recalled(name, properties)
+            finally:
+                state.raft.keep_files_from(None)
+            for topic, count in lost.items():
+                for group in dict.fromkeys(self._groups_of(topic)) or [NO_GROUP] if state.topics.get(topic) else ():
+                    self._add(group, topic, count)
+                await trio.lowlevel.checkpoint()
+            await self._has_delayed.wait()
 
     def _add(self, group: str, topic: str, count: int) -> None:
-        if count > 0 and self._state.groups.get(group) is not None:
+        if count > 0 and (group == NO_GROUP or self._state.groups.get(group) is not None):
             self.counts.setdefault(topic, Counter())[group] += count
             self._unlogged[group, topic] += count
 
@@ -155,8 +200,9 @@ class ExpiredMessages:
         """Count all groups in the queues that have lost messages. The tables may change while this is suspended."""
         queues, query = self._state.queues, self._state.offsets.query
         floor_changes = queues.floor_changes
-        self._count_in_flight()
-        for topic in queues.topics() if position != (self._scanned_to or 0) else sorted(queues.floors):
+        yield from self._count_in_flight()
+        for topic in queues.topics() if position != (self._scanned_to or 0) else list(queues.floors):
+            yield
             for queue_id in queues.queues_of(topic):
                 if (queue := queues.get(topic, queue_id)) is None:
                     continue
@@ -176,8 +222,7 @@ class ExpiredMessages:
 
     def _groups_of(self, topic: str) -> Iterator[str]:
         yield from self._state.offsets.groups_of(topic)
-        if (owner := _owner_of(topic)) is not None:
-            yield owner
+        yield from (group for group in (owner_of(topic), self._keeper_of(topic)) if group is not None)
 
     def _log(self) -> None:
         log, unlogged, self._unlogged = self._state.log, self._unlogged, Counter()
@@ -200,8 +245,4 @@ class ExpiredMessages:
             if self._state.groups.get(name) is None:
                 for counts in self.counts.values():
                     counts.pop(name, None)
-
-
-def _owner_of(topic: str) -> str | None:
-    """Return the consumer group of a retry topic, which reads it from the start even without an offset."""
-    return topic.removeprefix(RETRY_TOPIC_PREFIX).partition("+")[0] if topic.startswith(RETRY_TOPIC_PREFIX) else None
+                self._in_flight = {queue: low for queue, low in self._in_flight.items() if queue[0] != name}

@@ -12,10 +12,11 @@ from collections.abc import Callable, Iterator
 from itertools import repeat
 from typing import TYPE_CHECKING, Final
 
-from broker.consume.lag import QUEUES_PER_STEP, consumed_topics, topic_lag
+from broker.consume.lag import consumed_topics, topic_lag
 from broker.delay_levels import MAX_LEVEL
 from broker.peer_versions import DRAIN_SINCE
 from broker.service import Done, ErrorCode, Failure
+from broker.state.holds import QUEUES_PER_STEP
 from broker.state.retry_topics import possible_owners
 from broker.state.topics import HALF_TOPIC, is_forbidden_to_send, is_system_topic
 from broker.storage.records import UNIT

@@ -10,6 +10,7 @@ from broker.consume.clients import ClientTable, ConsumerGroup
 from broker.consume.heartbeats import ClientInfo, ConsumerInfo, validate_client_id, validate_heartbeat
 from broker.consume.offsets import validate_queue
 from broker.consume.pop_waits import PopWaits
+from broker.consume.subscribers import Subscribers
 from broker.service import OUTCOME_UNKNOWN, Callback, Caller, Done, ErrorCode, Failure
 from broker.settings import BrokerSettings
 from broker.sql92.errors import InvalidExpression
@@ -51,6 +52,7 @@ class GroupService:
         self._log = log
         self._creating: set[str] = set()
         self.clients = ClientTable(state.config.client_expiry_s, self._notify_members)
+        self.subscribers = Subscribers(state, self.clients)
         self.on_rebalance: list[Callable[[Caller, str], None]] = []
         """Callbacks that tell a consumer to rebalance. Each gets the member's connection and the group name."""
 
@@ -128,6 +130,7 @@ class GroupService:
             if self.ensure(group) is not None:
                 compiled = subscriptions and [each.compiled() for each in subscriptions]
                 changed |= self.clients.heartbeat_consumer(caller, *client, group, settings, compiled, now, wall_ms)
+                self.subscribers.joined(group, client.client_id)
         for name in producer_groups:
             self.clients.heartbeat_producer(caller, *client, name, now, wall_ms)
         return _groups_rejected(rejected) if rejected else changed

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Iterator
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from broker.state.pop_batches import QueueKey, bit_of
 from broker.state.retry_topics import retry_topics_of
@@ -16,9 +16,6 @@ from broker.state.topics import retry_topic
 if TYPE_CHECKING:
     from broker.consume.clients import ClientTable
     from broker.state.machine import BrokerState
-
-QUEUES_PER_STEP: Final = 8
-"""With `topic_lag`, this many queues take as long as one queue that is examined in detail."""
 
 
 class QueueLag(NamedTuple):
@@ -39,10 +36,12 @@ def consumed_topics(state: BrokerState, clients: ClientTable, group: str, with_o
     """Return the topics that count for a consumer group's lag, including its retry topics.
 
     `with_offsets` lists the topics in which the group has committed offsets. That list is used if no member is
-    connected. Otherwise the group's subscriptions are used.
+    connected. Otherwise the members' subscriptions are used, and the listed topics that the group still holds.
     """
     connected = clients.consumer_group(group)
-    topics = list(connected.subscriptions if connected is not None and connected.subscriptions else with_offsets)
+    topics = list(with_offsets)
+    if connected is not None and connected.subscriptions:
+        topics = [*connected.subscriptions, *filter(state.holds.__contains__, topics)]
     retries = [name for topic in topics for name in retry_topics_of(state.tables, group, topic)]
     if connected is None or connected.message_model != "BROADCASTING":
         retries.append(retry_topic(group))
@@ -101,8 +100,8 @@ def message_state(state: BrokerState, group: str, topic: str, queue_id: int, off
 def _bounds(state: BrokerState, group: str, topic: str, queue_id: int) -> tuple[int, int, int]:
     """Return the first retained offset, the offset at which the group resumes, and the end of the queue."""
     low, high = state.queues.offsets_of(topic, queue_id)
-    offset = state.offsets.query(group, topic, queue_id) or 0
-    return low, low if offset < low else high if offset > high else offset, high
+    offset = state.holds.offset_of(group, topic, queue_id)
+    return low, high if offset is None or offset > high else low if offset < low else offset, high
 
 
 def _in_flight(state: BrokerState, group: str, topic: str) -> Counter[int]:

@@ -206,7 +206,7 @@ class OffsetService:
         """Look up a group's committed offset in a queue. A buffered offset commit is written to the log first.
 
         A group without an offset gets OFFSET_NOT_FOUND. With `zero_if_new`, it gets 0 instead if the queue is empty or
-        its message at offset 0 is still in memory. With `hold.unread`, it always gets the first retained offset.
+        its message at offset 0 is still in memory. In a held topic, it always gets the first held offset.
 
         Set `is_held` if the consumer will keep its own offset and not continue from the result. If the topic was
         recreated, the broker then knows that the consumer's offset still needs correcting.
@@ -233,7 +233,7 @@ class OffsetService:
         if offset is not None and offset >= 0:
             return offset
         if topic in self._state.holds:
-            return self._queues.min_offset(topic, queue_id)
+            return self._state.holds.start(topic, queue_id)
         if not zero_if_new:
             return Failure(ErrorCode.OFFSET_NOT_FOUND, "Not found, do not set to zero, maybe this group boot first")
         if is_new_queue(self._state, topic, queue_id):
@@ -316,11 +316,11 @@ class OffsetService:
             unknown = Failure(ErrorCode.FAILED, f"THe consumer group <{group}> not exist")  # RocketMQ's spelling
             done(Reset(offsets, is_stored=False) if offsets else unknown)
             return
-        offsets = {}
+        offsets, start = {}, state.holds.start
         for queue_id in range(config.read_queue_nums) if request.queue_id < 0 else (request.queue_id,):
             if request.offset >= 0:
-                low, high = self._queues.offsets_of(topic, queue_id)
-                offsets[queue_id] = min(max(request.offset, low), high)
+                offset = max(state.tables.moves.translate(topic, queue_id, request.offset), start(topic, queue_id))
+                offsets[queue_id] = min(offset, self._queues.max_offset(topic, queue_id))
             else:
                 offsets[queue_id] = self._reset_target(request, queue_id, found, known)
         self._store_reset(group, topic, offsets, done)
@@ -356,6 +356,8 @@ class OffsetService:
                     self._queues, request.topic, queue_id, request.timestamp_ms, LOWER, known
                 )
             offset = found[queue_id]
+        if self._state.holds.is_work_queue(request.topic):
+            offset = max(offset, self._state.holds.start(request.topic, queue_id))
         consumed = self._state.offsets.query(request.group, request.topic, queue_id)
         return offset if request.is_forced or consumed is None else min(offset, consumed)
 

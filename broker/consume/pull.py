@@ -378,6 +378,8 @@ class PullService:
             self._wait(pull, "OFFSET_OVERFLOW_ONE" if high else "NO_MESSAGE_IN_QUEUE")
         elif high == 0:
             pull.done(self._empty(pull, PullStatus.MOVED, "NO_MESSAGE_IN_QUEUE", 0))
+        elif (moved := self._state.tables.moves.translate(topic, queue_id, offset)) != offset:
+            pull.done(self._empty(pull, PullStatus.RETRY, "NO_MATCHED_MESSAGE", max(moved, low)))
         elif offset < low:
             pull.done(self._empty(pull, PullStatus.MOVED, "OFFSET_TOO_SMALL", low))
         else:

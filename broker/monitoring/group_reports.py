@@ -10,9 +10,10 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from broker.consume.clients import ConsumerGroup, Member
-from broker.consume.lag import QUEUES_PER_STEP, QueueLag, consumed_topics, queue_lags, topic_lag
+from broker.consume.lag import QueueLag, consumed_topics, queue_lags, topic_lag
 from broker.consume.subscriptions import ALL, Subscription, split_tags
 from broker.monitoring.ages import MessageAges
+from broker.state.holds import QUEUES_PER_STEP
 from broker.stats import TOPIC_PUT_NUMS
 from dledger.retention import retention_used
 from quorate.remoting.attributes import RESERVE_TIME
@@ -117,6 +118,7 @@ class GroupReporter:
             is_enabled=config is None or config.consume_enable,
             rate_limit=self._broker.rates.of(group),
             dead_letters=sum(high - low for low, high in spans),
+            expired_dead_letters=self._broker.expired.of(group, dlq),
             expired_since_ms=self._broker.expired.since_ms,
         )
         if connected is not None:
@@ -160,6 +162,7 @@ class GroupReporter:
                 lag=None if report.is_broadcast else 0,
                 produced_rate=stats.minute_rate(TOPIC_PUT_NUMS, topic) if has_rates else None,
                 consumed_rate=None if window_s is None else advanced / window_s,
+                is_held=topic in self._state.holds,
                 expired=None if report.is_broadcast else self._broker.expired.of(report.group, topic),
             )
             report.topics.append(part)

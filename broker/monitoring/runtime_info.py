@@ -176,10 +176,14 @@ def _duration(seconds: int) -> str:
 
 
 def held_by(broker: BrokerContext) -> dict[str, Any] | None:
-    """Describe the oldest message that `hold.unread` keeps, with the fields of `quorate.cluster.raft_groups.HeldBy`."""
-    if broker.state.holds.oldest is None:
+    """Describe the oldest message that a held topic keeps, with the fields of `quorate.cluster.raft_groups.HeldBy`."""
+    holds = broker.state.holds
+    if holds.oldest is None:
         return None
-    (position, topic, group), store_ms = broker.state.holds.oldest
+    (position, topic, group, queue_id, _offset), store_ms = holds.oldest
+    obstacle = holds.obstacles.get((topic, queue_id)) if broker.state.is_ready_leader else None
+    if obstacle is not None and group is None and not holds.are_subscribers_known(topic):
+        obstacle += ", and count as unread until all Raft groups have reported the topic's consumer groups"
     nbytes = max(0, broker.raft.end_position - position)
     age_ms = None if store_ms is None else max(0, broker.env.clock.wall_ms() - store_ms)
     used = retention_used(broker.config.group, age_ms or 0, nbytes)
@@ -190,4 +194,5 @@ def held_by(broker: BrokerContext) -> dict[str, Any] | None:
         "age_ms": age_ms,
         "has_dead_letters": topic == dlq_topic(group or ""),
         "is_overdue": used >= 1,
+        "obstacle": obstacle,
     }

@@ -130,17 +130,25 @@ class Search:
 
     async def _list_topic(self) -> None:
         query, queues = self._query, self._state.queues
+        has_moves = any(self._state.tables.moves.get((query.topic, each)) for each in queues.queues_of(query.topic))
         if query.cursor is not None:
             boundary = query.cursor + query.is_forward
+        elif has_moves:
+            boundary = 0 if query.is_forward else LOG_END
         else:
-            boundary = await self._first_position_since(query.begin_ms if query.is_forward else query.end_ms + 1)
+            time_ms = query.begin_ms if query.is_forward else query.end_ms + 1
+            boundary = await self._first_position_since(time_ms, queues.queues_of(query.topic))
         wanted = self._limit + 1
         positions: list[int] = []
         for queue_id in queues.queues_of(query.topic):
             first, end = queues.min_offset(query.topic, queue_id), queues.max_offset(query.topic, queue_id)
+            if has_moves:  # moved messages keep their times, which then ascend only within each queue
+                first, end = [await self._offset_since(queue_id, ms) for ms in (query.begin_ms, query.end_ms + 1)]
             at = bisect_left(range(end), boundary, first, key=partial(self._position_of, queue_id))
             start = at if query.is_forward else max(first, at - wanted)
-            units = queues.units(query.topic, queue_id, start, wanted if query.is_forward else at - start)
+            units = queues.units(
+                query.topic, queue_id, start, min(wanted, end - at) if query.is_forward else at - start
+            )
             positions += (unit[0] for unit in UNIT.iter_unpack(units))
             positions = sorted(positions, reverse=not query.is_forward)[:wanted]
             await trio.lowlevel.checkpoint()
@@ -151,19 +159,25 @@ class Search:
         if len(positions) == wanted:
             self.cursor = positions[-1]  # some of the messages were unreadable
 
+    async def _offset_since(self, queue_id: int, time_ms: int) -> int:
+        """Return the offset of a queue's first message stored at or after `time_ms`, or the queue's end."""
+        position = await self._first_position_since(time_ms, [queue_id])
+        first, end = self._state.queues.offsets_of(self._query.topic, queue_id)
+        return bisect_left(range(end), position, first, key=partial(self._position_of, queue_id))
+
     def _position_of(self, queue_id: int, offset: int) -> int:
         """Return the log position of a message of the topic, or -1 if retention has just deleted it."""
         unit = self._state.queues.units(self._query.topic, queue_id, offset, 1)
         return int(UNIT.unpack(unit)[0]) if unit else -1
 
-    async def _first_position_since(self, time_ms: int) -> int:
-        """Return the log position of the topic's first message stored at or after `time_ms`, or `LOG_END`.
+    async def _first_position_since(self, time_ms: int, queue_ids: list[int]) -> int:
+        """Return the log position of the queues' first message stored at or after `time_ms`, or `LOG_END`.
 
-        Store times never decrease along the log, so what one queue's search has read also narrows the other searches.
+        Their times must ascend along the log, so that what one queue's search has read also narrows the other searches.
         """
         topic, queues, log = self._query.topic, self._state.queues, self._state.raft
         older, newer = -1, LOG_END
-        for queue_id in queues.queues_of(topic):
+        for queue_id in queue_ids:
             low, high = queues.min_offset(topic, queue_id), queues.max_offset(topic, queue_id)
             while low < high:
                 middle = (low + high) // 2

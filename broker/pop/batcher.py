@@ -88,6 +88,10 @@ class PopBatcher:
             found = self._state.offsets.unlogged(group, topic, queue_id)
         return self._state.offsets.query(group, topic, queue_id) if found is None else found
 
+    def is_popping(self, queue: QueueKey) -> bool:
+        """Return whether a pop has selected messages of the queue, or is selecting some, and is not committed yet."""
+        return queue in self._next or queue in self.held or self._table.next_offset(queue) is not None
+
     def remaining(self, group: str, topic: str, queue_id: int) -> int:
         """Return the number of messages in the queue that have not been delivered to the group."""
         low, high = self._state.queues.offsets_of(topic, queue_id)

@@ -126,7 +126,8 @@ class Selector:
             if self._batcher.next_offset(group, topic, queue_id) is None:
                 low, high = self._queues.offsets_of(topic, queue_id)
                 is_late = from_end and not topic.startswith(RETRY_TOPIC_PREFIX) and high > low
-                offset = high - 1 if is_late and not is_new_queue(self._state, topic, queue_id) else low
+                is_late = is_late and not is_new_queue(self._state, topic, queue_id)
+                offset = high - 1 if is_late else self._state.holds.start(topic, queue_id)
                 self._state.offsets.update(group, topic, queue_id, offset)
 
     def follows_priorities(self, group: str, config: TopicConfig) -> bool:
@@ -146,6 +147,7 @@ class Selector:
         resets = self._resets
         offset = resets.take(group, topic, queue_id) if resets else None
         if offset is not None:
+            offset = self._state.tables.moves.translate(topic, queue_id, offset)
             self._state.offsets.update(group, topic, queue_id, offset)
         else:
             offset = self._batcher.next_offset(group, topic, queue_id)
@@ -173,6 +175,8 @@ class Selector:
         batcher, key = self._batcher, (group, topic, queue_id)
         if key in batcher.held or batcher.renewing[key] or self._state.topics.is_being_deleted(topic):
             return None
+        if self._state.tables.moves.is_pending((topic, queue_id)):
+            return None  # the copies wake the pop
         is_after_reset = self._resets.get(*key) is not None
         offset = self._start_offset(group, topic, queue_id)
         high = self._queues.max_offset(topic, queue_id)

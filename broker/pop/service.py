@@ -352,6 +352,7 @@ class PopService:
     def _log(self, pop: _Pop, selections: list[Selection]) -> None:
         request, batcher = pop.request, self._batcher
         self._rates.charge(request.group, sum(len(selection.messages) for selection in selections))
+        self._state.holds.note_needed(min(selection.messages[0][1] for selection in selections))
         pop_ms = batcher.pop_ms([(selection.queue, selection.start) for selection in selections])
         logged = partial(self._logged, pop, selections, pop_ms)
         lease = self._lease_operations(pop, selections, pop_ms)

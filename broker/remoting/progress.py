@@ -11,6 +11,7 @@ import msgspec
 from broker.consume.groups import group_not_found
 from broker.consume.lag import consumed_topics, message_state, queue_lags
 from broker.consume.offsets import Reset, ResetRequest
+from broker.consume.subscribers import SubscribedList
 from broker.monitoring.group_reports import GroupReporter
 from broker.remoting.client_calls import push
 from broker.remoting.incremental import Listing, LongResponses, Rows
@@ -234,6 +235,20 @@ class ProgressProcessor:
         """Handle GET_ALL_DELAY_OFFSET. The body has the format of RocketMQ's delayOffset.json."""
         body = {"dataVersion": DataVersion(), "offsetTable": self._state.delay.levels}
         return encode_response(request, ResponseCode.SUCCESS, body=encode_body(body))
+
+    # ------------------------------------------------------------------------------------------------ subscriptions
+
+    def subscribe(self, request: Command, conn: Client) -> None:
+        """Handle SUBSCRIBE_GROUP: subscribe a consumer group to a topic before any member connects."""
+        group, topic = require(request.ext, "consumerGroup", str), require(request.ext, "topic", str)
+        self._broker.subscribers.declare(group, topic, respond_when_done(self._broker.loop, request, conn))
+
+    def list_subscriptions(self, request: Command, conn: Client) -> bytes | None:
+        """Handle LIST_SUBSCRIPTIONS, with which another Raft group learns the subscriptions of this one."""
+        subscribers = self._broker.subscribers
+        listing = Listing(request, SubscribedList(version=subscribers.version), "groups")
+        steps = subscribers.add_changed(listing, request.ext.get("since") or "", listing.append)
+        return self._long.respond_with(request, conn, listing, steps)
 
     # ------------------------------------------------------------------------------------------------------- resets
 

@@ -394,6 +394,10 @@ def _progress(progress: ProgressProcessor) -> Routes:
             progress.reset_offset, LEADER, WITH_OFFSETS, LOG, CHANGES, needs.RESET_OFFSET
         ),
         # Nothing is logged if the source has no offsets.
+        RequestCode.SUBSCRIBE_GROUP: Route(progress.subscribe, LEADER, CONFIRMED, LOG, CHANGES, needs.SUBSCRIBE),
+        RequestCode.LIST_SUBSCRIPTIONS: Route(
+            progress.list_subscriptions, LEADER, WITH_OFFSETS, LOG, READS, needs.NODE
+        ),
         RequestCode.CLONE_GROUP_OFFSET: Route(
             progress.clone_offsets, LEADER, WITH_OFFSETS, LOG, CHANGES, needs.CLONE_OFFSETS
         ),

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Any
 
 from broker.peer_versions import FENCES_SINCE
@@ -33,7 +33,27 @@ def delete_group(state: BrokerState, name: str, done: Done, *, clean: bool) -> N
     If `clean` is true, the group's offsets and retry topics are deleted too. Its dead-letter topic is always kept.
     """
     topics = [retry_topic(name), *_pop_retry_topics(state, name)] if clean else []
-    _propose(state, [("group_del", name, clean)], topics, done)
+    _propose(state, [*_last_floors(state, name, clean=clean), ("group_del", name, clean)], topics, done)
+
+
+def _last_floors(state: BrokerState, group: str, *, clean: bool) -> Iterator[tuple[Any, ...]]:
+    """Yield the operations that hide what a group has finished in the work queues that it is the last to leave."""
+    holds, offsets = state.holds, state.offsets
+    for topic in filter(holds.is_work_queue, offsets.topics_of(group) if state.groups.get(group) else ()):
+        others = (other for other in holds.subscribers(topic) if other != group and state.groups.get_pending(other))
+        if (
+            next(others, None) is None
+            and holds.are_subscribers_known(topic)
+            and not state.topics.is_being_deleted(topic)
+        ):
+            # With its offsets, the group loses its in-flight messages, as it does its retries.
+            first = {} if clean else state.tables.pop.first_in_flight(group, topic)
+            rows = [
+                [queue_id, min(first.get(queue_id, offset), offset, state.queues.max_offset(topic, queue_id))]
+                for queue_id, stored in offsets.of_topic(group, topic).items()
+                if (offset := offsets.unlogged(group, topic, queue_id) or stored)
+            ]
+            yield "topic_floor", topic, rows, True
 
 
 def pop_retry_topics_of(state: BrokerState, topic: str) -> list[str]:

@@ -1,41 +1,59 @@
-"""Finds the oldest message that the topic attribute `hold.unread` keeps from retention."""
+"""Defines which messages are still needed, for trims, per-topic retention, moves, lag and the expiry count.
+
+A consumer group *subscribes* to a topic if it exists and has offsets in it (`broker.consume.subscribers`). A message
+is *unfinished* for the group from the group's offset on, and while it is in flight. In-flight messages are always
+needed. In a *held* topic, so are all unfinished ones, and the subscribers' retries and dead letters.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Generator, Iterator
+from itertools import islice, repeat
+from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 
 import trio
 
+from broker.peer_versions import WORK_QUEUES_SINCE
 from broker.state.retry_topics import retry_topics_of
 from broker.state.topics import dlq_topic, retry_topic
 from broker.storage.records import STORE_TIMESTAMP_END, store_timestamp_of
-from quorate.remoting.attributes import HOLD_UNREAD
-from quorate.remoting.codes import DLQ_TOPIC_PREFIX, RETRY_TOPIC_PREFIX
+from quorate.remoting.attributes import HOLD_UNREAD, WORK_QUEUE
+from quorate.remoting.codes import RETRY_TOPIC_PREFIX
 
 if TYPE_CHECKING:
     from broker.state.replicated import ReplicatedTables
     from broker.storage.consume_queue import QueueTable
     from dledger.group import RaftGroup
 
-STEPS_AT_ONCE: Final = 1_000
-"""The number of consumer groups and queues that a search examines before other tasks may run."""
+T = TypeVar("T")
+Steps = Generator[None, None, T]
+"""A computation that yields between its steps, so that other tasks can run. The tables may change meanwhile."""
+
+STEPS_AT_ONCE: Final = 200
+"""The number of steps before other tasks may run. One step may have to open a queue's file."""
+QUEUES_PER_STEP: Final = 8
+"""Comparing a group's offsets in this many queues takes as long as one step."""
+READERS_SAMPLED: Final = 64
+NOTHING_NEEDED: Final = (1 << 63) - 1
+"""The floor of a log in which no message is needed, so that retention may delete any part of it."""
 
 
 class Hold(NamedTuple):
-    """The oldest unread message of a queue."""
+    """The oldest message that a queue must keep."""
 
     position: int
     topic: str
     group: str | None
-    """The consumer group that has yet to finish it, or None if no group reads the topic."""
+    """The consumer group that has yet to finish it, or None if no group reads the queue."""
+    queue_id: int
+    offset: int
 
 
 class Holds:
-    """Knows the held topics, and how far their consumer groups have read.
+    """Knows the held topics, and how far their subscribers have come.
 
-    With many groups a search takes long, so `refresh` runs it in steps. Its result stays a safe limit for retention
-    until a held topic, its readers or their offsets change in a way that can make an older message unread.
+    With many groups a search takes long, so `refresh` runs it in steps. Whatever makes an older message needed after
+    its start lowers its result, through `note_needed`.
     """
 
     def __init__(self, tables: ReplicatedTables, queues: QueueTable, raft: RaftGroup) -> None:
@@ -43,106 +61,199 @@ class Holds:
         self._queues = queues
         self._raft = raft
         self._loads = 0
-        self._topics: set[str] = set()
-        self._setbacks = 0
-        self._known: tuple[int, int] | None = None
-        """The result of the last long search, as (value of `_setbacks` at its start, log position)."""
+        self.topics: dict[str, bool] = {}
+        """The held topics, each with whether it is a work queue."""
+        self.found: dict[tuple[str, int], Hold] = {}
+        """The holds at the last `refresh`, by topic and queue id."""
         self.oldest: tuple[Hold, int | None] | None = None
-        """The oldest held message at the last `refresh`, and its store time if that could be read."""
+        """The oldest of them, and its store time if that could be read."""
+        self.obstacles: dict[tuple[str, int], str] = {}
+        """On the leader, why the messages of a queue were not moved at the last attempt."""
+        self.started: set[str] = set()
+        """The work queues in which a start was chosen lately, whose offsets may not be committed yet."""
+        self._known = 0
+        """A safe floor: the result of the last `refresh`, lowered by what has become needed since it began."""
+        self._noted = 0
+        """The lowest position that has become needed since the running `refresh` began."""
         tables.topics.on_changed.append(self._topics_changed)
         tables.groups.on_changed.append(self._groups_changed)
         tables.offsets.on_moving.append(self._offset_moving)
 
     def __contains__(self, topic: str) -> bool:
-        return topic in self._topics
+        return topic in self.topics
+
+    def is_work_queue(self, topic: str) -> bool:
+        return self.topics.get(topic, False)
 
     def reload(self) -> None:
         """Find the held topics, after the tables have been loaded."""
-        self._topics.clear()
         self._loads += 1
-        self._known = self.oldest = None
+        self.topics, self.found, self.oldest = {}, {}, None
+        self.note_needed(0)
         self._topics_changed(list(self._tables.topics.committed))
+
+    def note_needed(self, position: int) -> None:
+        """Keep the log from `position` on, until a search that begins later has finished."""
+        self._known, self._noted = min(self._known, position), min(self._noted, position)
 
     def _topics_changed(self, names: list[str]) -> None:
         for name in names:
             config = self._tables.topics.get(name)
-            if config is None or HOLD_UNREAD.of(config.attributes) != "true":
-                self._topics.discard(name)
-            elif name not in self._topics:
-                self._topics.add(name)
-                self._setbacks += 1
+            attributes = {} if config is None else config.attributes
+            is_work_queue = WORK_QUEUE.of(attributes) == "true"
+            if not is_work_queue and HOLD_UNREAD.of(attributes) != "true":
+                self.topics.pop(name, None)
+                continue
+            if name not in self.topics and self._queues.queues_of(name):
+                self.note_needed(0)
+            self.topics[name] = is_work_queue
 
     def _groups_changed(self, names: list[str]) -> None:
-        if self._topics and any(not self._topics.isdisjoint(self._tables.offsets.topics_of(name)) for name in names):
-            self._setbacks += 1
-        elif any(self._tables.groups.get(name) is None for name in names):
-            self._setbacks += 1  # its offsets have gone too, so it may have been the last reader of a held topic
+        if any(map(self.is_holder, names)):  # a deleted group may have returned to the offsets that it left
+            self.note_needed(0)
 
-    def _offset_moving(self, _group: str, topic: str, _queue_id: int, distance: int, _by_pop: bool) -> None:
-        if distance <= 0 and (topic in self._topics or topic.startswith((RETRY_TOPIC_PREFIX, DLQ_TOPIC_PREFIX))):
-            self._setbacks += 1
+    def _offset_moving(self, _group: str, topic: str, queue_id: int, distance: int, _by_pop: bool) -> None:
+        if distance <= 0 and self._raft.is_serving and (topic in self.topics or topic.startswith(RETRY_TOPIC_PREFIX)):
+            try:
+                position = self._queues.first_position(topic, queue_id, 0)
+            except OSError:
+                position = 0
+            self.note_needed(NOTHING_NEEDED if position is None else position)
 
-    # ------------------------------------------------------------------------------------------------------- searching
+    # ----------------------------------------------------------------------------------------------------- definitions
 
-    def _readers(self, topic: str) -> Iterator[str]:
-        """Yield the groups that have offsets in a topic. A deleted group may have left some, which hold nothing."""
+    def subscribers(self, topic: str) -> Iterator[str]:
+        """Yield the groups that subscribe to a topic. A deleted group may have left offsets, which hold nothing."""
         tables = self._tables
         return (group for group in tables.offsets.groups_of(topic) if tables.groups.get(group) is not None)
 
-    def first_unread(self, topic: str, queue_id: int) -> int:
-        """Return the lowest offset that a group has yet to finish in a queue. Without a group, all are unread."""
-        query = self._tables.offsets.query
-        return min((query(group, topic, queue_id) or 0 for group in self._readers(topic)), default=0)
+    def are_subscribers_known(self, topic: str) -> bool:
+        """Return whether no other Raft group may know of an earlier subscriber of a held topic."""
+        is_alone = not self._tables.config.namesrv
+        return topic in self._tables.known.topics or is_alone or bool(self._raft.older_members(WORK_QUEUES_SINCE))
 
-    def _search(self) -> Iterator[Hold | None]:
-        """Yield the oldest unread message of each held queue, and None between steps. Raises OSError."""
+    def is_holder(self, group: str) -> bool:
+        """Return whether a group subscribes to a held topic, so that its retries and dead letters are held too."""
+        tables = self._tables
+        return tables.groups.get(group) is not None and any(map(self.__contains__, tables.offsets.topics_of(group)))
+
+    def offset_of(self, group: str, topic: str, queue_id: int) -> int | None:
+        """Return the offset from which a queue's messages wait for a subscriber, or None if none of them does.
+
+        An open queue without an offset is newer than the subscription, and a closed one is older.
+        """
+        offset = self._tables.offsets.query(group, topic, queue_id)
+        if offset is None and (config := self._tables.topics.get(topic)) is not None:
+            return 0 if queue_id < config.read_queue_nums else None
+        return offset
+
+    def start(self, topic: str, queue_id: int) -> int:
+        """Return the lowest offset that a group may start at, or be reset to, in a queue.
+
+        In a work queue, that excludes what the subscribers have received, even before the queue's floor has followed.
+        """
+        low, high = self._queues.offsets_of(topic, queue_id)
+        if not self.is_work_queue(topic) or not self.are_subscribers_known(topic):
+            return low
+        self.started.add(topic)
+        groups = islice(self.subscribers(topic), READERS_SAMPLED)
+        return min(high, max(low, min((self.offset_of(group, topic, queue_id) or 0 for group in groups), default=0)))
+
+    def first_needed(self, topic: str) -> Steps[dict[int, tuple[int, str | None]]]:
+        """Find the first needed offset in each queue of a topic that has one, and the group that needs it.
+
+        This leaves out what is needed only as a retry or as a dead letter.
+        """
+        if topic in self.topics:
+            return (yield from self._unfinished(topic, self._holders(topic)))
+        first: dict[int, tuple[int, str | None]] = {}
+        for group in self._tables.offsets.groups_of(topic):
+            for queue_id, offset in self._tables.pop.first_in_flight(group, topic).items():
+                first[queue_id] = min((offset, group), first.get(queue_id, (offset, group)))
+            yield
+        return first
+
+    def _holders(self, topic: str) -> Iterator[str]:
+        return self.subscribers(topic) if self.are_subscribers_known(topic) else iter(())
+
+    def _unfinished(self, topic: str, groups: Iterator[str]) -> Steps[dict[int, tuple[int, str | None]]]:
+        """Find each queue's first offset that one of `groups` has yet to finish. A queue without a reader keeps all."""
+        queue_ids = self._queues.queues_of(topic)
+        first: dict[int, tuple[int, str | None]] = {}
+        for group in groups if queue_ids else ():
+            in_flight = self._tables.pop.first_in_flight(group, topic)
+            for queue_id in queue_ids:
+                if (offset := self.offset_of(group, topic, queue_id)) is not None:
+                    offset = min(offset, in_flight.get(queue_id, offset))
+                    if queue_id not in first or offset < first[queue_id][0]:
+                        first[queue_id] = offset, group
+            yield from repeat(None, 1 + len(queue_ids) // QUEUES_PER_STEP)
+        return {queue_id: first.get(queue_id, (0, None)) for queue_id in queue_ids}
+
+    # ------------------------------------------------------------------------------------------------------- searching
+
+    def _search(self, found: dict[tuple[str, int], Hold]) -> Steps[int]:
+        """Put the holds into `found`, and return the position of the oldest needed message. Raises OSError."""
+        tables, floor = self._tables, NOTHING_NEEDED
+
+        def add(topic: str, first: dict[int, tuple[int, str | None]], *, is_held: bool = True) -> Steps[None]:
+            nonlocal floor
+            for queue_id, (offset, group) in first.items():
+                if (position := self._queues.first_position(topic, queue_id, offset)) is not None:
+                    floor, known = min(floor, position), found.get((topic, queue_id))
+                    if is_held and (known is None or position < known.position):
+                        found[topic, queue_id] = Hold(position, topic, group, queue_id, offset)
+                yield
+
         seen: set[str] = set()
-        for topic in sorted(self._topics):
-            groups: list[str] = []
-            for group in self._readers(topic):
-                groups.append(group)
-                yield None
-            yield from self._unread(topic, groups, None)
-            for group in groups:
-                retries = retry_topics_of(self._tables, group, topic)
+        for topic in list(self.topics):
+            yield from add(topic, (yield from self.first_needed(topic)))
+            for group in self.subscribers(topic):
+                retries = retry_topics_of(tables, group, topic)
                 if group not in seen:
                     seen.add(group)
                     retries.append(retry_topic(group))
-                    yield from self._unread(dlq_topic(group), list(self._readers(dlq_topic(group))), group)
+                    if not self.is_work_queue(dead := dlq_topic(group)):
+                        yield from add(dead, dict.fromkeys(self._queues.queues_of(dead), (0, group)))
                 for name in retries:
-                    yield from self._unread(name, [group], group)
-                yield None
+                    yield from add(name, (yield from self._unfinished(name, iter([group]))))
+                yield
+            yield
+        for group, topic in tables.pop.readers():
+            in_flight = tables.pop.first_in_flight(group, topic)
+            yield from add(topic, {queue_id: (offset, group) for queue_id, offset in in_flight.items()}, is_held=False)
+        return floor
 
-    def _unread(self, topic: str, groups: list[str], owner: str | None) -> Iterator[Hold | None]:
-        """Search the queues of a topic that `groups` read. If there are none, `owner` is responsible."""
-        queues, query = self._queues, self._tables.offsets.query
-        for queue_id in queues.queues_of(topic):
-            first, slowest = (queues.max_offset(topic, queue_id) if groups else 0), owner
-            for group in groups:
-                if (offset := query(group, topic, queue_id) or 0) < first:
-                    first, slowest = offset, group
-                yield None
-            position = queues.first_position(topic, queue_id, first)
-            yield None if position is None else Hold(position, topic, slowest)
+    def floor(self) -> int:
+        """Return the log position before which no held or in-flight message lies. Raises OSError."""
+        search = self._search({})
+        try:
+            for _ in range(STEPS_AT_ONCE):
+                next(search)
+        except StopIteration as end:
+            return int(end.value)
+        return self._known
 
-    def floor(self) -> int | None:
-        """Return the log position from which the holds keep the log, or None. Raises OSError."""
-        if self._topics and self._known is not None and self._known[0] == self._setbacks:
-            return self._known[1]
-        return min((hold.position for hold in self._search() if hold is not None), default=None)
+    async def run_steps(self, steps: Steps[T]) -> T | None:
+        """Return the result of `steps`, or None if the tables are loaded again meanwhile. Other tasks can run."""
+        loads = self._loads
+        while self._loads == loads:
+            try:
+                for _ in range(STEPS_AT_ONCE):
+                    next(steps)
+            except StopIteration as end:
+                result: T = end.value
+                return result
+            await trio.lowlevel.checkpoint()
+        return None
 
     async def refresh(self) -> None:
-        """Update `oldest`, and let other tasks run meanwhile. Raises OSError."""
-        loads, setbacks, end = self._loads, self._setbacks, self._raft.committed_position
-        oldest, steps = None, 0
-        for steps, hold in enumerate(self._search(), 1):
-            if hold is not None and (oldest is None or hold.position < oldest.position):
-                oldest = hold
-            if not steps % STEPS_AT_ONCE:
-                await trio.lowlevel.checkpoint()
-                if self._loads != loads:
-                    return
-        # A short search is repeated for each trim, which then need not wait for the next refresh.
-        self._known = None if steps < STEPS_AT_ONCE else (setbacks, min(end, oldest.position if oldest else end))
+        """Update `found` and `oldest`, and let other tasks run meanwhile. Raises OSError."""
+        found: dict[tuple[str, int], Hold] = {}
+        self._noted = self._raft.committed_position
+        if (floor := await self.run_steps(self._search(found))) is None:
+            return
+        self._known, self.found = min(floor, self._noted), found
+        oldest = min(found.values(), default=None)
         head = None if oldest is None else await self._raft.read_cold(oldest.position, STORE_TIMESTAMP_END)
         self.oldest = None if oldest is None else (oldest, None if head is None else store_timestamp_of(head))

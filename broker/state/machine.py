@@ -13,7 +13,7 @@ their operations, and `checkpoints` saves and loads the state.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING
 
 from broker.errors import InvariantBroken
@@ -25,7 +25,7 @@ from broker.state.locks import LockRow
 from broker.state.proposer import Proposer
 from broker.state.reader import MessageReader
 from broker.state.replicated import ReplicatedTables
-from broker.state.retention import retention_floor
+from broker.state.retention import delayed_before, retention_floor
 from broker.state.staging import PendingEntries, Staged, Staging
 from broker.storage.consume_queue import QueueTable
 from broker.storage.dedup import DedupFiles, DedupWindow
@@ -106,8 +106,6 @@ class BrokerState:
         self.staging = Staging(self.queues, self.dedup, self.facts, self.store_host, env.clock.wall_ms)
         self.checkpoints = Checkpoints(env, config, raft, self.tables, self.indexes, self.staging, log)
         self.broker_permission = config.broker_permission
-        self.reappend_to = 0
-        """Retention wants to delete the log up to here, so earlier timer messages must be copied to its end."""
         self.in_flight = PendingEntries()
         self.proposer = Proposer(
             env.clock, raft, self.tables, self.staging, self.in_flight, self.discard, when_registered
@@ -120,8 +118,10 @@ class BrokerState:
         self.changes = Changes()
         self.on_dispatch: list[DispatchListener] = []
         self.on_role: list[RoleListener] = []
-        self.on_trim: list[Callable[[], None]] = []
-        """Called when retention has made more messages unreadable."""
+        self.on_loss: list[Callable[[Iterator[int | None]], None]] = []
+        """Called when a trim may have deleted needed messages, with the result of `delayed_before`."""
+        self.on_reappend: list[Callable[[int, bool], None]] = []
+        """Called with the arguments of `reappend_before`."""
         self.on_reset: list[Callable[[], None]] = []
         """Called when the tables have been emptied, before they are loaded again."""
         self.on_topics_changed = self.topics.on_changed
@@ -133,7 +133,6 @@ class BrokerState:
         """
         self.on_topics_changed.append(self._warn_of_unread)
         self.on_topics_changed.append(self._forget_files)
-        self.tables.floors.on_raised.append(self._trimmed)
         self.holds = Holds(self.tables, self.queues, raft)
 
     # ------------------------------------------------------------------------------------------------------ status
@@ -253,6 +252,7 @@ class BrokerState:
     def role_changed(self, role: Role, term: int, leader_id: str | None, ready: bool) -> None:
         self.term = term
         if ready and not self.ready:
+            self.holds.note_needed(0)  # only the leader notes what pops take
             self.locks.leading()
         if not ready:
             self.offsets.drop_delta()
@@ -348,13 +348,12 @@ class BrokerState:
 
     def trim(self, first_position: int) -> None:
         """Make the messages before log position `first_position` unreadable, because retention is deleting them."""
-        is_further = first_position > self.queues.trimmed_to
+        is_further = self.raft.is_serving and first_position > self.queues.trimmed_to
+        is_loss = is_further and first_position > self.trim_floor()
+        delayed = delayed_before(self.tables, self.queues, first_position) if is_loss else None
         self.indexes.trim(first_position)
-        if is_further:
-            self._trimmed()
-
-    def _trimmed(self) -> None:
-        self._callback_boundary.call_each(self.on_trim)
+        if delayed is not None:
+            self._callback_boundary.call_each(self.on_loss, delayed)
 
     def is_hidden(self, record: Record) -> bool:
         """Return whether a stored message lies below its queue's floor."""
@@ -364,13 +363,13 @@ class BrokerState:
         """Return the log position of the oldest message that retention must keep."""
         return retention_floor(self.tables, self.queues, self.holds)
 
-    def reappend_before(self, position: int) -> None:
-        """Request that undelivered timer messages be copied to the end of the log, if any lie before `position`.
+    def reappend_before(self, position: int, is_urgent: bool = True) -> None:
+        """Request that the timer messages and held messages before `position` be copied to the end of the log.
 
-        Retention can then delete the log up to that position without losing them.
+        Retention can then delete the log up to there. It `is_urgent` if a limit of age, size or disk usage demands it.
         """
-        held = self.holds.oldest  # copying what follows a held message would free nothing
-        self.reappend_to = max(self.reappend_to, position if held is None else min(position, held[0].position))
+        for listener in self.on_reappend:
+            listener(position, is_urgent)
 
     def store_time_ms(self, entry: EntryView) -> int | None:
         """Return the store time of the entry's first record, or None if it has no records."""

@@ -10,10 +10,11 @@ consumers may still use the old offsets after the topic is recreated.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final
 
 from broker.errors import InvariantBroken
+from broker.state.moves import QueueMoves
 from broker.state.table import LazyRows, Operation
 from quorate.remoting.paging import SortedNames
 
@@ -98,6 +99,7 @@ class OffsetTable:
         "_writable",
         "former",
         "groups",
+        "moves",
         "on_buffered",
         "on_moving",
     )
@@ -112,6 +114,8 @@ class OffsetTable:
         self.groups = SortedNames()
         """The groups that have a row."""
         self.former = FormerOffsets()
+        self.moves = QueueMoves()
+        """Every offset is translated with these before it is stored."""
         self._delta: dict[tuple[str, str, int], int] = {}
         self._in_flight: dict[tuple[str, str, int], int] = {}
         """Number of uncommitted entries that change each (group, topic, queue id)."""
@@ -120,7 +124,7 @@ class OffsetTable:
         self.on_moving: list[Callable[[str, str, int, int, bool], None]] = []
         """Called as (group, topic, queue id, distance, whether by POP) just before a committed offset changes.
 
-        The distance is 0 for a group's first offset in a queue, because its starting point is unknown.
+        The distance is 0 for a group's first offset in a queue, whose starting point is unknown, and for a move.
         """
 
     # --------------------------------------------------------------------------------------------------------- reading
@@ -181,6 +185,10 @@ class OffsetTable:
             if _has_any(self._committed.get(group, _NO_TOPICS).get(topic, {})):
                 yield group
 
+    def readers_of(self, topic: str) -> Sequence[str]:
+        """Return the groups that have a row for a topic. The result changes with the table."""
+        return self._readers.get(topic, ())
+
     def of_topic(self, group: str, topic: str) -> dict[int, int]:
         return dict(sorted(_offsets_in(self._committed.get(group, _NO_TOPICS).get(topic, {})).items()))
 
@@ -192,6 +200,8 @@ class OffsetTable:
         An update that equals the committed offset is dropped, because clients resend all offsets every few seconds.
         """
         key = group, topic, queue_id
+        if self.moves.committed:
+            offset = self.moves.translate(topic, queue_id, offset)
         if key not in self._in_flight and self.query(*key) == offset:
             self._delta.pop(key, None)
         else:
@@ -251,13 +261,22 @@ class OffsetTable:
         """Return the handlers of the log operations that change consumer offsets.
 
         ["offsets", rows] sets offsets, and each row is [group, topic, queue id, offset]. The other handlers apply the
-        deletion of a topic or consumer group.
+        deletion of a topic or consumer group, and a move.
         """
         return {
             "offsets": Operation(self.stage, lambda _term, rows: self.apply(rows), self.discard),
             "topic_del": Operation(apply=lambda _term, name, _wall_ms: self.remove_topic(name)),
             "group_del": Operation(apply=self._group_deleted),
+            "queue_moved": Operation(apply=self._queue_moved),
         }
+
+    def _queue_moved(self, _term: int, topic: str, queue_id: int, *_move: Any) -> None:
+        for group in self._readers.get(topic, ()):
+            if (offset := self.query(group, topic, queue_id)) is not None:
+                self._moving(group, topic, queue_id, 0, by_pop=False)
+                self._writable_row(group, topic)[queue_id] = self.moves.translate(topic, queue_id, offset)
+            if (unlogged := self.unlogged(group, topic, queue_id)) is not None:
+                self.update(group, topic, queue_id, unlogged)
 
     def _group_deleted(self, _term: int, name: str, clean: bool, _wall_ms: int) -> None:
         if clean:
@@ -275,6 +294,8 @@ class OffsetTable:
     def apply(self, rows: list[OffsetRow]) -> None:
         for group, topic, queue_id, offset in rows:
             self._untrack((group, topic, queue_id))
+            if self.moves.committed:
+                offset = self.moves.translate(topic, queue_id, offset)
             queues = self._writable.get(group, _NO_TOPICS).get(topic) or self._writable_row(group, topic)
             if offset >= 0 and offset != (before := queues.get(queue_id, BEGUN)):
                 self._moving(group, topic, queue_id, offset - before if before >= 0 else 0, by_pop=False)
@@ -307,6 +328,8 @@ class OffsetTable:
 
     def move(self, group: str, topic: str, queue_id: int, offset: int) -> None:
         """Set a consumer offset directly in the committed state. Call this only while applying a log entry."""
+        if self.moves.committed:
+            offset = self.moves.translate(topic, queue_id, offset)
         queues = self._writable.get(group, _NO_TOPICS).get(topic) or self._writable_row(group, topic)
         if offset != (before := queues.get(queue_id, BEGUN)):
             self._moving(group, topic, queue_id, offset - before if before >= 0 else 0, by_pop=True)

@@ -173,11 +173,9 @@ class PopTable:
                 first[key.queue_id] = offset if known is None else min(offset, known)
         return first
 
-    def oldest_in_flight(self) -> Iterator[tuple[str, int, int]]:
-        """Yield (topic, queue id, offset) of the first in-flight message of each group in each queue."""
-        for group, topic in self._batches:
-            for queue_id, offset in self.first_in_flight(group, topic).items():
-                yield topic, queue_id, offset
+    def readers(self) -> list[tuple[str, str]]:
+        """Return each (group, topic) that has messages in flight."""
+        return list(self._batches)
 
     def take_due(self, now: float, limit: int) -> list[BatchKey]:
         """Return up to `limit` popped batches whose invisible time has expired by `now`.

@@ -7,6 +7,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import cbor2
+import trio
 
 from broker.service import BUSY, DISK_FULL, NOT_LEADER, Done, Failure, failure_of
 from broker.state.groups import with_retry_queues
@@ -260,3 +261,20 @@ class Proposer:
             newest.wait(done)
         else:
             done(None)
+
+
+async def is_committed(propose: Callable[[Done], None]) -> bool:
+    """Call `propose(callback)`, wait for the callback, and return whether the proposed log entry was committed."""
+    finished = trio.Event()
+    outcomes: list[bool] = []
+
+    def done(failure: Failure | None) -> None:
+        outcomes.append(failure is None)
+        finished.set()
+
+    try:
+        propose(done)
+    except (NotLeader, Overloaded, TooLarge):
+        return False
+    await finished.wait()
+    return outcomes[0]

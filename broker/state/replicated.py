@@ -21,6 +21,7 @@ from broker.errors import InvariantBroken, StartupError
 from broker.state.fences import TopicFences
 from broker.state.floors import TopicFloors
 from broker.state.groups import GroupTable
+from broker.state.known_subscribers import KnownSubscribers
 from broker.state.locks import ProposeLocks, QueueLocks
 from broker.state.offsets import OffsetTable
 from broker.state.pop_batches import PopTable
@@ -87,7 +88,9 @@ class ReplicatedTables:
         self.config = config
         self.topics = self.add("topics", TopicTable(config))
         self.groups = self.add("groups", GroupTable(config))
-        self.offsets = self.add("offsets", OffsetTable())
+        self.offsets = OffsetTable()
+        self.moves = self.add("moves", self.offsets.moves)  # it must apply a move before the offsets do
+        self.add("offsets", self.offsets)
         self.add("former_offsets", self.offsets.former)
         self.locks = self.add("locks", QueueLocks(propose_locks, env.clock.monotonic, config.lock_lease_ms / 1000))
         self.delay = self.add("delay", DelayProgress())
@@ -102,6 +105,7 @@ class ReplicatedTables:
         self.pop_leases = self.add("pop_leases", leases)
         self.floors = self.add("floors", TopicFloors(queues))
         self.purges = self.add("purges", TopicFences("topic_purge"))
+        self.known = self.add("known_subscribers", KnownSubscribers())
 
         self.applied_index = 0
         """Index of the last entry that was applied to the tables."""

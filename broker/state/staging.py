@@ -345,6 +345,8 @@ class Staging:
         staged.count = count
         if staged.store_ms > self.last_store_ms:
             self.last_store_ms = staged.store_ms
+        else:
+            staged.store_ms = self.last_store_ms  # a moved message keeps its time, but the indexes' times must ascend
         return at
 
     def _stage_native(

@@ -26,7 +26,7 @@ import trio
 
 from broker.errors import TRANSIENT_ERRNOS, InvariantBroken
 from broker.storage.queue_files import DOUBT, QueueFiles, first_untrimmed, folder_name
-from broker.storage.queue_repair import Log, UnitsLost
+from broker.storage.queue_repair import Log, UnitsLost, is_transient
 from broker.storage.queue_state import QueueState
 from broker.storage.records import UNIT_BYTES
 from quorate.runtime.env import Files
@@ -458,7 +458,7 @@ class QueueTable:
                 low = first_untrimmed(first_position, low, high, lambda offset: self.files.unit(queue, offset)[0])
             queue.settled_to = first_position
         except OSError as error:
-            if not isinstance(error, UnitsLost) and error.errno not in TRANSIENT_ERRNOS:
+            if not is_transient(error):
                 raise
         if low > queue.min_offset:
             queue.min_offset = low

@@ -62,6 +62,11 @@ class UnitsLost(OSError):
         super().__init__(errno.EIO, "units are unreadable and are being rebuilt from the log; retry later", path)
 
 
+def is_transient(error: OSError) -> bool:
+    """Return whether reading a queue may succeed later: it is being rebuilt, or a resource has run out."""
+    return isinstance(error, UnitsLost) or error.errno in TRANSIENT_ERRNOS
+
+
 FindUnit = Callable[[QueueState, int], tuple[int, int, int]]
 """A function `f(queue, offset)` that returns a ConsumeQueue entry as (log position, message size, tags code).
 

@@ -27,13 +27,20 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from broker.cluster.group_clock import BROADCAST_S
-from broker.errors import TRANSIENT_ERRNOS
 from broker.peer_versions import TIMER_CLOCK_SINCE
 from broker.produce.due_times import DueTimes
-from broker.produce.reappend import Reappend, ReappendLimiter, as_sent, count_fitting, is_fenced, release_due
+from broker.produce.reappend import (
+    AMPLIFICATION_MAX,
+    Reappend,
+    ReappendLimiter,
+    as_sent,
+    count_fitting,
+    is_fenced,
+    release_due,
+)
 from broker.service import Done, Failure
 from broker.state.changes import IdleWait
-from broker.storage.queue_repair import UnitsLost
+from broker.storage.queue_repair import is_transient
 from broker.storage.records import UNIT, UNIT_BYTES, decode_record, properties_start
 from broker.timers.wheel import NEVER_MS, TimerWheel, Unit
 from dledger.errors import NotLeader, Overloaded, TooLarge
@@ -103,6 +110,8 @@ class TimerService:
         """All timer messages before this queue offset have been delivered, or copied to the end of the queue."""
         self._rotate_to = 0
         """Undelivered messages before this queue offset are being copied to the end of the log."""
+        self._wanted: dict[bool, int] = {}
+        """The log position before which retention wants no undelivered message, by whether that is urgent."""
         self._term = 0
         """The Raft term in which this node is the leader, or 0 while it is not the leader."""
         self._taken: list[Unit] = []
@@ -122,6 +131,7 @@ class TimerService:
         self._was_delivery = False
         self._wake = trio.Event()
         state.on_role.append(self._role_changed)
+        state.on_reappend.append(lambda position, is_urgent: self._wanted.update({is_urgent: position}))
 
     @property
     def waiting(self) -> int:
@@ -161,7 +171,7 @@ class TimerService:
                     if self._reloaded_to is not None:
                         wake_at = 0.0
                 except OSError as error:
-                    if not isinstance(error, UnitsLost) and error.errno not in TRANSIENT_ERRNOS:
+                    if not is_transient(error):
                         raise
                     # The queue is being rebuilt or descriptors ran out. The next poll retries.
             self._wake = trio.Event()
@@ -439,12 +449,18 @@ class TimerService:
         """
         if self._begin < self._rotate_to:
             return True
-        needed_to, self._state.reappend_to = self._state.reappend_to, 0
-        first = self._units(self._begin, 1) if needed_to else b""
-        position = UNIT.unpack(first)[0] if first else needed_to
-        if self._is_long or (position < needed_to and self._reappends.allow(position)):
+        wanted, self._wanted = self._wanted, {}
+        units = list(UNIT.iter_unpack(self._units(self._begin, _SKIP_UNITS))) if wanted else []
+        if self._is_long or (units and any(self._is_worth_rotating(units, *each) for each in wanted.items())):
             self._rotate_to = self._read_to
         return self._begin < self._rotate_to
+
+    def _is_worth_rotating(self, oldest: Sequence[Unit], is_urgent: bool, wanted_to: int) -> bool:
+        """Return whether to free the log up to `wanted_to`. Unless that is urgent, it must free more than it copies."""
+        position, mean_bytes = oldest[0][0], sum(map(itemgetter(1), oldest)) / len(oldest)
+        is_sparse = self.waiting * mean_bytes * AMPLIFICATION_MAX <= wanted_to - position
+        is_wanted = position < wanted_to if is_urgent else is_sparse and self._wheel.complete_to == NEVER_MS
+        return is_wanted and self._reappends.allow(position, is_urgent=is_urgent)
 
     async def _reappend(self, now_ms: int) -> None:
         """Copy up to 256 KiB of the oldest undelivered messages to the end of the log, so that they survive
@@ -494,7 +510,7 @@ async def _watch_capacity(state: BrokerState, due_times: DueTimes) -> None:
         try:
             is_full = state.is_ready_leader and await _waiting_bytes_reach(state, limit)
         except OSError as error:
-            if not isinstance(error, UnitsLost) and error.errno not in TRANSIENT_ERRNOS:
+            if not is_transient(error):
                 raise
             continue  # the queue is being rebuilt or descriptors ran out
         if is_full and not due_times.is_full:

@@ -8,19 +8,17 @@ gives up and moves the half message to TRANS_CHECK_MAX_TIME_TOPIC.
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final, NamedTuple
-
-import trio
 
 from broker.produce.destinations import HALF
 from broker.produce.reappend import Reappend, ReappendLimiter
-from broker.service import Done, Failure, ignore_result
+from broker.service import ignore_result
+from broker.state.proposer import is_committed
 from broker.state.topics import HALF_TOPIC, one_queue_topic
 from broker.storage.records import Record, find_property, int_or_zero
 from broker.transactions.checkback_sender import REPORTED_AT_ONCE, CheckBack
 from broker.transactions.resolve import Decision, TransactionResolver
-from dledger.errors import NotLeader, Overloaded, TooLarge
 from quorate.remoting.codes import CHECK_MAX_TIME_TOPIC
 from quorate.runtime.clock import next_tick
 
@@ -245,7 +243,7 @@ class CheckBackScheduler:
         if half is None:
             return
         topic = one_queue_topic(CHECK_MAX_TIME_TOPIC)
-        if self._state.topics.get(CHECK_MAX_TIME_TOPIC) is not None or await _outcome(
+        if self._state.topics.get(CHECK_MAX_TIME_TOPIC) is not None or await is_committed(
             lambda done: self._state.proposer.propose_op(("topic_put", topic), done)
         ):
             self._resolver.settle(transaction, half, Decision.GIVE_UP, ignore_result)
@@ -259,7 +257,7 @@ class CheckBackScheduler:
         state = self._state
         ops: list[tuple[str, list[tuple[int, int]]]] = [("half_checked", checks)] if checks else []
         if not far:
-            return await _outcome(lambda done: state.proposer.propose_ops(ops, done))
+            return await is_committed(lambda done: state.proposer.propose_ops(ops, done))
         # Seal the open batch, so that the queue's next record is the first of the copies.
         state.raft.seal()
         first = state.queues.pending_queue(HALF, 0).next_offset
@@ -271,7 +269,7 @@ class CheckBackScheduler:
             Reappend(half, HALF, 0, half.properties, half.sys_flag, half.prepared_offset or half.physical_offset)
             for _transaction, half in far
         ]
-        return await _outcome(lambda done: self._reappends.propose(messages, ops, done))
+        return await is_committed(lambda done: self._reappends.propose(messages, ops, done))
 
     def _send(self, due: list[tuple[CheckBack, Record]]) -> list[CheckBack]:
         """Send the check-backs in `due` to producers connected to this node, and return the ones that were sent.
@@ -286,20 +284,3 @@ class CheckBackScheduler:
         if elsewhere:
             self._sender.relay(elsewhere)
         return sent
-
-
-async def _outcome(propose: Callable[[Done], None]) -> bool:
-    """Call `propose(callback)`, wait for the callback, and return whether the proposed log entry was committed."""
-    finished = trio.Event()
-    outcomes: list[bool] = []
-
-    def done(failure: Failure | None) -> None:
-        outcomes.append(failure is None)
-        finished.set()
-
-    try:
-        propose(done)
-    except (NotLeader, Overloaded, TooLarge):
-        return False
-    await finished.wait()
-    return outcomes[0]

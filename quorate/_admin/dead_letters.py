@@ -37,6 +37,7 @@ from quorate.remoting.message import (
     PROPERTY_MAX_OFFSET,
     PROPERTY_MAX_RECONSUME_TIMES,
     PROPERTY_ORIGIN_MESSAGE_ID,
+    PROPERTY_RESENT,
     PROPERTY_RETRY_TOPIC,
     PROPERTY_TAGS,
     PROPERTY_UNIQ_KEY,
@@ -50,11 +51,6 @@ from quorate.remoting.pop_info import normal_topic
 if TYPE_CHECKING:
     from quorate._session.instance import ClientInstance
 
-PROPERTY_RESENT = "RESENT_DEAD_LETTERS"
-"""Name of the message property in which a resent copy stores the id of its dead letter.
-
-If the copy fails too and is resent again, the new id is appended.
-"""
 LETTERS_NAMED = 8
 """Maximum number of ids in `PROPERTY_RESENT`. Older ones are dropped if a message keeps failing."""
 KEPT_PROPERTIES = frozenset(
@@ -283,6 +279,8 @@ class DeadLetterAdmin(AdminRequests):
             raise InvalidArgument(f"not a dead letter of group {group}: {letter!r}")
         queue = MessageQueue(DLQ_TOPIC_PREFIX + group, letter.broker_name, letter.queue_id)
         result = await stored_reader(self).pull(queue, letter.queue_offset, max_messages=1)
+        if not result.messages:  # it may have been moved
+            result = await stored_reader(self).pull(queue, result.next_offset, max_messages=1)
         found = [raw for raw in result.messages if raw.message_id == letter.message_id]
         if not found:
             raise QuorateError(f"the dead letter {letter.message_id} is no longer stored")
@@ -301,7 +299,7 @@ class DeadLetterAdmin(AdminRequests):
             "_UNIQUE_KEY_QUERY": True,
         }
         copies = await MessageLookup(self._client)._query(raw.broker_name, fields)
-        return any(raw.offset_message_id in _letters_named(copy) for copy in copies)
+        return any({raw.offset_message_id, _first_id(raw)}.intersection(_letters_named(copy)) for copy in copies)
 
     async def _retry_queues(self, group: str) -> tuple[MessageQueue, ...]:
         try:
@@ -329,7 +327,7 @@ class DeadLetterAdmin(AdminRequests):
             fault = "cannot be decompressed" if body.is_compressed else f"has {body.size_text} bytes"
             unsendable.append(QuorateError(f"the dead letter {raw.message_id} {fault}, so it cannot be sent again"))
             return False
-        named = [*_letters_named(raw), raw.offset_message_id][-LETTERS_NAMED:]
+        named = [*_letters_named(raw), _first_id(raw)][-LETTERS_NAMED:]
         properties = _own_properties(raw) | {
             **{name: value for name, value in raw.properties.items() if name in KEPT_PROPERTIES},
             PROPERTY_UNIQ_KEY: raw.message_id,
@@ -454,6 +452,11 @@ def _letter_of(group: str, raw: MessageExt, *, is_resent: bool | None) -> DeadLe
 def _topic_of(raw: MessageExt) -> str:
     """Return the message's original topic, even if it was redelivered through a POP retry topic."""
     return normal_topic(raw.topic.removeprefix(DLQ_TOPIC_PREFIX), raw.properties.get(PROPERTY_RETRY_TOPIC, raw.topic))
+
+
+def _first_id(raw: MessageExt) -> str:
+    """Return the broker's id of a dead letter from before any move. The id ends with the log position."""
+    return f"{raw.offset_message_id[:-16]}{raw.prepared_transaction_offset or raw.physical_offset:016X}"
 
 
 def _letters_named(raw: MessageExt) -> list[str]:

@@ -21,7 +21,7 @@ from quorate.remoting.bodies import (
     decode_consume_stats,
     decode_held_queues,
 )
-from quorate.remoting.codes import RETRY_TOPIC_PREFIX, RequestCode, ResponseCode, version_name
+from quorate.remoting.codes import DLQ_TOPIC_PREFIX, RETRY_TOPIC_PREFIX, RequestCode, ResponseCode, version_name
 from quorate.remoting.errors import BodyError
 from quorate.remoting.group_reports import GroupReport, LagQuery, MemberReport, QueueReport, TopicReport
 from quorate.remoting.message import MessageQueue
@@ -74,6 +74,8 @@ class GroupLag:
     """The topics in which an unfinished message is near its deletion by age or size. Empty without ages."""
     rate_limit: int = 0
     """The group's `consume.rate`, or 0 if it has none."""
+    holds_messages: bool = False
+    """Whether the group consumes a held topic, whose messages are kept until it has finished them."""
 
 
 @frozen
@@ -185,7 +187,8 @@ class GroupReader(ClusterReader):
                 reports += more
             for report in reports:
                 report.topics = [each for each in report.topics if each.topic not in own.get(report.group, ())]
-                report.dead_letters = 0 if report.group in own else report.dead_letters
+                if report.group in own:
+                    report.dead_letters = report.expired_dead_letters = 0
             return reports
 
         added = await self.ask_each(add_missing, found)
@@ -438,14 +441,17 @@ def _totals_of(reports: Sequence[GroupReport]) -> GroupLag:
     _, _, produced_rate, consumed_rate = _sums_of([part for part in parts if not _is_retry(part.topic)])
     retries, _, retry_rate, _ = _sums_of([part for part in parts if _is_retry(part.topic)])
     is_broadcast = any(report.is_broadcast for report in reports)
+    dlq = DLQ_TOPIC_PREFIX + reports[0].group
     expired: Counter[str] = Counter()
     for part in parts:
         expired[part.topic] += part.expired or 0
+    expired[dlq] = max(expired[dlq], sum(report.expired_dead_letters for report in reports))
     since = [report.expired_since_ms for report in reports]
     return GroupLag(
         group=reports[0].group,
         is_enabled=all(report.is_enabled for report in reports),
         rate_limit=max(report.rate_limit for report in reports),
+        holds_messages=any(part.is_held for part in parts),
         is_broadcast=is_broadcast,
         is_mismatched=any(report.is_mismatched for report in reports),
         members=None if None in counts else max(count or 0 for count in counts),

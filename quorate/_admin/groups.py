@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from datetime import datetime
 from difflib import get_close_matches
 from functools import partial
@@ -11,13 +11,13 @@ from operator import attrgetter
 from typing import Literal
 
 import msgspec
-from attrs import Factory, field, frozen
+from attrs import Factory, evolve, field, frozen
 
 from quorate._admin.group_progress import GroupLag, GroupProgress, GroupReader, QueueProgress, total_of
 from quorate._admin.requests import AdminRequests, map_concurrently
 from quorate._admin.topics import TopicAdmin
 from quorate._session.arguments import Attributes, attributes_of, start_of, text_of
-from quorate.errors import InvalidArgument, NoGroup, QuorateError
+from quorate.errors import InvalidArgument, NoGroup, NoTopic, QuorateError
 from quorate.pull import PullConsumer
 from quorate.remoting.attributes import GROUP_ATTRIBUTES
 from quorate.remoting.bodies import (
@@ -34,6 +34,7 @@ from quorate.remoting.bodies import (
 from quorate.remoting.codes import DLQ_TOPIC_PREFIX, RETRY_TOPIC_PREFIX, RequestCode, ResponseCode
 from quorate.remoting.group_reports import LagQuery
 from quorate.remoting.message import MessageQueue
+from quorate.remoting.names import is_system
 from quorate.remoting.paging import AFTER
 
 Offsets = Mapping[int, int] | Mapping[MessageQueue, int]
@@ -46,6 +47,10 @@ ROCKETMQ_GROUPS = frozenset(
     }
 )
 """System consumer groups that every broker has, in addition to those that begin with CID_RMQ_SYS_."""
+
+
+class NotUpgraded(QuorateError):
+    """A Raft group is too old to store a subscription."""
 
 
 @frozen
@@ -170,6 +175,7 @@ class GroupAdmin(AdminRequests):
         consume_enable: bool | None = None,
         orderly: bool | None = None,
         attributes: Attributes | None = None,
+        topics: Sequence[str] | None = None,
         cluster: str | None = None,
     ) -> None:
         """Create or update a consumer group on every Raft group, or on those of `cluster`.
@@ -183,10 +189,15 @@ class GroupAdmin(AdminRequests):
         - `orderly=True` makes gRPC consumers receive each queue's messages in order. Remoting consumers, such as this
           client, choose that for themselves when they subscribe.
         - `attributes` sets the attributes that it names, as in `{"consume.rate": 100}`. None restores a default.
+        - `topics` subscribes the group to these topics, so that its lag starts now: with the messages that a held topic
+          holds, and otherwise with the next one. Existing subscriptions do not change. Raises NoTopic.
 
-        A call with a name and `attributes`, even empty ones, keeps every setting that it omits. Any other call resets
-        omitted settings other than attributes to their defaults, and so resumes a paused group.
+        A call with a name and `attributes` or `topics`, even empty ones, keeps every setting that it omits. Any other
+        call resets omitted settings other than attributes to their defaults, and so resumes a paused group.
         """
+        if topics is not None and attributes is None:
+            attributes = {}
+        hosts = await self._hosts_of(topics or ())
         given = {
             "retry_max_times": max_reconsume_times,
             "retry_queue_nums": retry_queues,
@@ -208,6 +219,11 @@ class GroupAdmin(AdminRequests):
                     old = decode_body(response.body, SubscriptionGroupConfig)
             body = encode_body(msgspec.structs.replace(old, **changes))
             await self._call_group(name, RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, None, body)
+            for topic in (topic for topic in hosts if name in hosts[topic]):
+                fields = {"consumerGroup": old.group_name, "topic": topic}
+                accept = (ResponseCode.SUCCESS, ResponseCode.REQUEST_CODE_NOT_SUPPORTED)
+                if (await self._call_group(name, RequestCode.SUBSCRIBE_GROUP, fields, accept=accept)).code:
+                    raise NotUpgraded(f"Raft group {name} cannot subscribe a group to {topic}: upgrade it to 0.5.0")
 
         names = await self._leaders(cluster)
         if attributes is not None:
@@ -215,6 +231,19 @@ class GroupAdmin(AdminRequests):
             return
         for error in (await self._try_each_group(names, change)).values():
             raise error
+
+    async def _hosts_of(self, topics: Sequence[str]) -> dict[str, Collection[str]]:
+        """Return the Raft groups of each topic that a group is to subscribe to. Raises InvalidArgument or NoTopic."""
+        if isinstance(topics, str):
+            raise InvalidArgument(f"topics must be a list of names, not {topics!r}")
+        hosts: dict[str, Collection[str]] = {}
+        for topic in (text_of("a topic", topic) for topic in topics):
+            if is_system(topic) and not topic.startswith(DLQ_TOPIC_PREFIX):
+                raise InvalidArgument(f"{topic} is a system or retry topic: subscribe to another one")
+            hosts[topic] = await TopicAdmin(self._client)._routed_queues(topic)
+            if not hosts[topic]:
+                raise NoTopic(f"there is no topic {topic} to subscribe to: create it first")
+        return hosts
 
     async def pause_group(self, group: str) -> None:
         """Make the brokers deliver nothing to a consumer group until `resume_group`. Raises NoGroup.
@@ -415,10 +444,10 @@ class GroupAdmin(AdminRequests):
             if connected is not None and connected.message_model == "BROADCASTING" and connected.connection_set[1:]:
                 # The broker redirects only the first pull from each queue.
                 raise QuorateError(f"group {group} broadcasts, so each member keeps its own offsets: nothing was reset")
-            await map_concurrently(partial(self._reset, group, is_connected=connected is not None), resets)
+            resets = await map_concurrently(partial(self._reset, group, is_connected=connected is not None), resets)
         return resets
 
-    async def _reset(self, group: str, reset: OffsetReset, *, is_connected: bool) -> None:
+    async def _reset(self, group: str, reset: OffsetReset, *, is_connected: bool) -> OffsetReset:
         """Ask the broker to reset the group's offset in one queue. The consumer gets the new offset at its next pull.
 
         `is_connected` says whether the group has a connected consumer. If it has none, older brokers reject the
@@ -440,11 +469,15 @@ class GroupAdmin(AdminRequests):
             accept=(ResponseCode.SUCCESS, ResponseCode.CONSUMER_NOT_ONLINE, ResponseCode.SYSTEM_ERROR),
         )
         if response.code == ResponseCode.SUCCESS:
-            if decode_reset_offset(response.body).offset_table.get(queue) == reset.to_offset:
-                return
+            stored = decode_reset_offset(response.body).offset_table.get(queue)
+            # A work queue stops a reset at the messages that all groups have finished.
+            if stored == reset.to_offset or (
+                stored is not None and reset.to_offset < stored <= (reset.from_offset or 0)
+            ):
+                return evolve(reset, to_offset=stored)
         elif not is_connected:
             await PullConsumer(self._client, group).commit(queue, reset.to_offset)
-            return
+            return reset
         raise QuorateError(
             f"Raft group {reset.broker_name} cannot move connected members to an offset: stop them, then reset again"
         )

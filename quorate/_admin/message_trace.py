@@ -18,7 +18,7 @@ from typing import Final, Literal
 
 from attrs import evolve, frozen
 
-from quorate._admin.dead_letters import CLOCKS_DIFFER_MS, PROPERTY_RESENT
+from quorate._admin.dead_letters import CLOCKS_DIFFER_MS
 from quorate._admin.search import (
     HOLDING_TOPICS,
     PAGE_MESSAGES,
@@ -30,7 +30,7 @@ from quorate._admin.search import (
 )
 from quorate._admin.stored_bodies import head_of
 from quorate.remoting.codes import CHECK_MAX_TIME_TOPIC, DLQ_TOPIC_PREFIX, RETRY_TOPIC_PREFIX, TRACE_TOPIC
-from quorate.remoting.message import PROPERTY_PGROUP, PROPERTY_RETRY_TOPIC, MessageExt
+from quorate.remoting.message import PROPERTY_PGROUP, PROPERTY_RESENT, PROPERTY_RETRY_TOPIC, MessageExt
 
 PAGES_MAX: Final = 2
 """A history is read in at most this many requests per Raft group. It is incomplete if they do not suffice."""

@@ -232,7 +232,7 @@ class TopicAdmin(AdminRequests):
                 return
 
     async def purge_topic(self, topic: str, *, before: Time | None = None) -> int:
-        """Hide a topic's messages from every consumer for good, and return their number. This frees no disk space.
+        """Hide a topic's messages from every consumer for good, and return their number.
 
         With `before`, a datetime or Unix time in milliseconds, only messages stored before that time are hidden.
         Without it, the topic's delayed messages, waiting retries and unacknowledged POP messages are dropped too.

@@ -7,6 +7,7 @@ import socket
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager, suppress
 from datetime import UTC, datetime
+from functools import partial
 from heapq import heappush
 from itertools import count
 from typing import Final
@@ -14,6 +15,7 @@ from typing import Final
 import trio
 
 from quorate._admin.group_progress import GroupReader
+from quorate._admin.groups import NotUpgraded
 from quorate._bridge.thread_side import ThreadPortal
 from quorate._consume.queue_puller import REFUSED_PULL_S, SUSPEND_S
 from quorate.celery._direct import DirectSender
@@ -37,7 +39,8 @@ FAR_MS = (LONGEST_DAYS - 1) * 86_400_000
 """The longest delay of one send. A task that is due later is sent again whenever it arrives."""
 DUE_MS: Final = "CELERY_DUE_MS"
 """The property with the due time of such a task."""
-BROADCAST_HOURS: Final = 1
+BROADCAST_HOURS: Final = 0.1
+"""Broadcasts keep the log, so they last only about as long as Celery's `control_queue_ttl`."""
 BROADCASTS_BUFFERED: Final = 1_000
 
 Broadcast = tuple[int, int, bytes]
@@ -134,16 +137,23 @@ class Session(ThreadPortal[Client]):
     async def _create(self, topic: str, *, is_queue: bool) -> None:
         admin = self.value.admin
         await admin.create_group(topic)
-        if is_queue:
-            held = {"hold.unread": "true"}
-            await admin.create_topic(topic, queues=PRIORITIES, message_type="priority", attributes=held)
+        if not is_queue:
+            try:
+                await admin.create_topic(topic, queues=1, attributes={"reserve.time": BROADCAST_HOURS})
+            except RequestRefused as error:
+                if "reserve.time" not in error.remark:
+                    raise
+                await admin.create_topic(topic, queues=1)  # the log's own retention is shorter
             return
+        create = partial(admin.create_topic, topic, queues=PRIORITIES, message_type="priority")
         try:
-            await admin.create_topic(topic, queues=1, attributes={"reserve.time": BROADCAST_HOURS})
+            await create(attributes={"hold.unread": True, "work.queue": True})
         except RequestRefused as error:
-            if "reserve.time" not in error.remark:
+            if "work.queue" not in error.remark:
                 raise
-            await admin.create_topic(topic, queues=1)  # the log's own retention is shorter
+            await create(attributes={"hold.unread": True})  # the cluster is being upgraded
+        with suppress(NotUpgraded, AccessDenied):  # the first worker then subscribes the group
+            await admin.create_group(topic, topics=[topic])
 
     async def size(self, topic: str) -> int:
         """Return the number of due messages in a queue that no consumer has received."""

@@ -41,7 +41,7 @@ RESET_FIELDS = (
     epilog="""\b
 Examples:
   quorate group list
-  quorate group create billing --ordered
+  quorate group create billing --ordered --topic orders
   quorate group describe billing
   quorate group pause billing
   quorate group reset billing orders --to 2h --preview
@@ -70,10 +70,23 @@ group_argument = click.argument("name", metavar="GROUP", callback=given)
     metavar="N",
     help="Redeliveries before a message becomes a dead letter [default: 16, or the current setting].",
 )
+@click.option(
+    "--topic",
+    "topics",
+    multiple=True,
+    metavar="TOPIC",
+    help="Subscribe the group to TOPIC, so that its lag and its hold start now. May be repeated.",
+)
 @attribute_options(GROUP_ATTRIBUTES)
 @remote_command
 async def create(
-    name: str, ordered: bool | None, max_retries: int | None, attributes: dict[str, str], target: Target, as_json: bool
+    name: str,
+    ordered: bool | None,
+    max_retries: int | None,
+    topics: tuple[str, ...],
+    attributes: dict[str, str],
+    target: Target,
+    as_json: bool,
 ) -> None:
     """Create consumer group GROUP in all Raft groups, or change its settings."""
     async with connected(target) as mq:
@@ -83,10 +96,13 @@ async def create(
             old = SubscriptionGroupConfig(group_name=name)
         ordered = old.consume_message_orderly if ordered is None else ordered
         max_retries = old.retry_max_times if max_retries is None else max_retries
-        await mq.admin.create_group(old, orderly=ordered, max_reconsume_times=max_retries, attributes=attributes)
+        await mq.admin.create_group(
+            old, orderly=ordered, max_reconsume_times=max_retries, attributes=attributes, topics=topics
+        )
     text = f"group {name}, {'ordered' if ordered else 'unordered'}, at most {max_retries} retries"
     text += "".join(f", {key}={value}" for key, value in attributes.items()) + ", paused" * (not old.consume_enable)
-    further = {"attributes": attributes} if attributes else {}
+    text += f", subscribed to {', '.join(topics)}" * bool(topics)
+    further = {name: value for name, value in (("attributes", attributes), ("topics", topics)) if value}
     print_result({"group": name, "ordered": ordered, "max_retries": max_retries, **further}, text, as_json)
 
 

@@ -143,11 +143,14 @@ def check_name_servers(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
 
 
 def check_retention(groups: Sequence[GroupLag]) -> Iterator[Finding]:
-    """Warn of the consumer groups that have lost unread messages to retention, or soon will. `groups` have ages."""
-    affected = [group for group in groups if group.expiring_topics or group.expired_by_topic]
+    """Warn of the consumer groups that leave held messages unread, or lose some to retention. `groups` have ages."""
+    affected = [group for group in groups if group.expiring_topics or group.expired_by_topic or _is_unattended(group)]
     affected.sort(key=lambda group: not group.expiring_topics)
     for group in affected[:GROUPS_NAMED_MAX]:
         about = f"consumer group {group.group}"
+        if _is_unattended(group):
+            text = f"no member is connected, so nobody consumes its {group.lag:,} held message{'s' * (group.lag != 1)}"
+            yield Finding(about, "warning", text, "start a consumer, or delete the group or its topic if it is unused")
         if group.expiring_topics:
             yield Finding(
                 about,
@@ -159,8 +162,13 @@ def check_retention(groups: Sequence[GroupLag]) -> Iterator[Finding]:
             text = f"retention has deleted {sum(count for _, count in group.expired_by_topic):,} of its messages unread"
             yield Finding(about, "warning", text, command("group", "describe", group.group))
     if further := len(affected[GROUPS_NAMED_MAX:]):
-        text = f"{further:,} more have lost unread messages to retention, or soon will"
+        text = f"{further:,} more have lost unread messages to retention, soon will, or have no consumer"
         yield Finding("consumer groups", "warning", text, command("group", "list"))
+
+
+def _is_unattended(group: GroupLag) -> bool:
+    # A pull consumer without heartbeats is no member, but advances the group's offsets.
+    return bool(group.holds_messages and group.lag and not group.members and not group.consumed_rate)
 
 
 def _check_names(config: ClusterConfig) -> Iterator[Finding]:

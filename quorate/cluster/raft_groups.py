@@ -21,7 +21,7 @@ ASK_WITHIN_S = 2.0
 
 
 class HeldBy(msgspec.Struct, kw_only=True, frozen=True):
-    """The oldest message that the topic attribute `hold.unread` keeps, and with it the rest of the log."""
+    """The oldest message that a held topic keeps, and with it the rest of the log."""
 
     group: str | None
     """The consumer group that has yet to finish it, or None if no group reads its topic."""
@@ -33,6 +33,8 @@ class HeldBy(msgspec.Struct, kw_only=True, frozen=True):
     """Whether the message is a dead letter of the group."""
     is_overdue: bool
     """Whether retention would otherwise delete it."""
+    obstacle: str | None = None
+    """Why the messages were not moved to the end of the log, if that was tried."""
 
     @property
     def text(self) -> str:
@@ -42,7 +44,8 @@ class HeldBy(msgspec.Struct, kw_only=True, frozen=True):
             who = f"consumer group {self.group}"
             what = "its dead letters" if self.has_dead_letters else f"unread messages in {self.topic}"
         since = "" if self.age_ms is None else f", the oldest stored {duration(self.age_ms)} ago"
-        return f"{who} holds {size(self.bytes)} of the log with {what}{since}"
+        why = "" if self.obstacle is None else f"; they are not moved, because {self.obstacle}"
+        return f"{who} holds {size(self.bytes)} of the log with {what}{since}{why}"
 
 
 class RaftReport(msgspec.Struct, kw_only=True, frozen=True):

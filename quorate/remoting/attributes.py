@@ -88,6 +88,13 @@ HOLD_UNREAD: Final = Attribute(
     "Whether retention keeps messages, retries and dead letters until every consumer group has finished them.",
     "--hold-unread",
 )
+WORK_QUEUE: Final = Attribute(
+    "work.queue",
+    "false",
+    ("false", "true"),
+    "Whether messages are held as with hold.unread, and are gone once every consumer group has finished them.",
+    "--work-queue",
+)
 RESERVE_TIME: Final = Hours(
     "reserve.time",
     -1,
@@ -106,6 +113,7 @@ CONSUME_RATE: Final = Attribute(
 TOPIC_ATTRIBUTES: Final = (
     MAX_MESSAGE_BYTES,
     HOLD_UNREAD,
+    WORK_QUEUE,
     RESERVE_TIME,
     Attribute(
         TYPE_ATTRIBUTE,

@@ -51,6 +51,7 @@ class TopicReport(msgspec.Struct, kw_only=True, omit_defaults=True):
     """How fast the group's offsets advance. This includes messages that the group's filter skips."""
     is_pop: bool = False
     """Whether the group is known to consume the topic by POP, where members share all queues."""
+    is_held: bool = False
     expired: int | None = None
     """The number of messages that retention deleted before the group had finished them, or None if it is unknown."""
     retention_used: float | None = None
@@ -83,6 +84,7 @@ class GroupReport(msgspec.Struct, kw_only=True, omit_defaults=True):
     """Whether the members subscribe to different topics, or with different filters."""
     member_count: int | None = 0
     dead_letters: int | None = 0
+    expired_dead_letters: int = 0
     expired_since_ms: int | None = None
     """The Unix time from which the topics' `expired` counts are complete. Earlier losses may be missing."""
     topics: list[TopicReport] = []

@@ -242,6 +242,7 @@ CHANGES = {
     ),
     Code.UPDATE_AND_CREATE_TOPIC_LIST: Example("manager topic-owner", fresh(_topics), True),
     Code.CREATE_CLUSTER_TOPICS: Example("", fresh(_topics), True),
+    Code.LIST_SUBSCRIPTIONS: Example("", fixed()),
     Code.GRPC_CALL: Example("", fixed(body=_HEARTBEAT_CALL)),
     Code.DELETE_TOPIC_IN_BROKER: Example(
         "manager topic-owner",
@@ -266,6 +267,11 @@ CHANGES = {
     ),
     Code.INVOKE_BROKER_TO_RESET_OFFSET: Example(
         "manager", after(lambda _: commit(offset=1), lambda *_: Request(0, {**PAIR, "queueId": 0, "offset": 0})), True
+    ),
+    Code.SUBSCRIBE_GROUP: Example(
+        "consumer manager",
+        after(lambda n: create_topic(f"{T}-{n}"), lambda n, _: Request(0, {"consumerGroup": G, "topic": f"{T}-{n}"})),
+        True,
     ),
     Code.CLONE_GROUP_OFFSET: Example(
         "manager",

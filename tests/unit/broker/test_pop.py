@@ -14,7 +14,7 @@ from attrs import evolve
 
 from broker.consume.filters import UNITS_SCANNED_MAX
 from broker.service import ignore_result
-from broker.state.retention import NOTHING_NEEDED
+from broker.state.holds import NOTHING_NEEDED
 from quorate.remoting.bodies import TopicConfig
 from quorate.remoting.codes import RequestCode, ResponseCode
 from quorate.remoting.fastjson import loads

@@ -36,6 +36,7 @@ READS: dict[RequestCode, dict[str, Any]] = {
     RequestCode.QUERY_TOPICS_BY_CONSUMER: {"group": "CG"},
     RequestCode.RAFT_DRAIN_STATUS: {},
     RequestCode.GROUP_LAGS: {},
+    RequestCode.LIST_SUBSCRIPTIONS: {},
     RequestCode.GROUP_DETAILS: {"consumerGroup": "CG", "topicList": "T"},
 }
 LEADER_READS = (

@@ -13,8 +13,8 @@ from attrs import evolve
 
 from broker.errors import InvariantBroken
 from broker.service import TRUNCATED, ignore_result
+from broker.state.holds import NOTHING_NEEDED
 from broker.state.maintenance import Maintenance
-from broker.state.retention import NOTHING_NEEDED
 from broker.storage.dedup import PROBES, DedupWindow, dedup_key
 from broker.storage.key_index import topic_seed
 from broker.storage.store_times import earliest_store_time, search_by_time

@@ -12,7 +12,7 @@ import pytest
 import trio
 
 from broker.produce.reappend import ReappendLimiter
-from broker.state.retention import NOTHING_NEEDED
+from broker.state.holds import NOTHING_NEEDED
 from broker.state.topics import HALF_TOPIC
 from broker.transactions.checkback import ROWS_MAX, CheckBackScheduler, TransactionAges
 from quorate.remoting.codes import CHECK_MAX_TIME_TOPIC, RequestCode, ResponseCode

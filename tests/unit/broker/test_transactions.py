@@ -11,7 +11,7 @@ import trio
 import trio.lowlevel
 
 from broker.service import ignore_result
-from broker.state.retention import NOTHING_NEEDED
+from broker.state.holds import NOTHING_NEEDED
 from broker.state.topics import HALF_TOPIC
 from quorate.remoting.codes import SCHEDULE_TOPIC, TIMER_TOPIC, RequestCode, ResponseCode
 from quorate.remoting.command import Command
