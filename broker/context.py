@@ -16,6 +16,7 @@ from broker.cluster.forwarding import Forwarder
 from broker.cluster.grpc_loader import GrpcLoader
 from broker.cluster.health import BrokerHealth
 from broker.cluster.registration import Registration
+from broker.cluster.subscriptions import SubscriptionExchange
 from broker.cluster.topics import ClusterTopics
 from broker.consume.expired import ExpiredMessages
 from broker.consume.group_drain import GroupDrain
@@ -153,6 +154,7 @@ class BrokerContext:
         self.topic_retention = TopicRetention(state, self.jobs)
         self.consumers = groups = GroupService(state, settings, self.pop_waits, access, self.log)
         self.clients, self.subscribers = groups.clients, groups.subscribers
+        self.subscriptions = SubscriptionExchange(state, self.subscribers.has_start, self.subscribers.adopt)
         self.sessions = SessionTable(state, loop, groups, access)
         self.lost_pulls = LostPulls(state, groups, self.registration.route)
         self.offsets = OffsetService(state, settings, self.clients, self.long_poll, self.pop_waits, self.jobs)
@@ -214,7 +216,7 @@ class BrokerContext:
         await self.cluster_topics.run(self.registration.route, self.registration.invoke)
 
     async def _learn_subscriptions(self) -> None:
-        await self.subscribers.run(self.registration)
+        await self.subscriptions.run(self.registration)
 
     # ------------------------------------------------------------------------------------------------------ listeners
 

@@ -1,80 +1,28 @@
-"""Declares the subscriptions of consumer groups, and learns those that the cluster's other Raft groups have.
+"""Declares the subscriptions of consumer groups.
 
 A subscription is stored as the group's starting offset in each queue of the topic, so lag, drains and holds follow it.
-Each leader polls the other Raft groups for subscriptions. Until all of them have responded once for a held topic,
-that topic keeps all of its messages (`Holds.are_subscribers_known`).
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from functools import partial
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable
+from typing import TYPE_CHECKING
 
-import trio
-
-from broker.consume.expired import PAUSE_PER_SCAN, SCAN_INTERVAL_S
 from broker.consume.offsets import is_new_queue
-from broker.peer_versions import WORK_QUEUES_SINCE
 from broker.service import Done, ErrorCode, Failure
-from broker.state.offsets import ROWS_PER_ENTRY
-from broker.state.proposer import is_committed
-from broker.state.topics import is_system_topic
-from dledger.wake_up import WakeUp
-from quorate.remoting.bodies import Body, BrokerData, SubscriptionGroupConfig, decode_body
-from quorate.remoting.codes import MASTER_ID, RETRY_TOPIC_PREFIX, VERSION, RequestCode, ResponseCode
-from quorate.remoting.command import Command
-from quorate.remoting.errors import RemotingError, ResponseError
-from quorate.remoting.paging import AFTER, NEXT, Page
+from broker.state.topics import is_subscribable
 
 if TYPE_CHECKING:
-    from broker.cluster.registration import Registration
     from broker.consume.clients import ClientTable
     from broker.state.machine import BrokerState
 
-REQUEST_TIMEOUT_S: Final = 3.0
-PAUSE_S: Final = 1.0
-"""The shortest time between two polls."""
-JUST_DELETED_S: Final = 60.0
-"""For this long, a deleted group is not learned again, because it is deleted from each Raft group in turn."""
-TOPICS_PER_ENTRY: Final = 1_000
-
-
-class Subscribed(Body):
-    """A consumer group, and the topics to which it subscribes."""
-
-    config: SubscriptionGroupConfig
-    topics: list[str]
-
-
-class SubscribedList(Body):
-    """The response to LIST_SUBSCRIPTIONS."""
-
-    version: str = ""
-    """With this as `since`, the next listing has only the groups whose subscriptions have changed."""
-    groups: list[Subscribed] = []
-
 
 class Subscribers:
-    """Stores subscriptions on the leader, and exchanges them with the other Raft groups."""
+    """Stores new subscriptions on the leader."""
 
     def __init__(self, state: BrokerState, clients: ClientTable) -> None:
         self._state = state
         self._clients = clients
-        self._clock = state.env.clock
-        self._serial = 0
-        self._serials: dict[str, int] = {}
-        """The value of `_serial` at each group's latest new subscription."""
-        self._versions: dict[str, str] = {}
-        """The version of each other Raft group's last listing. Cleared when the whole listings are needed again."""
-        self._deleted: dict[str, float] = {}
-        self._wake_up = WakeUp()
-        state.offsets.on_moving.append(self._offset_moving)
-        state.on_groups_changed.append(self._groups_changed)
-        state.on_topics_changed.append(self._topics_changed)
-        state.on_role.append(lambda *_: self._poll_all())
-
-    # ------------------------------------------------------------------------------------------------------- declaring
 
     def declare(self, group: str, topic: str, done: Done) -> None:
         """Subscribe a group to a topic, unless it is subscribed. It starts at the end of a topic that is not held."""
@@ -83,7 +31,7 @@ class Subscribers:
             done(Failure(ErrorCode.GROUP_NOT_FOUND, f"consumer group {group} does not exist"))
         elif state.topics.get(topic) is None or state.topics.is_being_deleted(topic):
             done(Failure(ErrorCode.TOPIC_NOT_FOUND, f"topic {topic} does not exist"))
-        elif not self._is_subscribable(topic):
+        elif not is_subscribable(state.config, topic):
             done(Failure(ErrorCode.INVALID_ARGUMENT, f"{topic} is a system or retry topic: subscribe to another one"))
         else:
             self._store(group, topic, state.holds.start if topic in state.holds else state.queues.max_offset)
@@ -97,8 +45,14 @@ class Subscribers:
                 if topic in state.holds:
                     self._store(group, topic, state.holds.start)
 
-    def _is_subscribable(self, topic: str) -> bool:
-        return not topic.startswith(RETRY_TOPIC_PREFIX) and not is_system_topic(topic, self._state.config)
+    def has_start(self, topic: str) -> bool:
+        """Return whether any group would start at the topic's first messages, whatever its members' setting."""
+        state = self._state
+        return topic in state.holds or all(is_new_queue(state, topic, each) for each in state.queues.queues_of(topic))
+
+    def adopt(self, group: str, topic: str) -> None:
+        """Subscribe a group that has subscribed in another Raft group, perhaps before any message was stored here."""
+        self._store(group, topic, self._state.queues.min_offset)
 
     def _store(self, group: str, topic: str, start: Callable[[str, int], int]) -> None:
         """Buffer the offsets of a new subscription. `start(topic, queue id)` returns each of them."""
@@ -111,125 +65,3 @@ class Subscribers:
         for queue_id in range(max(config.read_queue_nums, config.write_queue_nums)):
             if not offsets.has_unlogged(group, topic, queue_id):
                 offsets.update(group, topic, queue_id, start(topic, queue_id))
-
-    # --------------------------------------------------------------------------------------------------------- listing
-
-    def _offset_moving(self, group: str, _topic: str, _queue_id: int, distance: int, _by_pop: bool) -> None:
-        if not distance:
-            self._serial = self._serials[group] = self._serial + 1
-
-    def _groups_changed(self, names: list[str]) -> None:
-        for name in names:
-            self._serial = self._serials[name] = self._serial + 1
-            if self._state.groups.get(name) is None:
-                del self._serials[name]
-                self._deleted[name] = self._clock.monotonic()
-
-    @property
-    def version(self) -> str:
-        return f"{self._state.raft.group_uuid} {self._state.term} {self._serial}"
-
-    def add_changed(self, page: Page, since: str, add: Callable[[Subscribed], None]) -> Iterator[None]:
-        """Pass the groups of `page` that may have changed after the version `since` to `add`, in steps."""
-        state, (leader, _, serial) = self._state, since[:200].rpartition(" ")
-        known = int(serial) if leader == self.version.rpartition(" ")[0] and serial.isdecimal() else -1
-        for group in page.take(state.offsets.groups.after(page.after)) if known != self._serial else ():
-            config = state.groups.get(group) if self._serials.get(group, 0) > known else None
-            topics = [] if config is None else list(filter(self._is_subscribable, state.offsets.topics_of(group)))
-            if config is not None and topics:
-                add(Subscribed(config=config, topics=topics))
-            yield
-
-    # -------------------------------------------------------------------------------------------------------- learning
-
-    def _topics_changed(self, names: list[str]) -> None:
-        if any(self._is_subscribable(name) and self._state.topics.get(name) is not None for name in names):
-            self._poll_all()
-
-    def _poll_all(self) -> None:
-        self._versions = {}
-        self._wake_up.notify()
-
-    async def run(self, registration: Registration) -> None:
-        """Poll the other Raft groups while this node leads, until cancelled."""
-        state, clock = self._state, self._clock
-        while state.config.namesrv:
-            with clock.move_on_after(SCAN_INTERVAL_S):
-                await self._wake_up.wait()
-            begun_s = clock.monotonic()
-            self._deleted = {name: at for name, at in self._deleted.items() if at > begun_s - JUST_DELETED_S}
-            if state.is_ready_leader and not state.raft.older_members(WORK_QUEUES_SINCE):
-                if not await self._poll(registration):
-                    self._wake_up.notify()
-                await clock.sleep(min(SCAN_INTERVAL_S, max(PAUSE_S, PAUSE_PER_SCAN * (clock.monotonic() - begun_s))))
-
-    async def _poll(self, registration: Registration) -> bool:
-        """Learn the subscriptions of all other Raft groups. Return False if a held topic is still waiting for some."""
-        state, versions, term = self._state, self._versions, self._state.term
-        unknown = {
-            name: state.topics.get(name) for name in sorted(state.holds.topics.keys() - state.tables.known.topics)
-        }
-        try:
-            brokers = dict((await registration.cluster()).broker_addr_table)
-        except RemotingError:
-            return not unknown
-        # A name server that lacks this Raft group has just started, and may lack others too.
-        is_complete = brokers.pop(state.config.broker_name, None) is not None
-        for name, broker in sorted(brokers.items()):
-            if broker.cluster == state.config.cluster and broker.broker_addrs:
-                try:
-                    is_complete &= await self._learn_from(registration, broker, versions)
-                except RemotingError as error:
-                    state.log.debug("cannot list another Raft group's subscriptions", group=name, reason=str(error))
-                    is_complete = False
-        names = list(unknown)
-        for at in range(0, len(names), TOPICS_PER_ENTRY):
-            same = [
-                name for name in names[at : at + TOPICS_PER_ENTRY] if state.topics.get_pending(name) is unknown[name]
-            ]
-            if not is_complete or state.term != term:
-                return False
-            is_complete = await is_committed(partial(state.proposer.propose_op, ("subscribers_known", same)))
-        return is_complete or not unknown
-
-    async def _learn_from(self, registration: Registration, broker: BrokerData, versions: dict[str, str]) -> bool:
-        """Store the subscriptions of one Raft group. Return False if some are missing. Raises RemotingError."""
-        state, name = self._state, broker.broker_name
-        address = broker.broker_addrs.get(MASTER_ID) or next(iter(broker.broker_addrs.values()))
-        after: str | None = ""
-        version, is_complete = "", True
-        while after is not None:
-            ext = {AFTER: after, "since": versions.get(name, "")}
-            command = Command(code=RequestCode.LIST_SUBSCRIPTIONS, opaque=0, version=VERSION, ext=ext)
-            response = await registration.invoke(address, command, REQUEST_TIMEOUT_S)
-            if response.code == ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
-                return True  # it is asked again after its upgrade
-            if response.code != ResponseCode.SUCCESS:
-                raise ResponseError(response.code, response.remark, address)
-            listing = decode_body(response.body, SubscribedList)
-            version, after = version or listing.version, response.ext.get(NEXT)
-            for each in listing.groups:
-                is_complete &= await self._learn(each)
-        if is_complete := is_complete and await is_committed(state.proposer.log_offsets):
-            versions[name] = version
-        return is_complete
-
-    async def _learn(self, subscribed: Subscribed) -> bool:
-        """Store one group's subscriptions to the topics that this Raft group has. Return False if that fails."""
-        state, group = self._state, subscribed.config.group_name
-        for topic in subscribed.topics:
-            await trio.lowlevel.checkpoint()
-            if state.topics.get(topic) is None or (state.groups.get(group) and state.offsets.has_offsets(group, topic)):
-                continue
-            # In any other topic, the start depends on the setting of the member that comes first.
-            if topic in state.holds or all(is_new_queue(state, topic, each) for each in state.queues.queues_of(topic)):
-                if state.groups.get_pending(group) is None:
-                    create = partial(state.proposer.propose_op, ("group_put", subscribed.config))
-                    if group in self._deleted or state.groups.is_being_deleted(group) or not await is_committed(create):
-                        return False
-                if not state.is_ready_leader:
-                    return False
-                self._store(group, topic, state.queues.min_offset)
-                if state.offsets.delta_size >= ROWS_PER_ENTRY and not await is_committed(state.proposer.log_offsets):
-                    return False
-        return True

@@ -82,7 +82,8 @@ class TopicRetention:
             await self._hide_finished(started)
             await self._expire_all()
         if state.is_ready_leader and (kept := await holds.run_steps(self._first_kept())):
-            state.raft.release_before(kept)
+            # Once it is finished, a held message may be kept for replay.
+            state.raft.release_before(kept if holds.oldest is None else min(kept, holds.oldest[0].position))
             state.reappend_before(kept, is_urgent=False)
 
     def _first_kept(self) -> Steps[int]:

@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from broker.cluster.subscriptions import SubscribedList
 from broker.consume.groups import group_not_found
 from broker.consume.lag import consumed_topics, message_state, queue_lags
 from broker.consume.offsets import Reset, ResetRequest
-from broker.consume.subscribers import SubscribedList
 from broker.monitoring.group_reports import GroupReporter
 from broker.remoting.client_calls import push
 from broker.remoting.incremental import Listing, LongResponses, Rows
@@ -245,9 +245,9 @@ class ProgressProcessor:
 
     def list_subscriptions(self, request: Command, conn: Client) -> bytes | None:
         """Handle LIST_SUBSCRIPTIONS, with which another Raft group learns the subscriptions of this one."""
-        subscribers = self._broker.subscribers
-        listing = Listing(request, SubscribedList(version=subscribers.version), "groups")
-        steps = subscribers.add_changed(listing, request.ext.get("since") or "", listing.append)
+        exchange = self._broker.subscriptions
+        listing = Listing(request, SubscribedList(version=exchange.version), "groups")
+        steps = exchange.add_changed(listing, request.ext.get("since") or "", listing.append)
         return self._long.respond_with(request, conn, listing, steps)
 
     # ------------------------------------------------------------------------------------------------------- resets
@@ -267,7 +267,8 @@ class ProgressProcessor:
             table = {self._queue(wanted.topic, queue_id): offset for queue_id, offset in reset.offsets.items()}
             body = ResetOffsetBody(offset_table=table)
             error = None if reset.is_stored else self._push_reset(request, wanted, body)
-            return error or encode_response(request, ResponseCode.SUCCESS, body=encode_reset_offset(body))
+            ext = {"workQueue": "true"} if reset.is_stored and self._state.holds.is_work_queue(wanted.topic) else None
+            return error or encode_response(request, ResponseCode.SUCCESS, ext, encode_reset_offset(body))
 
         self._broker.offsets.reset(conn, wanted, respond_with(self._broker.loop, request, conn, encode))
 

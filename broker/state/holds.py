@@ -143,8 +143,9 @@ class Holds:
         An open queue without an offset is newer than the subscription, and a closed one is older.
         """
         offset = self._tables.offsets.query(group, topic, queue_id)
-        if offset is None and (config := self._tables.topics.get(topic)) is not None:
-            return 0 if queue_id < config.read_queue_nums else None
+        if offset is None:
+            config = self._tables.topics.get(topic)
+            return 0 if config is None or queue_id < config.read_queue_nums else None
         return offset
 
     def start(self, topic: str, queue_id: int) -> int:

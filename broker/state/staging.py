@@ -34,6 +34,7 @@ from broker.storage.records import (
     decode_record,
     find_property,
     keys_of,
+    store_timestamp_of,
 )
 from quorate._native import hot
 from quorate.remoting.message_codec import encode_record
@@ -345,8 +346,9 @@ class Staging:
         staged.count = count
         if staged.store_ms > self.last_store_ms:
             self.last_store_ms = staged.store_ms
-        else:
-            staged.store_ms = self.last_store_ms  # a moved message keeps its time, but the indexes' times must ascend
+        elif staged.store_ms < self.last_store_ms:
+            # Moved messages keep their times. The indexes need ascending ones, which the entry's first record has.
+            staged.store_ms = max(staged.store_ms, store_timestamp_of(data))
         return at
 
     def _stage_native(

@@ -71,6 +71,11 @@ def is_system_topic(name: str, config: BrokerConfig | None = None) -> bool:
     return config is not None and name in (config.cluster, config.broker_name)
 
 
+def is_subscribable(config: BrokerConfig, name: str) -> bool:
+    """Return whether a subscription to this topic can be declared. A group reads its retry topics without one."""
+    return not name.startswith(RETRY_TOPIC_PREFIX) and not is_system_topic(name, config)
+
+
 def is_forbidden_to_send(name: str) -> bool:
     """Return whether only the broker itself may write to this topic."""
     return name in _FORBIDDEN_TO_SEND

@@ -471,9 +471,7 @@ class GroupAdmin(AdminRequests):
         if response.code == ResponseCode.SUCCESS:
             stored = decode_reset_offset(response.body).offset_table.get(queue)
             # A work queue stops a reset at the messages that all groups have finished.
-            if stored == reset.to_offset or (
-                stored is not None and reset.to_offset < stored <= (reset.from_offset or 0)
-            ):
+            if stored is not None and (stored == reset.to_offset or "workQueue" in response.ext):
                 return evolve(reset, to_offset=stored)
         elif not is_connected:
             await PullConsumer(self._client, group).commit(queue, reset.to_offset)

@@ -38,7 +38,7 @@ Examples:
   quorate topic create orders --queues 8
   quorate topic create jobs --type priority --queues 3
   quorate topic create audit --group broker-b
-  quorate topic create tasks --hold-unread
+  quorate topic create tasks --work-queue
   quorate topic route orders --json
   quorate topic purge orders --before 2h
   quorate topic delete orders --yes
@@ -237,7 +237,7 @@ async def purge(name: str, before: int | None, yes: bool, target: Target, as_jso
     """Hide the messages of topic NAME from every consumer, for good.
 
     Without --before, this also drops the topic's delayed messages, waiting retries and unacknowledged POP messages.
-    It frees no disk space. If a Raft group is down, its messages stay, and the exit code is 3.
+    If a Raft group is down, its messages stay, and the exit code is 3.
     """
     what = f"all messages of topic {name}" + ("" if before is None else f" from before {local_time(before)}")
     confirm(f"Purge {what}?", f"this hides {what} for good; pass --yes", yes, as_json)

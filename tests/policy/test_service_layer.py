@@ -21,6 +21,7 @@ REMOTING_CLIENTS = frozenset(
         "broker.access.mirror",
         "broker.cluster.first_start",
         "broker.cluster.registration",
+        "broker.cluster.subscriptions",
         "broker.cluster.topics",
         "broker.grpc.other_groups",
     }

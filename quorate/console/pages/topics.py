@@ -295,7 +295,7 @@ async def purge(visit: Visit) -> Done:
         text = f"This hides its {stored} from every consumer, and drops its delayed messages and waiting retries."
     else:
         text = f"Of its {stored}, this hides those stored before {format_time(before_ms)} from every consumer."
-    visit.confirm(f"Purge topic {name}?", f"{text} It cannot be undone, and frees no disk space.", button="Purge topic")
+    visit.confirm(f"Purge topic {name}?", f"{text} It cannot be undone.", button="Purge topic")
     hidden = await visit.admin.purge_topic(name, before=before_ms)
     return Done(f"Purged {plural(hidden, 'message')} from topic {name}.")
 

@@ -16,6 +16,7 @@ import quorate.producer
 from quorate.celery import _session
 from quorate.celery._direct import DirectSender
 from quorate.celery._transport import _settings_of
+from quorate.cluster.doctor import check_retention
 from quorate.remoting.errors import RemoteProtocolError
 from quorate.runtime.system.ports import take_ports
 from tests.support.celery_app import url_of
@@ -79,6 +80,27 @@ def test_a_queue_is_a_held_topic_that_delivers_by_priority_and_then_in_order(con
     assert size(connection) == 4
     assert [get(connection).payload for _ in range(4)] == ["urgent", "soon", "a", "b"]
     assert JOBS(connection).get() is None
+
+
+def test_a_queue_that_no_worker_has_read_has_a_lag(connection, mq):
+    put(connection, *range(12))
+    (row,) = mq.admin.group_lags([topic_of(connection)])
+    assert (row.lag, mq.admin.describe_group(row.group).lag) == (12, 12)
+    assert ["nobody consumes its 12" in each.text for each in check_retention([row])] == [True]
+
+
+def test_finished_tasks_do_not_run_again_after_their_group_is_deleted(connection, url, mq):
+    put(connection, *range(20))
+    topic = topic_of(connection)
+    with Connection(url) as worker:
+        for _ in range(20):
+            get(worker).ack()
+    wait_for(lambda: mq.admin.describe_group(topic).lag == 0, HANG_S, "the acknowledgements")
+    put(connection, "waiting")
+    mq.admin.delete_group(topic)
+    with Connection(url) as worker:
+        assert get(worker).payload == "waiting"
+        assert JOBS(worker).get() is None
 
 
 def test_a_consumer_leaves_what_exceeds_its_prefetch_count_to_others(connection, url):
@@ -168,7 +190,7 @@ def test_temporary_queues_of_other_connections_get_what_their_patterns_match(con
         assert [receivers[0]().payload for _ in range(3)] == ["worker.up", "task.begun", "task.done"]
         assert receivers[1]().payload == "task.done"
     attributes = mq.admin.topic_config(connection.transport.topic("exchange", "events")).attributes
-    assert attributes["reserve.time"] == "1" and "hold.unread" not in attributes
+    assert attributes["reserve.time"] == "0.1" and "hold.unread" not in attributes
 
 
 def test_a_temporary_queue_delivers_by_priority(connection):

@@ -269,9 +269,7 @@ CHANGES = {
         "manager", after(lambda _: commit(offset=1), lambda *_: Request(0, {**PAIR, "queueId": 0, "offset": 0})), True
     ),
     Code.SUBSCRIBE_GROUP: Example(
-        "consumer manager",
-        after(lambda n: create_topic(f"{T}-{n}"), lambda n, _: Request(0, {"consumerGroup": G, "topic": f"{T}-{n}"})),
-        True,
+        "consumer manager", after(lambda _: commit(offset=1), lambda *_: Request(0, {"consumerGroup": G, "topic": T}))
     ),
     Code.CLONE_GROUP_OFFSET: Example(
         "manager",

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import trio
+
 from broker.node import BrokerNode
 from broker.service import ignore_result
 from tests.support.env import wait_until
 
 SEGMENT_BYTES = 64 * 1024
 SMALL = {"segment_bytes": SEGMENT_BYTES}
+SHORT = {**SMALL, "retention_bytes": 5 * SEGMENT_BYTES}
 
 
 async def log(node: BrokerNode, *op: object) -> None:
@@ -33,3 +36,13 @@ async def delete_all(node: BrokerNode) -> None:
     await fill_segments(node)
     node.group.trim_to(node.group.committed_position, is_forced=True)
     await wait_until(lambda: node.state.queues.trimmed_to >= end)
+
+
+async def pass_traffic(node: BrokerNode, segments: int = 15) -> int:
+    """Write steadily for long enough that retention acts. Return the largest size of the untrimmed log, in segments."""
+    largest = 0
+    for _ in range(segments):
+        await store(node, "filler", 1, nbytes=SEGMENT_BYTES * 3 // 4)
+        await trio.sleep(2)
+        largest = max(largest, node.group.end_position - node.state.queues.trimmed_to)
+    return -(-largest // SEGMENT_BYTES)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import quorate
 from quorate._consume.pop import pop
 from quorate.pull import subscription_of
@@ -38,3 +40,20 @@ async def expire(mq: quorate.Client, cluster: Cluster, group: str, count: int) -
     )  # fmt: skip
     assert len(taken) == count
     await wait_until(lambda: out(cluster) == 0)
+
+
+async def finish_all(mq: quorate.Client, group: str, topic: str = "jobs", **options: Any) -> list[bytes]:
+    """Acknowledge messages until none arrives for a while, and return their bodies."""
+    bodies = []
+    async with mq.subscribe(topic, group=group, **options) as inbox:
+        while (message := await inbox.receive(timeout=5)) is not None:
+            bodies.append(message.body)
+            await message.ack()
+    return bodies
+
+
+async def reject(mq: quorate.Client, group: str, count: int = 1) -> None:
+    """Make the group's next jobs dead letters."""
+    async with mq.subscribe("jobs", group=group, start="first", pop=True) as inbox:
+        for _ in range(count):
+            (await receive(inbox)).reject()

@@ -57,3 +57,11 @@ async def secured_cluster(
 def now(mq: quorate.Client) -> datetime:
     """Return the time on the client's wall clock, which is virtual in unit tests."""
     return datetime.fromtimestamp(mq.clock.wall_ms() / 1000, UTC)
+
+
+@asynccontextmanager
+async def second_raft_group(folder: Path, namesrv: str, **settings: Any) -> AsyncIterator[Cluster]:
+    """Run `broker-b` with one node, and wait until the name server lists it."""
+    async with cluster_of(1, folder / "b", (namesrv,), broker_name="broker-b", **settings) as (cluster, _):
+        await cluster.nodes[await cluster.leader()].registration.routed.wait()
+        yield cluster

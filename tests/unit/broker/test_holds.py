@@ -5,16 +5,29 @@ import trio
 
 import quorate
 from broker.consume.expired import SCAN_INTERVAL_S
+from broker.pop import mover
 from dledger.retention import DECIDE_SECONDS, REFUSAL_SECONDS
 from quorate.cluster.doctor import check_group
 from quorate.cluster.layout import RunningNode
 from quorate.cluster.raft_groups import view_groups
 from quorate.cluster.status import StatusReader
-from tests.support.broker.trims import SMALL, fill_segments
-from tests.support.client.jobs import fill, receive
+from tests.support.broker.trims import SHORT, SMALL, delete_all, fill_segments
+from tests.support.client.jobs import fill, finish_all, receive, reject
 from tests.support.client.whole_cluster import whole_cluster
 
-SHORT = {**SMALL, "retention_bytes": 5 * SMALL["segment_bytes"]}
+
+@pytest.fixture(autouse=True)
+def every_hold_is_a_backlog(monkeypatch):
+    monkeypatch.setattr(mover, "MESSAGES_MAX", 0)
+
+
+def fill_disk(monkeypatch, cluster, role, leader, free_share):
+    full = leader if role == "leader" else next(name for name in cluster.nodes if name != leader)
+
+    def free_space(_files, path):
+        return int((free_share() if f"{cluster.folder}/{full}" in str(path) else 0.8) * (100 << 30)), 100 << 30
+
+    monkeypatch.setattr(type(cluster.env.files), "free_space", free_space)
 
 
 async def held_by(mq, cluster):
@@ -28,6 +41,7 @@ async def held_by(mq, cluster):
     (view,) = await view_groups(cluster.env, mq, {"broker-a": [address]})
     findings = [each for each in check_group(view, None) if " holds " in each.text]
     assert [each.level for each in findings] == ["warning"] * (status.held_by is not None)
+    assert all("not moved, because their queue has a backlog" in each.text for each in findings)
     return status.held_by and (status.held_by.group, status.held_by.topic, findings[0].next_step.partition(": ")[2])
 
 
@@ -79,12 +93,8 @@ async def test_a_full_disk_deletes_held_messages_or_rejects_sends(tmp_path, monk
         await mq.admin.create_topic("jobs", attributes={"hold.unread": True})
         leader = await cluster.leader()
         await fill_segments(cluster.nodes[leader])
-        full = leader if role == "leader" else next(name for name in cluster.nodes if name != leader)
-
-        def free_space(_files, path):
-            return (8 if f"{tmp_path}/{full}" in str(path) else 80) << 30, 100 << 30
-
-        monkeypatch.setattr(type(cluster.env.files), "free_space", free_space)
+        free_share = 0.08
+        fill_disk(monkeypatch, cluster, role, leader, lambda: free_share)
         await trio.sleep(DECIDE_SECONDS + REFUSAL_SECONDS)
         assert {node.state.queues.min_offset("jobs", 0) for node in cluster.nodes.values()} == {3 if deletes else 0}
         if deletes:
@@ -93,7 +103,7 @@ async def test_a_full_disk_deletes_held_messages_or_rejects_sends(tmp_path, monk
             await mq.send("jobs", "new")
         async with mq.subscribe("jobs", group="g", start="first", pop=True) as inbox:
             await (await receive(inbox)).ack()
-        full = "none"
+        free_share = 0.8
         await trio.sleep(DECIDE_SECONDS + REFUSAL_SECONDS)
         assert (await mq.send("jobs", "new")).queue_offset == 3
 
@@ -108,3 +118,41 @@ async def test_a_new_group_starts_at_the_first_held_message(tmp_path, pop):
             await mq.send("jobs", body)
         async with mq.subscribe("jobs", group="g", start="last", pop=pop) as inbox:
             assert (await receive(inbox)).body == b"a"
+
+
+async def test_a_forced_trim_counts_delayed_messages_dead_letters_and_messages_without_a_group(tmp_path):
+    async with whole_cluster(tmp_path, 3, group=SMALL) as (mq, _, cluster):
+        await fill(mq, 2)
+        for topic in ("jobs", "unread"):
+            await mq.admin.create_topic(topic, attributes={"hold.unread": True})
+        await reject(mq, "g", 2)
+        await mq.admin.create_group("h", topics=["jobs"])
+        for delay in (3600, 3601, 3602):  # a delay level and two timers
+            await mq.send("jobs", "delayed", delay=delay)
+        await mq.recall((await mq.send("jobs", "recalled", delay=3603)).recall_handle)
+        for delay in (None, 3601):
+            await mq.send("unread", "x", delay=delay)
+        await trio.sleep(SCAN_INTERVAL_S)
+        await delete_all(cluster.nodes[await cluster.leader()])
+        await trio.sleep(2 * SCAN_INTERVAL_S)
+        expected = {"jobs": {"g": 3, "h": 5}, "%DLQ%g": {"g": 2}, "unread": {"": 2}}
+        for node in cluster.nodes.values():
+            assert node.broker.expired.counts == expected and node.group.first_position > 0
+        (row,) = await mq.admin.group_lags(["g"])
+        assert (row.expired, row.expired_by_topic) == (5, (("%DLQ%g", 2), ("jobs", 3)))
+
+
+@pytest.mark.parametrize("role", ["leader", "follower"])
+async def test_a_few_needed_messages_are_moved_before_a_full_disk_deletes_their_segment(tmp_path, monkeypatch, role):
+    monkeypatch.setattr(mover, "MESSAGES_MAX", 3)
+    async with whole_cluster(tmp_path, 3, group=SMALL) as (mq, _, cluster):
+        await mq.send("ordinary", "kept for replay")
+        await fill(mq, 3)
+        await mq.admin.create_topic("jobs", attributes={"hold.unread": True})
+        await mq.send("jobs", "delayed", delay=61)
+        leader = await cluster.leader()
+        await fill_segments(cluster.nodes[leader])
+        fill_disk(monkeypatch, cluster, role, leader, free_share=lambda: 0.13)
+        await trio.sleep(62)
+        assert cluster.nodes[leader].group.first_position > 0
+        assert sorted(await finish_all(mq, "g")) == [b"0", b"1", b"2", b"delayed"]

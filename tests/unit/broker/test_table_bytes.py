@@ -87,6 +87,8 @@ async def play(folder: Path) -> Node:
     log("timer_begin", 1, 7_001)
     log("topic_floor", "Kept", [[1, 1], [2, 1]], False)
     log("topic_floor", "Kept", [[1, 2]], True)
+    log("queue_moved", "Kept", 0, 2, 4, [3])
+    log("subscribers_known", ["Kept"])
     log("topic_purge", "Kept", 5_000)
     log("topic_put", TopicConfig(topic_name="Gone"))
     node.settle()

@@ -204,3 +204,12 @@ async def test_describe_shows_the_attributes_that_differ_in_another_raft_group(t
         await mq.admin.create_topic("jobs", attributes={"hold.unread": False}, raft_groups=["broker-b"])
         await invoke_async("topic", "describe", "jobs", "-n", namesrv)
         assert capsys.readouterr().out.endswith("hold.unread=true; in broker-b: hold.unread=false\n")
+
+
+async def test_a_work_queue_and_its_subscription_are_declared(tmp_path, capsys):
+    async with whole_cluster(tmp_path) as (mq, namesrv, _):
+        await fill(mq, 2)
+        await invoke_async("topic", "create", "jobs", "--work-queue", "-n", namesrv)
+        await invoke_async("group", "create", "g", "--topic", "jobs", "-n", namesrv)
+        assert capsys.readouterr().out.endswith("subscribed to jobs\n")
+        assert [(each.group, each.lag) for each in await mq.admin.groups()] == [("g", 2)]

@@ -327,12 +327,16 @@ async def test_a_disk_that_fills_up_forces_a_trim_and_counts_what_it_lost(
         assert not leader.machine.trims, "nothing is old, and there is room"
         free[0] = 13 * SEGMENT
         driver_of(leader).delete_expired()
-        await wait_until(lambda: all(node.machine.trims for node in toy.alive()), what="the trim")
-        assert leader.machine.trims == [2 * SEGMENT], "as much as brings the disk back below 85 %"
+        await wait_until(lambda: bool(leader.machine.trims), what="the first trim")
+        assert leader.machine.trims == [SEGMENT], "what is needed stays until it could have been copied"
+        await wait_until(lambda: all(node.machine.trims[1:] for node in toy.alive()), what="the second trim")
+        assert leader.machine.trims == [SEGMENT, 2 * SEGMENT], "as much as brings the disk back below 85 %"
         for node in toy.alive():
             assert node.running.statistics().counters["lost_to_trim"] == SEGMENT, node.node_id
         await decided(toy, leader)
-        assert leader.machine.trims == [2 * SEGMENT], "it waits for the removal, and does not ask for more meanwhile"
+        assert leader.machine.trims == [SEGMENT, 2 * SEGMENT], (
+            "it waits for the removal, and does not ask for more meanwhile"
+        )
 
 
 @pytest.mark.chaos

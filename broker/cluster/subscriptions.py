@@ -1,0 +1,199 @@
+"""Makes a subscription count in every Raft group: each leader polls the others for their subscriptions.
+
+Until all of them have responded once for a held topic, that topic keeps all of its messages
+(`Holds.are_subscribers_known`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+import trio
+
+from broker.peer_versions import WORK_QUEUES_SINCE
+from broker.state.offsets import ROWS_PER_ENTRY
+from broker.state.proposer import is_committed
+from broker.state.topics import is_subscribable
+from dledger.wake_up import WakeUp
+from quorate.remoting.bodies import Body, BrokerData, SubscriptionGroupConfig, decode_body
+from quorate.remoting.codes import MASTER_ID, VERSION, RequestCode, ResponseCode
+from quorate.remoting.command import Command
+from quorate.remoting.errors import RemotingError, ResponseError
+from quorate.remoting.paging import AFTER, NEXT, Page
+
+if TYPE_CHECKING:
+    from broker.cluster.registration import Registration
+    from broker.state.machine import BrokerState
+
+REQUEST_TIMEOUT_S: Final = 3.0
+POLL_S: Final = 10.0
+PAUSE_S: Final = 1.0
+PAUSE_PER_POLL: Final = 20
+"""Changes cause further polls, after `PAUSE_S` or this many times the duration of the last one."""
+JUST_DELETED_S: Final = 60.0
+"""For this long, a deleted group is not learned again, because it is deleted from each Raft group in turn."""
+TOPICS_PER_ENTRY: Final = 1_000
+
+
+class Subscribed(Body):
+    """A consumer group, and the topics to which it subscribes."""
+
+    config: SubscriptionGroupConfig
+    topics: list[str]
+
+
+class SubscribedList(Body):
+    """The response to LIST_SUBSCRIPTIONS."""
+
+    version: str = ""
+    """With this as `since`, the next listing has only the groups whose subscriptions have changed."""
+    groups: Sequence[Subscribed] = ()
+
+
+class SubscriptionExchange:
+    """Lists this Raft group's subscriptions, and learns those of the others.
+
+    `has_start(topic)` returns whether this Raft group can tell where another one's subscriber starts, and
+    `adopt(group, topic)` buffers the offsets of that start.
+    """
+
+    def __init__(self, state: BrokerState, has_start: Callable[[str], bool], adopt: Callable[[str, str], None]) -> None:
+        self._state = state
+        self._has_start = has_start
+        self._adopt = adopt
+        self._is_subscribable = partial(is_subscribable, state.config)
+        self._clock = state.env.clock
+        self._serial = 0
+        self._serials: dict[str, int] = {}
+        """The value of `_serial` at each group's latest new subscription."""
+        self._versions: dict[str, str] = {}
+        """The version of each other Raft group's last listing. Cleared when the whole listings are needed again."""
+        self._deleted: dict[str, float] = {}
+        self._wake_up = WakeUp()
+        state.offsets.on_moving.append(self._offset_moving)
+        state.on_groups_changed.append(self._groups_changed)
+        state.on_topics_changed.append(self._topics_changed)
+        state.on_role.append(lambda *_: self._poll_all())
+
+    # --------------------------------------------------------------------------------------------------------- listing
+
+    def _offset_moving(self, group: str, _topic: str, _queue_id: int, distance: int, _by_pop: bool) -> None:
+        if not distance:
+            self._serial = self._serials[group] = self._serial + 1
+
+    def _groups_changed(self, names: list[str]) -> None:
+        for name in names:
+            self._serial = self._serials[name] = self._serial + 1
+            if self._state.groups.get(name) is None:
+                del self._serials[name]
+                self._deleted[name] = self._clock.monotonic()
+
+    @property
+    def version(self) -> str:
+        return f"{self._state.raft.group_uuid} {self._state.term} {self._serial}"
+
+    def add_changed(self, page: Page, since: str, add: Callable[[Subscribed], None]) -> Iterator[None]:
+        """Pass the groups of `page` that may have changed after the version `since` to `add`, in steps."""
+        state, (leader, _, serial) = self._state, since[:200].rpartition(" ")
+        known = int(serial) if leader == self.version.rpartition(" ")[0] and serial.isdecimal() else -1
+        for group in page.take(state.offsets.groups.after(page.after)) if known != self._serial else ():
+            config = state.groups.get(group) if self._serials.get(group, 0) > known else None
+            topics = [] if config is None else list(filter(self._is_subscribable, state.offsets.topics_of(group)))
+            if config is not None and topics:
+                add(Subscribed(config=config, topics=topics))
+            yield
+
+    # -------------------------------------------------------------------------------------------------------- learning
+
+    def _topics_changed(self, names: list[str]) -> None:
+        if any(self._is_subscribable(name) and self._state.topics.get(name) is not None for name in names):
+            self._poll_all()
+
+    def _poll_all(self) -> None:
+        self._versions = {}
+        self._wake_up.notify()
+
+    async def run(self, registration: Registration) -> None:
+        """Poll the other Raft groups while this node leads, until cancelled."""
+        state, clock = self._state, self._clock
+        while state.config.namesrv:
+            with clock.move_on_after(POLL_S):
+                await self._wake_up.wait()
+            begun_s = clock.monotonic()
+            self._deleted = {name: at for name, at in self._deleted.items() if at > begun_s - JUST_DELETED_S}
+            if state.is_ready_leader and not state.raft.older_members(WORK_QUEUES_SINCE):
+                if not await self._poll(registration):
+                    self._wake_up.notify()
+                await clock.sleep(min(POLL_S, max(PAUSE_S, PAUSE_PER_POLL * (clock.monotonic() - begun_s))))
+
+    async def _poll(self, registration: Registration) -> bool:
+        """Learn the subscriptions of all other Raft groups. Return False if a held topic is still waiting for some."""
+        state, versions, term = self._state, self._versions, self._state.term
+        unknown = {
+            name: state.topics.get(name) for name in sorted(state.holds.topics.keys() - state.tables.known.topics)
+        }
+        try:
+            brokers = dict((await registration.cluster()).broker_addr_table)
+        except RemotingError:
+            return not unknown
+        # A name server that lacks this Raft group has just started, and may lack others too.
+        is_complete = brokers.pop(state.config.broker_name, None) is not None
+        for name, broker in sorted(brokers.items()):
+            if broker.cluster == state.config.cluster and broker.broker_addrs:
+                try:
+                    is_complete &= await self._learn_from(registration, broker, versions)
+                except RemotingError as error:
+                    state.log.debug("cannot list another Raft group's subscriptions", group=name, reason=str(error))
+                    is_complete = False
+        names = list(unknown)
+        for at in range(0, len(names), TOPICS_PER_ENTRY):
+            same = [
+                name for name in names[at : at + TOPICS_PER_ENTRY] if state.topics.get_pending(name) is unknown[name]
+            ]
+            if not is_complete or state.term != term:
+                return False
+            is_complete = await is_committed(partial(state.proposer.propose_op, ("subscribers_known", same)))
+        return is_complete or not unknown
+
+    async def _learn_from(self, registration: Registration, broker: BrokerData, versions: dict[str, str]) -> bool:
+        """Store the subscriptions of one Raft group. Return False if some are missing. Raises RemotingError."""
+        state, name = self._state, broker.broker_name
+        address = broker.broker_addrs.get(MASTER_ID) or next(iter(broker.broker_addrs.values()))
+        after: str | None = ""
+        version, is_complete = "", True
+        while after is not None:
+            ext = {AFTER: after, "since": versions.get(name, "")}
+            command = Command(code=RequestCode.LIST_SUBSCRIPTIONS, opaque=0, version=VERSION, ext=ext)
+            response = await registration.invoke(address, command, REQUEST_TIMEOUT_S)
+            if response.code == ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
+                return True  # it is asked again after its upgrade
+            if response.code != ResponseCode.SUCCESS:
+                raise ResponseError(response.code, response.remark, address)
+            listing = decode_body(response.body, SubscribedList)
+            version, after = version or listing.version, response.ext.get(NEXT)
+            for each in listing.groups:
+                is_complete &= await self._learn(each)
+        if is_complete := is_complete and await is_committed(state.proposer.log_offsets):
+            versions[name] = version
+        return is_complete
+
+    async def _learn(self, subscribed: Subscribed) -> bool:
+        """Store one group's subscriptions to the topics that this Raft group has. Return False if that fails."""
+        state, group = self._state, subscribed.config.group_name
+        for topic in subscribed.topics:
+            await trio.lowlevel.checkpoint()
+            if state.topics.get(topic) is None or (state.groups.get(group) and state.offsets.has_offsets(group, topic)):
+                continue
+            if self._has_start(topic):
+                if state.groups.get_pending(group) is None:
+                    create = partial(state.proposer.propose_op, ("group_put", subscribed.config))
+                    if group in self._deleted or state.groups.is_being_deleted(group) or not await is_committed(create):
+                        return False
+                if not state.is_ready_leader:
+                    return False
+                self._adopt(group, topic)
+                if state.offsets.delta_size >= ROWS_PER_ENTRY and not await is_committed(state.proposer.log_offsets):
+                    return False
+        return True

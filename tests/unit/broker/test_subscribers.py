@@ -1,0 +1,148 @@
+"""A subscription can be declared before any member connects, and counts in every Raft group that has the topic."""
+
+import pytest
+import trio
+
+import quorate
+from broker.cluster.subscriptions import JUST_DELETED_S
+from broker.consume.expired import SCAN_INTERVAL_S
+from quorate.cluster.checkup import retention_findings
+from quorate.remoting.codes import RequestCode
+from tests.support.broker.trims import SHORT, pass_traffic
+from tests.support.client.jobs import fill, finish_all, receive
+from tests.support.client.whole_cluster import second_raft_group, whole_cluster
+from tests.support.env import wait_until
+
+HELD = {"hold.unread": True}
+WORK = {"work.queue": True}
+
+
+async def lags(mq):
+    return {each.group: each.lag for each in await mq.admin.groups()}
+
+
+async def send_to_both(mq, count):
+    await mq.admin.route("jobs")
+    for number in range(count):
+        await mq.send("jobs", str(number), queue=quorate.MessageQueue("jobs", f"broker-{'ab'[number % 2]}", 0))
+
+
+@pytest.mark.parametrize("attributes", [HELD, WORK], ids=["held", "work queue"])
+async def test_an_offline_group_keeps_its_messages_in_a_raft_group_that_the_topic_gains(tmp_path, attributes):
+    async with whole_cluster(tmp_path, group=SHORT) as (mq, namesrv, first):
+        await mq.admin.create_topic("jobs", queues=1, attributes=attributes)
+        for group in ("audit", "workers"):
+            await finish_all(mq, group)
+        async with second_raft_group(tmp_path, namesrv, group=SHORT) as second:
+            await mq.admin.create_topic("jobs", queues=1, attributes=attributes)
+            await send_to_both(mq, 10)
+            assert len(await finish_all(mq, "workers")) == 10
+            for cluster in (first, second):
+                await pass_traffic(cluster.nodes["n0"])
+            assert await lags(mq) == {"audit": 10, "workers": 0}
+            assert sorted(map(int, await finish_all(mq, "audit"))) == list(range(10))
+            assert await finish_all(mq, "workers") == []
+
+
+async def test_a_gained_topic_keeps_everything_until_the_other_raft_groups_have_responded(tmp_path, monkeypatch):
+    async with whole_cluster(tmp_path) as (mq, namesrv, _):
+        await mq.admin.create_topic("jobs", queues=1, attributes=WORK)
+        await mq.admin.create_group("audit", topics=["jobs"])
+        async with second_raft_group(tmp_path, namesrv) as second:
+            node = second.nodes["n0"]
+
+            async def unreachable(*_):
+                raise quorate.remoting.errors.ConnectFailed("partitioned")
+
+            with monkeypatch.context() as patch:
+                patch.setattr(node.registration, "invoke", unreachable)
+                await mq.admin.create_topic("jobs", queues=1, attributes=WORK)
+                await send_to_both(mq, 2)
+                assert len(await finish_all(mq, "workers", pop=True)) == 2
+                await trio.sleep(3 * SCAN_INTERVAL_S)
+                assert node.state.queues.offsets_of("jobs", 0) == (0, 1)
+            await wait_until(lambda: node.state.holds.are_subscribers_known("jobs"))
+            assert sorted(await finish_all(mq, "audit", pop=True)) == [b"0", b"1"]
+            await trio.sleep(3 * SCAN_INTERVAL_S)
+            assert node.state.queues.offsets_of("jobs", 0) == (1, 1)
+
+
+async def test_a_learned_group_has_its_settings_and_stays_deleted(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, namesrv, first):
+        await mq.admin.create_topic("jobs", queues=1)
+        await mq.admin.create_group("audit", max_reconsume_times=3, topics=["jobs"])
+        async with second_raft_group(tmp_path, namesrv) as second:
+            await mq.admin.create_topic("jobs", queues=1)
+            state = second.nodes["n0"].state
+            await wait_until(lambda: state.offsets.query("audit", "jobs", 0) == 0)
+            assert state.groups.get("audit").retry_max_times == 3
+            fields = {"groupName": "audit", "cleanOffset": True}
+            for cluster in (second, first):
+                await mq.admin.call(cluster.address("n0"), RequestCode.DELETE_SUBSCRIPTIONGROUP, fields)
+                await mq.admin.create_topic(f"other{id(cluster)}")  # all subscriptions are listed again
+                await trio.sleep(SCAN_INTERVAL_S)
+            await trio.sleep(2 * JUST_DELETED_S)
+            assert await lags(mq) == {}
+
+
+@pytest.mark.parametrize(("attributes", "lag"), [({}, 1), (HELD, 4)], ids=["plain", "held"])
+async def test_lag_starts_with_a_declared_subscription(tmp_path, attributes, lag):
+    async with whole_cluster(tmp_path) as (mq, _, _):
+        await fill(mq, 3, queues=2)
+        await mq.admin.create_topic("jobs", attributes=attributes)
+        await mq.admin.create_group("g", topics=["jobs"])
+        await mq.send("jobs", "new")
+        await mq.admin.create_group("g", topics=["jobs"])
+        assert await lags(mq) == {"g": lag}
+        warnings = [each.text for each in await retention_findings(mq)]
+        assert warnings == ["no member is connected, so nobody consumes its 4 held messages"] * bool(attributes)
+        assert len(await finish_all(mq, "g", start="first")) == lag
+        await mq.admin.create_group("g", topics=["jobs"])
+        assert await lags(mq) == {"g": 0} and not await retention_findings(mq)
+
+
+@pytest.mark.parametrize("topics", [["jobs", "missing"], ["%RETRY%g"], ["SCHEDULE_TOPIC_XXXX"], "jobs"])
+async def test_a_bad_subscription_is_named_and_changes_nothing(tmp_path, topics):
+    async with whole_cluster(tmp_path) as (mq, _, _):
+        await fill(mq, 1)
+        with pytest.raises((quorate.NoTopic, quorate.InvalidArgument), match=topics[-1]):
+            await mq.admin.create_group("g", topics=topics)
+        assert await lags(mq) == {}
+
+
+@pytest.mark.parametrize("broadcast", [False, True])
+async def test_a_heartbeat_subscribes_a_group_to_a_held_topic_unless_it_broadcasts(tmp_path, broadcast):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        await mq.admin.create_topic("jobs", attributes=HELD)
+        model = "BROADCASTING" if broadcast else "CLUSTERING"
+        consumer = {"groupName": "g", "messageModel": model, "subscriptionDataSet": [{"topic": "jobs"}]}
+        body = quorate.remoting.bodies.encode_body({"clientID": "c", "consumerDataSet": [consumer]})
+        await mq.admin.call(cluster.address("n0"), RequestCode.HEART_BEAT, None, body)
+        await trio.sleep(1)
+        assert list(cluster.nodes["n0"].state.holds.subscribers("jobs")) == ["g"] * (not broadcast)
+
+
+async def test_a_held_topic_counts_for_the_lag_although_no_connected_member_reads_it(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, _, _):
+        await fill(mq, 2)
+        await mq.admin.create_topic("jobs", attributes=HELD)
+        await mq.admin.create_group("g", topics=["jobs"])
+        await mq.send("other", "x")
+        async with mq.subscribe("other", group="g", start="first", pop=True) as inbox:
+            await (await receive(inbox)).ack()
+            assert await lags(mq) == {"g": 2}
+
+
+@pytest.mark.parametrize("pop", [False, True], ids=["pull", "pop"])
+async def test_a_new_group_neither_lags_in_a_closed_queue_nor_holds_it(tmp_path, pop):
+    async with whole_cluster(tmp_path, group=SHORT) as (mq, _, cluster):
+        await fill(mq, 2, queues=2)
+        await mq.admin.create_topic("jobs", attributes=HELD)
+        await finish_all(mq, "old", pop=pop)
+        await mq.admin.create_topic("jobs", write_queues=1)
+        await mq.admin.create_topic("jobs", read_queues=1)
+        assert await finish_all(mq, "new", pop=pop) == [b"0"]
+        assert await lags(mq) == {"old": 0, "new": 0}
+        await pass_traffic(cluster.nodes["n0"])
+        assert cluster.nodes["n0"].state.holds.oldest is None
+        assert {each.expired for each in await mq.admin.groups()} == {0}
