@@ -200,7 +200,8 @@ class ExpiredMessages:
         """Count all groups in the queues that have lost messages. The tables may change while this is suspended."""
         queues, query = self._state.queues, self._state.offsets.query
         floor_changes = queues.floor_changes
-        yield from self._count_in_flight()
+        if self._scanned_to is None:  # later losses are counted at once
+            yield from self._count_in_flight()
         for topic in queues.topics() if position != (self._scanned_to or 0) else list(queues.floors):
             yield
             for queue_id in queues.queues_of(topic):

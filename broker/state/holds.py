@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 import trio
 
 from broker.peer_versions import WORK_QUEUES_SINCE
+from broker.state.pop_batches import lower_to_first
 from broker.state.retry_topics import retry_topics_of
 from broker.state.topics import dlq_topic, retry_topic
 from broker.storage.records import STORE_TIMESTAMP_END, store_timestamp_of
@@ -29,7 +30,7 @@ T = TypeVar("T")
 Steps = Generator[None, None, T]
 """A computation that yields between its steps, so that other tasks can run. The tables may change meanwhile."""
 
-STEPS_AT_ONCE: Final = 200
+STEPS_AT_ONCE: Final = 100
 """The number of steps before other tasks may run. One step may have to open a queue's file."""
 QUEUES_PER_STEP: Final = 8
 """Comparing a group's offsets in this many queues takes as long as one step."""
@@ -169,8 +170,15 @@ class Holds:
             return (yield from self._unfinished(topic, self._holders(topic)))
         first: dict[int, tuple[int, str | None]] = {}
         for group in self._tables.offsets.groups_of(topic):
-            for queue_id, offset in self._tables.pop.first_in_flight(group, topic).items():
+            for queue_id, offset in (yield from self._first_in_flight(group, topic)).items():
                 first[queue_id] = min((offset, group), first.get(queue_id, (offset, group)))
+            yield
+        return first
+
+    def _first_in_flight(self, group: str, topic: str) -> Steps[dict[int, int]]:
+        first: dict[int, int] = {}
+        for batches in self._tables.pop.parts_of(group, topic) if group in self._tables.pop.in_flight_by_group else ():
+            lower_to_first(first, batches.items())
             yield
         return first
 
@@ -182,9 +190,11 @@ class Holds:
         queue_ids = self._queues.queues_of(topic)
         first: dict[int, tuple[int, str | None]] = {}
         for group in groups if queue_ids else ():
-            in_flight = self._tables.pop.first_in_flight(group, topic)
-            for queue_id in queue_ids:
-                if (offset := self.offset_of(group, topic, queue_id)) is not None:
+            # The offsets are read first, because a pop takes messages from there into flight.
+            offsets = [self.offset_of(group, topic, queue_id) for queue_id in queue_ids]
+            in_flight = yield from self._first_in_flight(group, topic)
+            for queue_id, offset in zip(queue_ids, offsets, strict=True):
+                if offset is not None:
                     offset = min(offset, in_flight.get(queue_id, offset))
                     if queue_id not in first or offset < first[queue_id][0]:
                         first[queue_id] = offset, group
@@ -221,7 +231,7 @@ class Holds:
                 yield
             yield
         for group, topic in tables.pop.readers():
-            in_flight = tables.pop.first_in_flight(group, topic)
+            in_flight = yield from self._first_in_flight(group, topic)
             yield from add(topic, {queue_id: (offset, group) for queue_id, offset in in_flight.items()}, is_held=False)
         return floor
 

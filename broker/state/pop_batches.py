@@ -13,11 +13,12 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from heapq import heapify, heappop, heappush
+from itertools import chain, islice
 from typing import Any, Final, NamedTuple, TypeVar
 
 from broker.errors import InvariantBroken
 from broker.state.offsets import OffsetTable
-from broker.state.table import Operation
+from broker.state.table import LazyRows, Operation
 
 K = TypeVar("K")
 
@@ -30,6 +31,7 @@ The redelivery then does not count against the retry limit. Earlier broker versi
 """
 SPAN_MAX: Final = 4_096
 """The messages that one pop takes from a queue must lie within this many consecutive offsets."""
+BATCHES_PER_PART: Final = 16
 STALE_DEADLINES: Final = 4_096
 """The heap of redelivery deadlines is rebuilt when it has this many more obsolete entries than live ones."""
 
@@ -80,6 +82,16 @@ def bits_of(start: int, offsets: Iterable[int]) -> int:
 def bit_of(key: BatchKey, offset: int) -> int:
     """Return the bit mask of a queue offset in the batch's bitmap, or 0 if the offset is outside the batch's range."""
     return bits_of(key.start, (offset,))
+
+
+def lower_to_first(first: dict[int, int], batches: Iterable[tuple[BatchKey, Batch]]) -> dict[int, int]:
+    """Lower the offset of each queue in `first` to that of its first message in `batches`, and return `first`."""
+    for key, batch in batches:
+        known = first.get(key.queue_id)
+        if known is None or key.start < known:
+            offset = key.start + (batch.bits & -batch.bits).bit_length() - 1
+            first[key.queue_id] = offset if known is None else min(offset, known)
+    return first
 
 
 def _take(staged: dict[K, deque[int]], key: K, end: Callable[[deque[int]], int]) -> None:
@@ -165,13 +177,12 @@ class PopTable:
 
     def first_in_flight(self, group: str, topic: str) -> dict[int, int]:
         """Return the offset of the group's first in-flight message in each queue of the topic."""
-        first: dict[int, int] = {}
-        for key, batch in self.of_topic(group, topic):
-            known = first.get(key.queue_id)
-            if known is None or key.start < known:
-                offset = key.start + (batch.bits & -batch.bits).bit_length() - 1
-                first[key.queue_id] = offset if known is None else min(offset, known)
-        return first
+        return lower_to_first({}, self.of_topic(group, topic))
+
+    def parts_of(self, group: str, topic: str) -> Iterator[dict[BatchKey, Batch]]:
+        """Return the group's present batches in a topic, a few at a time. The table may change meanwhile."""
+        batches = iter(self._batches.get((group, topic), {}).copy().items())
+        return iter(lambda: dict(islice(batches, BATCHES_PER_PART)), {})
 
     def readers(self) -> list[tuple[str, str]]:
         """Return each (group, topic) that has messages in flight."""
@@ -304,8 +315,9 @@ class PopTable:
             for key, batch in list(self._batches[owner].items()):
                 self._close(key, batch.bits)
 
-    def snapshot(self) -> list[dict[BatchKey, Batch]]:
-        return [dict(batches) for batches in self._batches.values()]
+    def snapshot(self) -> LazyRows:
+        count = sum(-(-len(batches) // BATCHES_PER_PART) for batches in self._batches.values())
+        return LazyRows(count, chain(*[self.parts_of(*reader) for reader in self._batches]))
 
     def restore(self, snapshot: list[dict[Any, Any]] | None) -> None:
         self._batches.clear()

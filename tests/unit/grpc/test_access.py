@@ -179,10 +179,10 @@ async def test_a_handle_works_only_with_its_own_topic_and_group(tmp_path: Path) 
                     continue
                 state = rig.broker().state
                 await effects(rig)
-                before = state.tables.put_messages, state.tables.pop.snapshot()
+                before = state.tables.put_messages, list(state.tables.pop.snapshot())
                 code = await code_of(rig, method, stolen, "", who)
                 assert code != OK or hasattr(stolen, "group"), method
-                assert (state.tables.put_messages, state.tables.pop.snapshot()) == before, (method, who)
+                assert (state.tables.put_messages, list(state.tables.pop.snapshot())) == before, (method, who)
             assert await code_of(rig, method, request, "", allowed.split()[0]) == OK, method
 
 
