@@ -149,7 +149,7 @@ class BrokerNode:
             return str(error)
         size = f"{self.config.group.segment_bytes >> 20} MiB"
         return (
-            f"not enough free space in {self.config.data_dir}: a log allocates two files of {size} at once; free some "
+            f"not enough free space in {self.config.data_dir}: a log needs room for two files of {size}; free some "
             "space, or start with a smaller segment_bytes"
         )
 

@@ -6,6 +6,7 @@ and `truncate` take effect in memory at once; `written_index` and `durable_index
 
 from __future__ import annotations
 
+import errno
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import PurePosixPath
@@ -44,6 +45,13 @@ Producers are throttled before a follower falls this far behind, so a busy leade
 back from disk.
 """
 RECENT_ENTRIES_MAX = 4096
+RESERVED_BYTES_MIN = 16 * 1024 * 1024
+
+
+def _reservation(log_bytes: int, segment_bytes: int) -> int:
+    """Return how much of the first segment to allocate: two to four times the log's size, so that a small log takes
+    little space."""
+    return min(segment_bytes, max(RESERVED_BYTES_MIN, 2 << log_bytes.bit_length()))
 
 
 def format_folder(env: Env, folder: str, identity: Format, *, recovering: bool = False) -> None:
@@ -92,7 +100,10 @@ def _load(
     try:
         if not recovered.segments:
             first_base = recovered.base.first_base(segment_bytes)
-            recovered.segments.append(create_segment(files, folder, first_base, segment_bytes))
+            # A disk that cannot hold a segment must fail now, while the segment size can still be changed.
+            is_sparse = not first_base and files.free_space(folder)[0] >= segment_bytes
+            reserved = _reservation(0, segment_bytes) if is_sparse else None
+            recovered.segments.append(create_segment(files, folder, first_base, segment_bytes, reserved=reserved))
         for segment in recovered.segments[-2:]:  # the last one with entries, and the spare after it
             if segment.is_shared:
                 segment.own(files, folder)
@@ -128,6 +139,9 @@ class LogStore(LogReader):
         self.durable_index = self.last_index
         self._is_write_full = False
         self._is_spare_full = False
+        is_whole = self._segments[-1].base or self._spare is not None or segment_bytes <= RESERVED_BYTES_MIN
+        self._reserved = segment_bytes if is_whole else 0
+        """How much of the active segment is known to be allocated. A spare is created only once all of it is."""
         self._recent_bytes = 0
         self._recent_first = self.last_index + 1
         self.unwritten: list[Entry] = []
@@ -340,16 +354,19 @@ class LogStore(LogReader):
 
     @property
     def disk_full(self) -> bool:
-        """Whether the last attempt to write, or to create the next segment, failed for lack of space."""
+        """Whether the last attempt to write, or to allocate ahead, failed for lack of space."""
         return self._is_write_full or self._is_spare_full
 
     @property
     def needs_spare(self) -> bool:
+        """Whether `prepare_spare` has space to allocate."""
+        if self._reserved < self._segment_bytes:
+            return self._reserved < _reservation(self.position_end, self._segment_bytes)
         return self._spare is None
 
     async def prepare_spare(self) -> None:
-        """Preallocate the next segment in a thread. Sets `disk_full` if there is no space, and raises StoreFailed
-        (fatal) for other errors.
+        """Preallocate more of the first segment, or the next segment, in a thread. Sets `disk_full` if there is no
+        space, and raises StoreFailed (fatal) for other errors.
 
         The new segment is not synced here, since a sync on a busy disk may take longer than filling the current
         segment.
@@ -360,7 +377,12 @@ class LogStore(LogReader):
             await self.sync_name()  # a power loss must not leave a gap between two segments
             base = self._segments[-1].end
             try:
-                self._spare = self._unnamed = await self._env.wait_in_thread(self._create_spare, base)
+                while self._reserved < (wanted := _reservation(self.position_end, self._segment_bytes)):
+                    async with self._writing:  # an emulated fallocate writes to the file, and would race with appends
+                        await self._env.wait_in_thread(self._reserve, wanted)
+                    self._reserved = wanted
+                if self.needs_spare:
+                    self._spare = self._unnamed = await self._env.wait_in_thread(self._create_spare, base)
             except OSError as error:
                 if error.errno not in DISK_FULL:
                     raise StoreFailed(f"creating a segment in {self._folder} failed: {error}") from error
@@ -395,6 +417,12 @@ class LogStore(LogReader):
         except OSError as error:
             if error.errno not in DISK_FULL | NOT_OPENED:  # rows can be rebuilt from the frames
                 raise StoreFailed(f"sync of the index rows in {self._folder} failed: {error}") from error
+
+    def _reserve(self, nbytes: int) -> None:
+        # A failed fallocate keeps what it got, which would leave no space for votes and checkpoints.
+        if self._env.files.free_space(self._folder)[0] < nbytes - max(self._reserved, self.position_end):
+            raise OSError(errno.ENOSPC, "No space left on device")
+        self._segments[-1].file.allocate(nbytes)
 
     def _create_spare(self, base: int) -> Segment:
         spare = begin_segment(self._env.files, self._folder, base, self._segment_bytes, warm=self._options.warm)

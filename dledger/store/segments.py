@@ -1,7 +1,8 @@
 """Segments: the fixed-size files that hold the log's entries. Each is named by the log position of its first byte.
 
-A segment is fully allocated before its first write, so a full disk is detected at allocation. Its length never changes:
-truncating the log overwrites entries with zeros, and retention removes whole files.
+Space is allocated ahead of the writes, so a full disk is detected at allocation. The first segment of a log is a sparse
+file that is allocated in steps; all others are allocated whole. A segment's length never changes: truncating the log
+overwrites entries with zeros, and retention removes whole files.
 
 Writable segments keep their files open. All others share a cache of file descriptors (`quorate.runtime.fd_cache`).
 Python never reads through a memory map, because an unreadable or missing page would kill the process with SIGBUS.
@@ -205,12 +206,14 @@ class Segment:
         """Overwrite the bytes [start, end) of the segment file with zeros, without a sync. Blocks.
 
         Pages are zeroed one at a time, from the last to the first. If the process is killed midway, the remaining data
-        then looks like an incomplete write, not like damage.
+        then looks like an incomplete write, not like damage. Holes are skipped, so this works on a full disk.
         """
-        while end > start:
-            step = min(end % _PAGE or _PAGE, end - start)
-            self.file.pwrite(_ZEROS[:step], end - step)
-            end -= step
+        for first, last in reversed(self.file.data_extents(start)):
+            stop = min(last, end)
+            while stop > first:
+                step = min(stop % _PAGE or _PAGE, stop - first)
+                self.file.pwrite(_ZEROS[:step], stop - step)
+                stop -= step
 
     def displacement(self, folder: str) -> str:
         """Check that the segment's files have not been removed, replaced or truncated since they were opened. Returns a
@@ -287,10 +290,10 @@ def retire_all(segments: Iterable[Segment]) -> None:
         segment.retire()
 
 
-def create_segment(files: Files, folder: str, base: int, nbytes: int, *, warm: bool = False) -> Segment:
+def create_segment(files: Files, folder: str, base: int, nbytes: int, *, reserved: int | None = None) -> Segment:
     """Like `begin_segment`, but also sync the new segment and its directories, so that it survives a power loss.
     Blocks."""
-    segment = begin_segment(files, folder, base, nbytes, warm=warm)
+    segment = begin_segment(files, folder, base, nbytes, reserved=reserved)
     try:
         segment.file.sync_now()
         sync_names(files, folder)
@@ -307,12 +310,14 @@ def sync_names(files: Files, folder: str) -> None:
     files.sync_dir(f"{folder}/{LOG_FOLDER}")
 
 
-def begin_segment(files: Files, folder: str, base: int, nbytes: int, *, warm: bool = False) -> Segment:
+def begin_segment(
+    files: Files, folder: str, base: int, nbytes: int, *, warm: bool = False, reserved: int | None = None
+) -> Segment:
     """Create a segment of `nbytes` zeros that starts at log position `base`. Blocks.
 
     The new file is not durable yet: a power loss may lose it or its length. If the disk is full, no file is left
     behind. With `warm`, the zeros are actually written to disk, so that the pages are cached and their blocks
-    allocated.
+    allocated. With `reserved`, only that many bytes are allocated.
     """
     path = f"{folder}/{LOG_FOLDER}/{segment_name(base)}"
     aside = f"{path}.new"
@@ -320,7 +325,7 @@ def begin_segment(files: Files, folder: str, base: int, nbytes: int, *, warm: bo
     rows: File | None = None
     try:
         file.truncate(0)
-        file.allocate(nbytes)
+        file.allocate(reserved or nbytes)
         file.truncate(nbytes)
         if warm:
             for offset in range(0, nbytes, _CHUNK):

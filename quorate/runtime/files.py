@@ -297,10 +297,10 @@ class RealFile:
                     raise
             else:
                 return
-        position = self.size()
-        while position < nbytes:  # without that call, only writing zeros reserves space
+        position = dict(self.data_extents(0)).get(0, 0)  # the first hole
+        while position < nbytes:  # without that call, only writing reserves space
             step = min(_ZEROS, nbytes - position)
-            self.pwrite(bytes(step), position)
+            self.pwrite(self.pread(step, position).ljust(step, b"\0"), position)
             position += step
 
     def truncate(self, nbytes: int) -> None:

@@ -125,6 +125,16 @@ def test_allocate_reserves_space(tmp_path: Path, supported: bool) -> None:
     assert file.pread(4, 0) == b"abc\0"
 
 
+def test_allocate_fills_holes_and_keeps_data_without_fallocate(tmp_path: Path) -> None:
+    file = opened(tmp_path)
+    file.truncate(4_000_000)
+    file.pwrite(b"abc", 1_500_000)
+    with mock.patch("os.posix_fallocate", side_effect=OSError(errno.EOPNOTSUPP, "no")):
+        file.allocate(2_500_000)
+    assert 2_500_000 <= Path(file.path).stat().st_blocks * 512 < file.size() == 4_000_000
+    assert file.pread(4, 1_500_000) == b"abc\0"
+
+
 def test_allocate_tells_of_a_full_disk(tmp_path: Path) -> None:
     file = opened(tmp_path)
     with (

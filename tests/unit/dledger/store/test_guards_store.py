@@ -213,6 +213,9 @@ class Notes:
         assert not any(data)
         self.offsets.append(offset)
 
+    def data_extents(self, offset: int) -> list[tuple[int, int]]:
+        return [(offset, 1 << 20), (2 << 20, 4 << 20)]
+
 
 def test_a_truncation_zeroes_from_the_back_to_the_front() -> None:
     """If the machine dies in between, a clean prefix and a torn tail are left."""

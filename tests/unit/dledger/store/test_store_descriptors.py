@@ -112,7 +112,7 @@ async def test_a_log_that_cannot_be_opened_leaves_nothing_open(
                 path.unlink()
     meta = MetaFile.open(RealFiles(), str(tmp_path), IDENTITY)
 
-    def fails(*args: Any) -> Segment:
+    def fails(*args: Any, **_options: Any) -> Segment:
         if broken == "recovery.open_segment" and args[2] < 2 * SEGMENT:
             return open_segment(*args)
         raise OSError(errno.EIO, "Input/output error")
