@@ -1,7 +1,9 @@
 """Computes the age of log segments for retention, in a way that tolerates a wrong wall clock.
 
-Message timestamps come from the wall clock, which can be set to any time. Three rules protect against that:
+Message timestamps come from the wall clock, which can be set to any time. Four rules protect against that:
 
+- Ages count up to the latest time that a majority of the voters' clocks has reached, and messages are stamped no
+  earlier than a majority allows. One wrong clock of three therefore expires nothing early.
 - If the clock jumps ahead while this process runs, the jump is subtracted until the clock is set back.
 - If a full segment has timestamps in the future, its age counts from the moment when this node first saw it full.
 - If even the newest messages appear expired at startup, the clock may be wrong, so nothing is deleted by age for an
@@ -10,6 +12,10 @@ Message timestamps come from the wall clock, which can be set to any time. Three
 
 from __future__ import annotations
 
+from collections.abc import Callable, Sequence
+from math import inf
+
+from dledger.core.quorum import majority, quorum_mark
 from quorate.runtime.env import Clock
 from quorate.runtime.logs import Logger
 
@@ -17,15 +23,24 @@ JUMP_MS = 60_000
 """The threshold for detecting that someone has set the wall clock. A smaller difference between elapsed wall time and
 elapsed monotonic time counts as drift."""
 DOUBT_SECONDS = 3600.0
+SKEW_MS = 1000
+"""A leader stamps messages with its own clock unless that is further behind the majority than this."""
 
 
 class LogAges:
-    """Tracks the ages of log segments for retention, and ignores forward jumps of the wall clock. Call `now_ms`
-    periodically, so that jumps are detected."""
+    """Tracks the members' wall clocks and the ages of log segments. Call `now_ms` periodically, so that jumps of this
+    node's clock are detected."""
 
-    def __init__(self, clock: Clock, log: Logger) -> None:
+    def __init__(self, clock: Clock, log: Logger, node_id: str = "") -> None:
         self._clock = clock
         self._log = log
+        self._node_id = node_id
+        self.voters: Callable[[], Sequence[str]] = lambda: (node_id,)
+        self._offsets_ms: dict[str, float] = {}
+        """The last time that each peer reported, minus this node's monotonic time. It outlasts the connection."""
+        self._stamp_offset_ms = -inf
+        """The earliest store time that a majority allows, minus this node's monotonic time."""
+        self._now_ms = 0
         self._ahead_ms = 0
         self._wall_ms = 0
         """The wall clock at the last reading; 0 before the first."""
@@ -35,7 +50,27 @@ class LogAges:
         self._is_newest_seen = False
         self._doubtful_until = 0.0
 
+    def heard(self, peer: str, time_ms: int) -> None:
+        """Record a peer's `own_ms`."""
+        self._offsets_ms[peer] = time_ms - self._clock.monotonic() * 1000
+        voters = self.voters()
+        others = sorted(offset for name, offset in self._offsets_ms.items() if name in voters)
+        needed = majority(len(voters)) - 1
+        self._stamp_offset_ms = others[needed - 1] - SKEW_MS if 0 < needed <= len(others) else -inf
+
+    def stamp_ms(self) -> int:
+        """Return the store time for a new message: the wall clock, unless that is behind the majority."""
+        return int(max(self._clock.wall_ms(), self._clock.monotonic() * 1000 + self._stamp_offset_ms))
+
     def now_ms(self) -> int:
+        """Return the latest time that a majority of the voters has reached, or 0 if too few have reported theirs."""
+        own_ms = self.own_ms()
+        times = {name: round(self._monotonic * 1000 + offset) for name, offset in self._offsets_ms.items()}
+        times[self._node_id] = own_ms
+        self._now_ms = quorum_mark([times.get(name, 0) for name in self.voters()] or [0])
+        return self._now_ms
+
+    def own_ms(self) -> int:
         """Return the wall-clock time in milliseconds. If the clock has been set ahead while this process runs, that
         jump is subtracted."""
         wall_ms, monotonic = self._clock.wall_ms(), self._clock.monotonic()
@@ -53,7 +88,7 @@ class LogAges:
         after the segment. If that timestamp is unknown (None), the result is None too.
         """
         seen_for_s = self._monotonic - self._seen_s.setdefault(base, self._monotonic)
-        seen_ms = self._wall_ms - self._ahead_ms - round(seen_for_s * 1000)
+        seen_ms = self._now_ms - round(seen_for_s * 1000)
         return None if stored_ms is None else min(stored_ms, seen_ms)
 
     def forget_before(self, base: int) -> None:
@@ -67,7 +102,7 @@ class LogAges:
         """
         if not self._is_newest_seen and newest_ms is not None:
             self._is_newest_seen = True
-            if newest_ms < self._wall_ms - self._ahead_ms - retention_ms:
+            if newest_ms < self._now_ms - retention_ms:
                 self._doubtful_until = self._monotonic + DOUBT_SECONDS
                 self._log.warning(
                     "all messages are older than the retention: nothing is trimmed by age for an hour; check this "

@@ -512,11 +512,15 @@ class RaftGroup:
         self._leading().delete_expired()
 
     def retention_time_ms(self, newest_ms: int | None) -> int | None:
-        """Return the wall-clock time without forward jumps, or None while the clock is too doubtful to expire messages.
+        """Return the time that a majority's clocks have reached, or None while it is too doubtful to expire messages.
 
         `newest_ms` is the store time of the newest message.
         """
         return None if self._driver is None else self._driver.retention.time_ms(newest_ms)
+
+    def stamp_ms(self) -> int:
+        """Return the store time for a new message: the wall clock, unless that is behind the majority."""
+        return self._env.clock.wall_ms() if self._driver is None else self._driver.peers.ages.stamp_ms()
 
     def _leading(self) -> Driver:
         driver = self._driver

@@ -203,6 +203,7 @@ class Retention:
         store: LogStore,
         disk: DiskMonitor,
         *,
+        ages: LogAges,
         segment_bytes: int,
         propose: Callable[[Plan], None],
         request_trim: Callable[[int], None],
@@ -231,7 +232,7 @@ class Retention:
         self._leased = leased
         self._removed = removed
         self._times: dict[int, int] = {}
-        self._ages = LogAges(env.clock, log)
+        self._ages = ages
         self._wake_up = WakeUp()
         self._is_due = False
         self._is_manual = False
@@ -369,7 +370,7 @@ class Retention:
     def time_ms(self, newest_ms: int | None) -> int | None:
         """Return the wall-clock time from which ages count, or None while it is doubtful. See `LogAges`."""
         now_ms = self._ages.now_ms()
-        return now_ms if self._ages.are_certain(newest_ms, self._config.retention_hours * _HOUR_MS) else None
+        return now_ms if now_ms and self._ages.are_certain(newest_ms, self._config.retention_hours * _HOUR_MS) else None
 
     def ask(self) -> None:
         """Start deleting all expired segments now, without waiting for the configured `delete_hour`."""
@@ -438,6 +439,7 @@ class Retention:
         candidates = self._candidates(closed)
         newest_ms = await self._time_of(closed[-1].last_index + 1) if candidates else None
         times = await self._times_after(closed, newest_ms) if candidates else []
+        now_ms = self._ages.now_ms()  # `closed_ms` refers to the last reading, which may have changed meanwhile
         segments = [
             Closed(segment.base, segment.base + self._segment_bytes, self._ages.closed_ms(segment.base, stored_ms))
             for segment, stored_ms in zip(candidates, times, strict=False)

@@ -103,7 +103,7 @@ class BrokerState:
         self.timers = self.tables.timers
         self.facts = PropertyFacts()
         self.store_files = StoreFiles(env, config.data_dir)
-        self.staging = Staging(self.queues, self.dedup, self.facts, self.store_host, env.clock.wall_ms)
+        self.staging = Staging(self.queues, self.dedup, self.facts, self.store_host, raft.stamp_ms)
         self.checkpoints = Checkpoints(env, config, raft, self.tables, self.indexes, self.staging, log)
         self.broker_permission = config.broker_permission
         self.reappend_to = 0

@@ -185,6 +185,7 @@ class Driver:
         self.lag = LagHistory()
 
     def _new_retention(self, segment_bytes: int, fetched_position: Callable[[], int | None]) -> Retention:
+        self.peers.ages.voters = lambda: self.roster.members.voters
         return Retention(
             self._env,
             self._config,
@@ -192,6 +193,7 @@ class Driver:
             self._log,
             self.store,
             self.disk,
+            ages=self.peers.ages,
             segment_bytes=segment_bytes,
             propose=self._propose_trim,
             request_trim=self._want_trim,

@@ -13,6 +13,7 @@ from typing import Any, Protocol
 
 import trio
 
+from dledger.ages import LogAges
 from dledger.core.messages import Append, AppendReply, Message
 from dledger.core.types import Buffer, Entry
 from dledger.errors import CoreStopped
@@ -32,6 +33,7 @@ from dledger.transport.wire import (
     WireError,
     decode_fetch,
     decode_fetched,
+    decode_pong,
     decode_raft,
     decode_trim_wanted,
     encode,
@@ -180,10 +182,10 @@ class Link:
         self._writer.notify()
         return True
 
-    def send_control(self, kind: int) -> None:
+    def send_control(self, kind: int, *fields: int) -> None:
         """Send a ping or pong, unless other messages are already queued."""
         if not self._has_backlog:
-            self._send_now(encode(kind, ()))
+            self._send_now(encode(kind, fields))
 
     def _send_now(self, parts: list[Buffer], place: tuple[File, int] | None = None) -> None:
         """Write as much of the buffers `parts` as the socket accepts, and leave the rest to the writer task.
@@ -285,12 +287,13 @@ class LinkReader:
     """Reads and decodes the messages of one peer connection, and passes them to the Raft driver after each read."""
 
     def __init__(
-        self, link: Link, events: PeerEvents, fetching: Fetching | None, monotonic: Callable[[], float]
+        self, link: Link, events: PeerEvents, fetching: Fetching | None, monotonic: Callable[[], float], ages: LogAges
     ) -> None:
         self._link = link
         self._events = events
         self._fetching = fetching
         self._monotonic = monotonic
+        self._ages = ages
 
     async def run(self) -> None:
         """Read and deliver messages until the connection ends. Raises WireError, trio.BrokenResourceError, and any
@@ -342,7 +345,9 @@ class LinkReader:
             elif kind == KIND_APP:
                 events.on_app_message(peer, bytes(received.raw))
             elif kind == KIND_PING:
-                link.send_control(KIND_PONG)
+                link.send_control(KIND_PONG, self._ages.own_ms())
+            elif kind == KIND_PONG and (time_ms := decode_pong(received)) is not None:
+                self._ages.heard(peer, time_ms)
             elif kind == KIND_TRIM_WANTED:
                 events.on_trim_wanted(peer, decoded)
             elif self._fetching is not None and kind == KIND_FETCH:

@@ -12,6 +12,7 @@ from functools import partial
 
 import trio
 
+from dledger.ages import LogAges
 from dledger.config import Address, GroupConfig
 from dledger.core.messages import AppendReply, Message, PreVoteReply, VoteReply
 from dledger.store.format import Format
@@ -122,6 +123,7 @@ class Peers:
         self._handshakes = Slots(INCOMING_MAX)
         self._boundaries = boundaries or Boundaries(env.clock, log)
         self._place_of = place_of
+        self.ages = LogAges(env.clock, log, config.node_id)
         self.set_members(dict(config.peers))
 
     def is_connected(self, peer: str) -> bool:
@@ -449,7 +451,7 @@ class Peers:
             raise
         reader.end_handshake()
         link = Link(peer, stream, reader, self._monotonic(), version)
-        link.early = early
+        link.early = [response, *early]  # the Pong tells the peer's time before the peer can vote
         return link
 
     # Accepting
@@ -522,7 +524,7 @@ class Peers:
                 with suppress(trio.BrokenResourceError):
                     await stream.send_parts(encode(KIND_REFUSED, (reason,)))
                 raise
-            await stream.send_parts(encode(KIND_PONG, ()))
+            await stream.send_parts(encode(KIND_PONG, (self.ages.own_ms(),)))
         reader.end_handshake()
         return Link(hello.node_id, stream, reader, self._monotonic(), version)
 
@@ -533,7 +535,7 @@ class Peers:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(link.write_queued)
                 try:
-                    await LinkReader(link, self._events, self._fetching, self._monotonic).run()
+                    await LinkReader(link, self._events, self._fetching, self._monotonic, self.ages).run()
                 except trio.BrokenResourceError as error:
                     self._log.debug("peer connection broke", peer=link.peer, reason=str(error))
                 except WireError as error:
@@ -543,15 +545,15 @@ class Peers:
                     nursery.cancel_scope.cancel()
 
     async def _watch(self) -> None:
-        """Close the connections that have gone silent, for example because the peer lost power. Pings idle outgoing
-        connections to check that they are alive."""
+        """Close the connections that have gone silent, for example because the peer lost power. Pings outgoing
+        connections to check that they are alive, and to learn the peer's time."""
         while True:
             await self._env.clock.sleep_until(next_tick(self._env.clock, PING_AFTER_SECONDS))
             now = self._monotonic()
             for link in list(self._dialled.values()):
                 if now - link.last_received > SILENT_SECONDS_MAX:
                     link.close()
-                elif now - link.last_received > PING_AFTER_SECONDS / 2:
+                else:
                     link.send_control(KIND_PING)
             for link in list(self._accepted.values()):
                 if now - link.last_received > 2 * SILENT_SECONDS_MAX:

@@ -17,6 +17,8 @@ Each node announces a range of protocol versions, and a connection uses the newe
 - 3: Append and AppendReply have fixed-length headers (`append_header`).
 - 4 and 5: no new messages.
 
+In every version, a Pong may carry its sender's wall-clock time (`dledger.ages`). Releases up to 0.4.0 ignore it.
+
 Versions 3 to 5 also signal that the node's state machine supports more log operations (`Peers.older_members`).
 
 For compatibility with version 1 nodes, a hello begins with the sender's oldest version. The newest version comes after
@@ -60,6 +62,7 @@ HANDSHAKE_BYTES_MAX = 4096
 APP_BYTES_MAX = BODY_BYTES_MAX + 1024 * 1024
 MESSAGE_BYTES_MAX = 8 * 1024 * 1024
 NUMBER_MAX = (1 << 63) - 1
+TIME_MS_MAX = 1 << 47
 READ_BYTES = 1024 * 1024
 LARGE_BYTES = 64 * 1024
 """If at least this many bytes of a message have yet to arrive, they are read directly into the message's buffer."""
@@ -487,6 +490,12 @@ def decode_trim_wanted(received: Received) -> int:
     if received.raw or len(fields) != 1 or type(fields[0]) is not int or not 0 <= fields[0] <= NUMBER_MAX:
         raise WireError("an unreadable trim request")
     return fields[0]
+
+
+def decode_pong(received: Received) -> int | None:
+    """Return the sender's time in milliseconds, or None if the Pong has none."""
+    time_ms = received.fields[0] if received.fields else None
+    return time_ms if type(time_ms) is int and 0 <= time_ms <= TIME_MS_MAX else None
 
 
 def decode_fetch(received: Received) -> Fetch:

@@ -7,8 +7,10 @@ from typing import Any
 
 import trio
 import trio.testing
+from attrs import evolve
 
 from quorate.runtime.clock import RealClock
+from quorate.runtime.env import Env
 from tests.support.broker.state_kit import START_MS, Node, make_node
 
 HOUR_MS = 3_600_000
@@ -24,6 +26,16 @@ class HostClock(RealClock):
 
     def wall_ms(self) -> int:
         return START_MS + self.ahead_ms + round((trio.current_time() - self._start) * 1000)
+
+
+def with_wrong_clock(env: Env, ahead_ms: int) -> Env:
+    """Return an environment for a node whose wall clock is wrong by `ahead_ms`."""
+
+    class WrongClock(RealClock):
+        def wall_ms(self) -> int:
+            return env.clock.wall_ms() + ahead_ms
+
+    return evolve(env, clock=WrongClock())
 
 
 def node_of(folder: Path, clock: Any, *, leading: bool = True, **changes: Any) -> Node:

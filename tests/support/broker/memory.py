@@ -313,6 +313,9 @@ class MemoryGroup:
             peer.machine.app_message(self.node_id, payload)
         return peer is not None
 
+    def stamp_ms(self) -> int:
+        return self.machine.env.clock.wall_ms()
+
     def older_members(self, version: int) -> list[str]:
         return [name for name, spoken in self.protocols.items() if spoken < version]
 

@@ -7,9 +7,11 @@ from typing import Any, cast
 
 import pytest
 
-from dledger.ages import DOUBT_SECONDS, LogAges
+from dledger.ages import DOUBT_SECONDS, SKEW_MS, LogAges
 from quorate.runtime.logs import get_logger
-from tests.support.dledger.retention import HOUR_MS, cluster, decided, fill
+from tests.support.broker.clocks import with_wrong_clock
+from tests.support.dledger.retention import HOUR_MS, SEGMENT, cluster, decided, fill
+from tests.support.env import wait_until
 
 YEAR_MS = 365 * 24 * HOUR_MS
 
@@ -85,6 +87,54 @@ def test_a_start_with_a_wrong_wall_clock_deletes_nothing_for_an_hour() -> None:
     clock.seconds += 1
     ages.now_ms()
     assert ages.are_certain(now_ms - 2 * HOUR_MS, HOUR_MS)
+
+
+@pytest.mark.parametrize(
+    ("own", "peers", "counted", "stamped"),
+    [
+        (0, [0, 0], 0, 0),
+        (2, [0, 0], 0, 2),
+        (-2, [0, 0], 0, 0),
+        (0, [2, 0], 0, 0),
+        (0, [-2, 0], 0, 0),
+        (2, [0], 0, 2),
+        (-2, [0], -2, 0),
+        (2, [], None, 2),
+    ],
+)
+def test_a_majority_of_the_voters_bounds_ages_and_store_times(
+    own: int, peers: list[int], counted: int | None, stamped: int
+) -> None:
+    """The numbers are errors in hours."""
+    ages, clock = some_ages()
+    ages.voters = lambda: ("", "n0", "n1")
+    clock.seconds = 1e9
+    ages.heard("learner", clock.wall_ms() + YEAR_MS)
+    for number, hours in enumerate(peers):
+        ages.heard(f"n{number}", clock.wall_ms() + hours * HOUR_MS)
+    clock.seconds += 2 * DOUBT_SECONDS
+    right_ms, clock.ahead_ms = clock.wall_ms(), own * HOUR_MS
+    assert ages.now_ms() == (0 if counted is None else right_ms + counted * HOUR_MS)
+    assert 0 <= right_ms + stamped * HOUR_MS - ages.stamp_ms() <= SKEW_MS
+
+
+async def test_a_leader_whose_clock_is_ahead_trims_only_expired_segments(tmp_path: Path) -> None:
+    async with cluster(tmp_path, 3, retention_hours=1.0) as toy:
+        right, wrong = toy.env, toy.nodes["n1"]
+        await fill(toy, 2, right.clock.wall_ms() - 2 * HOUR_MS)
+        await fill(toy, 5, right.clock.wall_ms())
+        await decided(toy, await toy.leader())
+        await wrong.stop()
+        toy.env = with_wrong_clock(right, 2 * HOUR_MS)
+        await wrong.start()
+        await toy.put(b"caught up")
+        await toy.level()
+        if (leader := await toy.leader()) is not wrong:
+            leader.running.transfer_leadership("n1")
+        await wait_until(lambda: wrong.running.is_ready_leader, what="the transfer")
+        await fill(toy, 2, toy.env.clock.wall_ms())
+        await decided(toy, wrong)
+        assert 0 < max(toy.nodes["n0"].machine.trims) <= 2 * SEGMENT
 
 
 async def test_a_clock_set_a_year_ahead_trims_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -517,6 +517,7 @@ def retention(store: Shelf, *, applied: int, alone_for: float = 0.0, used: int =
         get_logger("test"),
         cast(LogStore, store),
         cast(Any, SimpleNamespace(look=look, usage=Usage(100 - used, 100), is_full=False)),
+        ages=cast(Any, None),
         segment_bytes=SEGMENT,
         propose=lambda plan: None,
         request_trim=lambda position: None,

@@ -1,0 +1,69 @@
+"""One member with a wrong wall clock expires no message early, whether it stores the message or checks its age."""
+
+import pytest
+import trio
+
+from broker.consume.expired import SCAN_INTERVAL_S
+from tests.support.broker.clocks import HOUR_MS, with_wrong_clock
+from tests.support.client.whole_cluster import whole_cluster
+from tests.support.env import wait_until
+
+RESERVE_S = 90
+SCANS_S = 2 * SCAN_INTERVAL_S + 1
+
+
+async def lead(cluster, name):
+    await wait_until(lambda: len({node.group.committed_position for node in cluster.nodes.values()}) == 1, what="logs")
+    leader = await cluster.leader()
+    if leader != name:
+        await cluster.nodes[leader].group.transfer_and_wait(name)
+    await wait_until(lambda: cluster.nodes[name].group.is_ready_leader, what="the transfer")
+
+
+async def restart(cluster, name, ahead_ms=0):
+    await cluster.kill(name)
+    env, cluster.env = cluster.env, with_wrong_clock(cluster.env, ahead_ms)
+    await cluster.start(name)
+    cluster.env = env
+    await trio.sleep(3)
+
+
+def first_offsets(cluster):
+    return {node.state.queues.min_offset("jobs", 0) for node in cluster.nodes.values()}
+
+
+@pytest.mark.parametrize(("reserve_s", "ahead_ms"), [(5400, 2 * HOUR_MS), (RESERVE_S, 50_000)])
+@pytest.mark.parametrize("is_one_down", [False, True])
+async def test_a_leader_whose_clock_is_ahead_hides_nothing_early(tmp_path, reserve_s, ahead_ms, is_one_down):
+    async with whole_cluster(tmp_path, 3) as (mq, _, cluster):
+        await mq.admin.create_topic("jobs", queues=1, attributes={"reserve.time": reserve_s / 3600})
+        await mq.send("jobs", "before")
+        await trio.sleep(30)
+        if is_one_down:
+            await cluster.nodes["n2"].group.stop_gracefully()
+            await cluster.kill("n2")
+            await cluster.nodes["n1"].group.stop_gracefully()
+        await restart(cluster, "n1", ahead_ms)
+        await lead(cluster, "n1")
+        await mq.send("jobs", "with the wrong time")
+        await trio.sleep(SCANS_S)
+        assert first_offsets(cluster) == {0}
+        if reserve_s == RESERVE_S:
+            await trio.sleep(RESERVE_S - 30 - SCAN_INTERVAL_S)
+            assert first_offsets(cluster) == {1}, "expiry continues"
+
+
+async def test_messages_of_a_leader_whose_clock_is_behind_expire_on_time(tmp_path):
+    async with whole_cluster(tmp_path, 3) as (mq, _, cluster):
+        await mq.admin.create_topic("jobs", queues=1, attributes={"reserve.time": RESERVE_S / 3600})
+        await restart(cluster, "n1", -2 * HOUR_MS)
+        await lead(cluster, "n1")
+        await mq.send("jobs", "fresh")
+        sent_at = trio.current_time()
+        await trio.sleep(SCANS_S)
+        await restart(cluster, "n2")  # it must rely on the store time
+        await lead(cluster, "n2")
+        await trio.sleep_until(sent_at + RESERVE_S - 2)
+        assert first_offsets(cluster) == {0}
+        await trio.sleep(SCANS_S)
+        assert first_offsets(cluster) == {1}
