@@ -15,11 +15,11 @@ Each node announces a range of protocol versions, and a connection uses the newe
 - 1: Raft messages, App, Ping and Pong.
 - 2: adds `AppendReply.disk_ok`, SegmentsOffer, Fetch and Fetched (`dledger.recovery.fetch`), and TrimWanted.
 - 3: Append and AppendReply have fixed-length headers (`append_header`).
-- 4 and 5: no new messages.
+- 4 to 6: no new messages.
 
 In every version, a Pong may carry its sender's wall-clock time (`dledger.ages`). Releases up to 0.4.0 ignore it.
 
-Versions 3 to 5 also signal that the node's state machine supports more log operations (`Peers.older_members`).
+Versions 3 to 6 also signal that the node's state machine supports more log operations (`Peers.older_members`).
 
 For compatibility with version 1 nodes, a hello begins with the sender's oldest version. The newest version comes after
 the nonce, where those nodes ignore it.
