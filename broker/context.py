@@ -154,7 +154,7 @@ class BrokerContext:
         self.topic_retention = TopicRetention(state, self.jobs)
         self.consumers = groups = GroupService(state, settings, self.pop_waits, access, self.log)
         self.clients, self.subscribers = groups.clients, groups.subscribers
-        self.subscriptions = SubscriptionExchange(state, self.subscribers.has_start, self.subscribers.adopt)
+        self.subscriptions = SubscriptionExchange(state, self.subscribers.has_start, self.subscribers.subscribe)
         self.sessions = SessionTable(state, loop, groups, access)
         self.lost_pulls = LostPulls(state, groups, self.registration.route)
         self.offsets = OffsetService(state, settings, self.clients, self.long_poll, self.pop_waits, self.jobs)

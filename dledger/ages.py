@@ -3,7 +3,7 @@
 Message timestamps come from the wall clock, which can be set to any time. Four rules protect against that:
 
 - Ages count up to the latest time that a majority of the voters' clocks has reached, and messages are stamped no
-  earlier than a majority allows. One wrong clock of three therefore expires nothing early.
+  earlier than a majority of peers allows. One wrong clock of three therefore expires nothing early.
 - If the clock jumps ahead while this process runs, the jump is subtracted until the clock is set back.
 - If a full segment has timestamps in the future, its age counts from the moment when this node first saw it full.
 - If even the newest messages appear expired at startup, the clock may be wrong, so nothing is deleted by age for an
@@ -39,7 +39,7 @@ class LogAges:
         self._offsets_ms: dict[str, float] = {}
         """The last time that each peer reported, minus this node's monotonic time. It outlasts the connection."""
         self._stamp_offset_ms = -inf
-        """The earliest store time that a majority allows, minus this node's monotonic time."""
+        """The time that a majority of the voters has reached without this node, minus this node's monotonic time."""
         self._now_ms = 0
         self._ahead_ms = 0
         self._wall_ms = 0
@@ -55,8 +55,8 @@ class LogAges:
         self._offsets_ms[peer] = time_ms - self._clock.monotonic() * 1000
         voters = self.voters()
         others = sorted(offset for name, offset in self._offsets_ms.items() if name in voters)
-        needed = majority(len(voters)) - 1
-        self._stamp_offset_ms = others[needed - 1] - SKEW_MS if 0 < needed <= len(others) else -inf
+        needed = majority(len(voters))  # one peer alone may be the wrong one, and store times never go back
+        self._stamp_offset_ms = others[-needed] - SKEW_MS if 0 < needed <= len(others) else -inf
 
     def stamp_ms(self) -> int:
         """Return the store time for a new message: the wall clock, unless that is behind the majority."""

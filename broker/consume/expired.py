@@ -19,7 +19,6 @@ from broker.state.pop_batches import QueueKey, offsets_of
 from broker.state.retry_topics import owner_of
 from broker.storage.records import decode_record
 from dledger.wake_up import WakeUp
-from quorate.remoting.codes import DLQ_TOPIC_PREFIX
 from quorate.runtime.clock import next_tick
 
 if TYPE_CHECKING:
@@ -50,6 +49,7 @@ class ExpiredMessages:
         """The positions of the delayed messages that each trim has deleted. Their files stay until they are counted."""
         self._has_delayed = WakeUp()
         state.on_loss.append(self._needed_deleted)
+        state.tables.floors.on_rising.append(self._floor_rising)
         state.on_reset.append(self._clear)
         state.on_topics_changed.append(self._topics_changed)
         state.on_groups_changed.append(self._groups_changed)
@@ -62,6 +62,8 @@ class ExpiredMessages:
         self._unlogged: Counter[tuple[str, str]] = Counter()
         self._scanned_to: int | None = None
         """The start of the log at the last scan, or None before the first."""
+        self._lost_to = 0
+        """The start of the log after the last trim that may have deleted needed messages."""
         self._scanned_floors = 0
         """The value of `QueueTable.floor_changes` at the last scan."""
         self._scanned: dict[str, dict[int, int]] = {}
@@ -120,13 +122,19 @@ class ExpiredMessages:
 
     def _keeper_of(self, topic: str) -> str | None:
         """Return the group for which a topic's messages are held although it has no offsets in them, if any."""
-        holds, group = self._state.holds, topic.removeprefix(DLQ_TOPIC_PREFIX)
-        if group != topic and holds.is_holder(group) and not holds.is_work_queue(topic):
-            return group
-        return NO_GROUP if topic in holds and next(holds.subscribers(topic), None) is None else None
+        holds = self._state.holds
+        is_unread = topic in holds and next(holds.subscribers(topic), None) is None
+        return holds.owner_of_letters(topic) or (NO_GROUP if is_unread else None)
+
+    def _floor_rising(self, topic: str) -> None:
+        """Count a forced trim's losses before a floor covers them, below which nothing counts."""
+        if self._lost_to > (self._scanned_to or 0):
+            for group in self._groups_of(topic):
+                self.of(group, topic)
 
     def _needed_deleted(self, delayed: Iterator[int | None]) -> None:
         if self._is_in_log_order:
+            self._lost_to = self._state.queues.trimmed_to
             for _ in self._count_in_flight():
                 pass  # without a pause, because the next entry may remove them from the table
             self._state.raft.keep_files_from(self._state.raft.first_position)

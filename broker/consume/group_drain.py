@@ -99,6 +99,7 @@ class GroupDrain:
                 internal=is_internal,
                 writable=config.has_writable_queue,
                 ordered=config.order or topic_type(config.attributes) == FIFO,
+                holds_dead_letters=state.holds.owner_of_letters(name) is not None,
             )
             queue_ids = state.queues.queues_of(name)
             for queue_id in queue_ids:

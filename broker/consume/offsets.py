@@ -233,7 +233,7 @@ class OffsetService:
         if offset is not None and offset >= 0:
             return offset
         if topic in self._state.holds:
-            return self._state.holds.start(topic, queue_id)
+            return self._state.holds.start(group, topic, queue_id)
         if not zero_if_new:
             return Failure(ErrorCode.OFFSET_NOT_FOUND, "Not found, do not set to zero, maybe this group boot first")
         if is_new_queue(self._state, topic, queue_id):
@@ -316,7 +316,7 @@ class OffsetService:
             unknown = Failure(ErrorCode.FAILED, f"THe consumer group <{group}> not exist")  # RocketMQ's spelling
             done(Reset(offsets, is_stored=False) if offsets else unknown)
             return
-        offsets, start = {}, state.holds.start
+        offsets, start = {}, partial(state.holds.start, group)
         for queue_id in range(config.read_queue_nums) if request.queue_id < 0 else (request.queue_id,):
             if request.offset >= 0:
                 offset = max(state.tables.moves.translate(topic, queue_id, request.offset), start(topic, queue_id))
@@ -357,7 +357,7 @@ class OffsetService:
                 )
             offset = found[queue_id]
         if self._state.holds.is_work_queue(request.topic):
-            offset = max(offset, self._state.holds.start(request.topic, queue_id))
+            offset = max(offset, self._state.holds.start(request.group, request.topic, queue_id))
         consumed = self._state.offsets.query(request.group, request.topic, queue_id)
         return offset if request.is_forced or consumed is None else min(offset, consumed)
 

@@ -5,7 +5,6 @@ A subscription is stored as the group's starting offset in each queue of the top
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from broker.consume.offsets import is_new_queue
@@ -34,7 +33,7 @@ class Subscribers:
         elif not is_subscribable(state.config, topic):
             done(Failure(ErrorCode.INVALID_ARGUMENT, f"{topic} is a system or retry topic: subscribe to another one"))
         else:
-            self._store(group, topic, state.holds.start if topic in state.holds else state.queues.max_offset)
+            self.subscribe(group, topic, at_end=topic not in state.holds)
             state.proposer.log_offsets(done)
 
     def joined(self, group: str, client_id: str) -> None:
@@ -43,19 +42,15 @@ class Subscribers:
         if state.is_ready_leader and connected is not None and connected.message_model != "BROADCASTING":
             for topic in connected.reported.get(client_id, ()):
                 if topic in state.holds:
-                    self._store(group, topic, state.holds.start)
+                    self.subscribe(group, topic)
 
     def has_start(self, topic: str) -> bool:
         """Return whether any group would start at the topic's first messages, whatever its members' setting."""
         state = self._state
         return topic in state.holds or all(is_new_queue(state, topic, each) for each in state.queues.queues_of(topic))
 
-    def adopt(self, group: str, topic: str) -> None:
-        """Subscribe a group that has subscribed in another Raft group, perhaps before any message was stored here."""
-        self._store(group, topic, self._state.queues.min_offset)
-
-    def _store(self, group: str, topic: str, start: Callable[[str, int], int]) -> None:
-        """Buffer the offsets of a new subscription. `start(topic, queue id)` returns each of them."""
+    def subscribe(self, group: str, topic: str, *, at_end: bool = False) -> None:
+        """Buffer the offsets of a new subscription, at the topic's first messages or `at_end`."""
         state, offsets = self._state, self._state.offsets
         config, connected = state.topics.get_pending(topic), self._clients.consumer_group(group)
         if config is None or state.groups.get_pending(group) is None or offsets.has_offsets(group, topic):
@@ -64,4 +59,7 @@ class Subscribers:
             return  # a stored offset would hide that the members must be redirected, which subscribes the group too
         for queue_id in range(max(config.read_queue_nums, config.write_queue_nums)):
             if not offsets.has_unlogged(group, topic, queue_id):
-                offsets.update(group, topic, queue_id, start(topic, queue_id))
+                start = (
+                    state.queues.max_offset(topic, queue_id) if at_end else state.holds.start(group, topic, queue_id)
+                )
+                offsets.update(group, topic, queue_id, start)

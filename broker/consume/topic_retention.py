@@ -198,9 +198,11 @@ class TopicRetention:
 
     async def _purge_before(self, topic: str, before_ms: int, done: Callback[int]) -> None:
         floors = await self._older_than(topic, before_ms)
-        if floors is None:
+        moves = self._state.tables.moves
+        if floors is None or any(moves.is_pending((topic, queue.queue_id)) for queue in floors):
             done(LOG_UNAVAILABLE if self._state.topics.get_pending(topic) is not None else TOPIC_DELETED)
         else:
+            floors = {queue: moves.translate(topic, queue.queue_id, offset) for queue, offset in floors.items()}
             self._log_purge(topic, floors, [], done)
 
     def _purge_all(self, topic: str, done: Callback[int]) -> None:

@@ -92,7 +92,8 @@ class Search:
         state, query = self._state, self._query
         deadline = state.env.clock.monotonic() + SCAN_S
         before = examined = LOG_END if query.cursor is None else query.cursor
-        for position, is_match in state.index.scan(await self._hashes(), before, query.begin_ms, query.end_ms):
+        end_ms = LOG_END if state.tables.moves.committed else query.end_ms  # the index has the time of a move
+        for position, is_match in state.index.scan(await self._hashes(), before, query.begin_ms, end_ms):
             await trio.lowlevel.checkpoint()
             if not is_match:
                 # The keys of the message at `position` may continue in the next segment.
@@ -130,7 +131,7 @@ class Search:
 
     async def _list_topic(self) -> None:
         query, queues = self._query, self._state.queues
-        has_moves = any(self._state.tables.moves.get((query.topic, each)) for each in queues.queues_of(query.topic))
+        has_moves = self._state.tables.moves.has_any(query.topic, queues.queues_of(query.topic))
         if query.cursor is not None:
             boundary = query.cursor + query.is_forward
         elif has_moves:

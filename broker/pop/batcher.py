@@ -90,7 +90,8 @@ class PopBatcher:
 
     def is_popping(self, queue: QueueKey) -> bool:
         """Return whether a pop has selected messages of the queue, or is selecting some, and is not committed yet."""
-        return queue in self._next or queue in self.held or self._table.next_offset(queue) is not None
+        is_ordered = queue in self.held or self.renewing[queue] > 0
+        return is_ordered or queue in self._next or self._table.next_offset(queue) is not None
 
     def remaining(self, group: str, topic: str, queue_id: int) -> int:
         """Return the number of messages in the queue that have not been delivered to the group."""

@@ -7,6 +7,7 @@ from its original only in its queue offset and position. The copy of a dead lett
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
@@ -28,6 +29,7 @@ if TYPE_CHECKING:
     from broker.state.holds import Hold
     from broker.state.machine import BrokerState
     from broker.state.staging import Draft
+    from broker.storage.queue_state import QueueState
 
 MESSAGES_MAX: Final = 4_096
 GROUPS_MAX: Final = 500
@@ -88,6 +90,8 @@ class Mover:
         bytes_max = state.config.group.entry_bytes_max - _TAIL_BYTES
         units = list(UNIT.iter_unpack(state.queues.units(topic, queue_id, first, MESSAGES_MAX + 1)))
         if len(units) > MESSAGES_MAX or sum(unit[1] for unit in units) > bytes_max:
+            if topic.startswith(DLQ_TOPIC_PREFIX) and await self._hide_resent(queue, first, units):
+                return None
             return f"their queue has a backlog of more than {MESSAGES_MAX:,} messages or {bytes_max:,} bytes"
         if (obstacle := self._obstacle(hold, first)) is not None:
             return obstacle
@@ -103,6 +107,8 @@ class Mover:
             record = decode_record(data)
             is_dead = topic.startswith(DLQ_TOPIC_PREFIX)
             if is_dead and await self._is_resent(record):
+                if self._is_unread(queue, offset):
+                    return "a consumer group has yet to read a dead letter that was resent"
                 dropped.append(offset)
                 continue
             origin = record.prepared_offset or (position if is_dead else 0)
@@ -139,7 +145,9 @@ class Mover:
         # A group's first pop from its retry topic precedes its first offset there.
         for group in {*groups, *filter(None, [hold.group])}:
             key = group, topic, queue_id
-            if queue_id in state.tables.pop.first_in_flight(group, topic) or state.tables.pop_order.get(key):
+            window = state.tables.pop_order.get(key)
+            is_blocked = window is not None and window.visible_at > state.env.clock.monotonic()
+            if is_blocked or queue_id in state.tables.pop.first_in_flight(group, topic):
                 return f"a member of {group} has received one of them, and has not acknowledged it"
             if self._batcher.is_popping(key) or state.offsets.has_unlogged(*key):
                 return _BUSY
@@ -147,6 +155,27 @@ class Mover:
             if offset is not None and max(offset, state.queues.min_offset(topic, queue_id)) < first:
                 return _BUSY  # it was reset after the search
         return None
+
+    async def _hide_resent(self, queue: QueueState, first: int, units: Sequence[tuple[int, ...]]) -> bool:
+        """Hide the resent dead letters that `units` begin with, at offset `first`. Return whether there were any."""
+        state, end = self._state, first
+        for position, _size, _code in units:
+            data = await state.reader.read_anywhere(position)
+            if data is None or not await self._is_resent(decode_record(data)) or self._is_unread(queue, end):
+                break
+            end += 1
+        if end == first or queue.gone or state.topics.is_being_deleted(queue.topic):
+            return False
+        op = ("topic_floor", queue.topic, [[queue.queue_id, end]], True)
+        return await is_committed(partial(state.proposer.propose_op, op))
+
+    def _is_unread(self, queue: QueueState, offset: int) -> bool:
+        """Return whether a dead-letter topic that is itself held keeps the message at `offset` for a subscriber."""
+        holds, pops, topic = self._state.holds, self._state.tables.pop, queue.topic
+        return topic in holds and any(
+            (holds.offset_of(group, topic, queue.queue_id) or 0) <= offset or pops.first_in_flight(group, topic)
+            for group in holds.subscribers(topic)
+        )
 
     async def _is_resent(self, letter: Record) -> bool:
         """Return whether `quorate dlq resend` has copied a dead letter to its group's retry topic."""

@@ -20,7 +20,7 @@ from broker.remoting.responses import (
 )
 from broker.remoting.stale_offsets import respond_with_stale_offset
 from broker.service import ErrorCode, Failure
-from broker.storage.records import UNIT, decode_record
+from broker.storage.records import UNIT, decode_record, store_timestamp_of
 from broker.storage.store_times import LOWER, earliest_store_time
 from quorate.access.control import Principal
 from quorate.remoting.bodies import (
@@ -110,6 +110,8 @@ class QueryProcessor:
         if ext.get("_UNIQUE_KEY_QUERY", "").lower() == "true":
             wanted = UNIQUE_KEYS_PER_QUERY
         wanted = max(1, min(wanted, KEYS_PER_QUERY_MAX))
+        if self._state.tables.moves.has_any(topic, self._queues.queues_of(topic)):
+            end_ms = LOG_END  # the index has the time of the move
         if self._state.index.is_long:
             return _in_job(self._broker, self._query_long, request, conn, (topic, key, wanted, begin_ms, end_ms))
         positions = sorted(self._state.index.lookup(topic, key, wanted, begin_ms, end_ms), reverse=True)
@@ -131,7 +133,8 @@ class QueryProcessor:
         return self._query_response(request, _as_many_as_fit(filter(None, records)))
 
     def _query_response(self, request: Command, found: list[bytes]) -> bytes:
-        found = [record for record in found if is_findable(self._state, record)]
+        end_s = optional(request.ext, "endTimestamp", int, LOG_END) // 1000
+        found = [each for each in found if is_findable(self._state, each) and store_timestamp_of(each) // 1000 <= end_s]
         if self._broker.authorizer.is_on:
             # The index compares only hashes, so a chosen key can match the messages of any topic.
             found = [record for record in found if decode_record(record).topic == request.ext["topic"].encode()]

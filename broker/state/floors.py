@@ -23,6 +23,7 @@ class TopicFloors:
         self._queues = queues
         self._purged: dict[str, dict[int, int]] = {}
         self._pending: Counter[str] = Counter()
+        self.on_rising: list[Callable[[str], None]] = []
         self.on_raised: list[Callable[[], None]] = []
 
     def is_pending(self, topic: str) -> bool:
@@ -49,6 +50,8 @@ class TopicFloors:
 
     def _raise(self, _term: int, topic: str, rows: list[list[int]], is_purge: bool) -> None:
         self._end(topic)
+        for listener in self.on_rising:
+            listener(topic)
         for table in (self._queues.floors, self._purged) if is_purge else (self._queues.floors,):
             floors = table.setdefault(topic, {})
             for queue_id, offset in rows:

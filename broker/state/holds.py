@@ -19,7 +19,7 @@ from broker.state.retry_topics import retry_topics_of
 from broker.state.topics import dlq_topic, retry_topic
 from broker.storage.records import STORE_TIMESTAMP_END, store_timestamp_of
 from quorate.remoting.attributes import HOLD_UNREAD, WORK_QUEUE
-from quorate.remoting.codes import RETRY_TOPIC_PREFIX
+from quorate.remoting.codes import DLQ_TOPIC_PREFIX, RETRY_TOPIC_PREFIX
 
 if TYPE_CHECKING:
     from broker.state.replicated import ReplicatedTables
@@ -138,6 +138,11 @@ class Holds:
         tables = self._tables
         return tables.groups.get(group) is not None and any(map(self.__contains__, tables.offsets.topics_of(group)))
 
+    def owner_of_letters(self, topic: str) -> str | None:
+        """Return the group for which `topic` holds dead letters until they are resent or dismissed, if any."""
+        group = topic.removeprefix(DLQ_TOPIC_PREFIX)
+        return group if group != topic and not self.is_work_queue(topic) and self.is_holder(group) else None
+
     def offset_of(self, group: str, topic: str, queue_id: int) -> int | None:
         """Return the offset from which a queue's messages wait for a subscriber, or None if none of them does.
 
@@ -149,17 +154,19 @@ class Holds:
             return 0 if config is None or queue_id < config.read_queue_nums else None
         return offset
 
-    def start(self, topic: str, queue_id: int) -> int:
+    def start(self, group: str, topic: str, queue_id: int) -> int:
         """Return the lowest offset that a group may start at, or be reset to, in a queue.
 
         In a work queue, that excludes what the subscribers have received, even before the queue's floor has followed.
+        Any of them shows where that ends for a new group, and so does a deleted group that has left its offsets.
         """
-        low, high = self._queues.offsets_of(topic, queue_id)
+        offsets, (low, high) = self._tables.offsets, self._queues.offsets_of(topic, queue_id)
         if not self.is_work_queue(topic) or not self.are_subscribers_known(topic):
             return low
         self.started.add(topic)
-        groups = islice(self.subscribers(topic), READERS_SAMPLED)
-        return min(high, max(low, min((self.offset_of(group, topic, queue_id) or 0 for group in groups), default=0)))
+        groups = list(islice(self.subscribers(topic), READERS_SAMPLED)) or list(islice(offsets.groups_of(topic), 1))
+        groups += [group] * offsets.has_offsets(group, topic)
+        return min(high, max(low, min((offsets.query(each, topic, queue_id) or 0 for each in groups), default=0)))
 
     def first_needed(self, topic: str) -> Steps[dict[int, tuple[int, str | None]]]:
         """Find the first needed offset in each queue of a topic that has one, and the group that needs it.
@@ -186,10 +193,11 @@ class Holds:
         return self.subscribers(topic) if self.are_subscribers_known(topic) else iter(())
 
     def _unfinished(self, topic: str, groups: Iterator[str]) -> Steps[dict[int, tuple[int, str | None]]]:
-        """Find each queue's first offset that one of `groups` has yet to finish. A queue without a reader keeps all."""
-        queue_ids = self._queues.queues_of(topic)
+        """Find each queue's first offset that one of `groups` has yet to finish. Without a group, all are unread."""
+        queue_ids, is_read = self._queues.queues_of(topic), False
         first: dict[int, tuple[int, str | None]] = {}
         for group in groups if queue_ids else ():
+            is_read = True
             # The offsets are read first, because a pop takes messages from there into flight.
             offsets = [self.offset_of(group, topic, queue_id) for queue_id in queue_ids]
             in_flight = yield from self._first_in_flight(group, topic)
@@ -199,7 +207,9 @@ class Holds:
                     if queue_id not in first or offset < first[queue_id][0]:
                         first[queue_id] = offset, group
             yield from repeat(None, 1 + len(queue_ids) // QUEUES_PER_STEP)
-        return {queue_id: first.get(queue_id, (0, None)) for queue_id in queue_ids}
+        # A queue that was closed before the groups came is not theirs. What a work queue has left there is unfinished.
+        unread = NOTHING_NEEDED if is_read and not self.is_work_queue(topic) else 0
+        return {queue_id: first.get(queue_id, (unread, None)) for queue_id in queue_ids}
 
     # ------------------------------------------------------------------------------------------------------- searching
 

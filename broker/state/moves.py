@@ -8,7 +8,7 @@ thus differs from the first copy's offset, and any consumer's offset shows by it
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any, Final, NamedTuple
 
 from broker.state.table import Operation, PendingTable
@@ -30,6 +30,10 @@ class QueueMoves(PendingTable[tuple[str, int], tuple[Move, ...]]):
     """Maps (topic, queue id) to the queue's latest moves, oldest first."""
 
     __slots__ = ()
+
+    def has_any(self, topic: str, queue_ids: Iterable[int]) -> bool:
+        """Return whether a queue has been moved. Its messages' times may then be older than their place in the log."""
+        return any((topic, queue_id) in self.committed for queue_id in queue_ids)
 
     def translate(self, topic: str, queue_id: int, offset: int) -> int:
         """Return the offset at which a consumer continues that has come as far as `offset`."""

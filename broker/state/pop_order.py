@@ -97,6 +97,7 @@ class PopOrder:
             # Any other change of the group's offset discards the window.
             "offsets": Operation(apply=lambda _term, rows: self._forget(row[:3] for row in rows)),
             "pop": Operation(apply=lambda _term, rows: self._forget(row[:3] for row in rows if row[_NEXT] >= 0)),
+            "queue_moved": Operation(apply=self._queue_moved),
             "topic_del": Operation(apply=lambda _term, name, _wall_ms: self._remove(1, name)),
             "group_del": Operation(apply=lambda _term, name, _clean, _wall_ms: self._remove(0, name)),
         }
@@ -150,6 +151,17 @@ class PopOrder:
         if message is not None:
             message.invisible_ms = invisible_ms
             message.visible_at = self._monotonic() + invisible_ms / 1000
+
+    def _queue_moved(self, _term: int, topic: str, queue_id: int, _first: int, _end: int, dropped: list[int]) -> None:
+        """Translate the expired windows of a queue, so that their attempt counts and acknowledgements survive."""
+        for key in [(group, topic, queue_id) for group in self._offsets.readers_of(topic)]:
+            if (window := self._windows.get(key)) is not None:
+                self._drop(key)
+                window.messages = [message for message in window.messages if message.offset not in dropped]
+                for message in window.messages:
+                    message.offset = self._offsets.moves.translate(topic, queue_id, message.offset)
+                if window.messages:
+                    self._windows[key] = window
 
     def _forget(self, keys: Iterable[list[Any]]) -> None:
         if self._windows:

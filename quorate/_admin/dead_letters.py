@@ -219,11 +219,16 @@ class DeadLetterAdmin(AdminRequests):
                 each for each in queues if (each.broker_name, each.queue_id) >= (after.broker_name, after.queue_id)
             ]
 
+        async def after_moves(queue: MessageQueue, offset: int) -> int:
+            """Return the present place of an offset. Brokers redirect a pull from before a move."""
+            is_hidden = offset < await consumer.min_offset(queue)
+            return (await consumer.pull(queue, offset, max_messages=1)).next_offset if is_hidden else offset
+
         async def range_of(queue: MessageQueue) -> tuple[MessageQueue, int, int]:
             first = await (consumer.min_offset(queue) if begin_ms is None else consumer.search(queue, begin_ms))
             end = await (consumer.max_offset(queue) if end_ms is None else consumer.search(queue, end_ms))
             if after is not None and (queue.broker_name, queue.queue_id) == (after.broker_name, after.queue_id):
-                first = max(first, after.queue_offset + 1)
+                first = max(first, await after_moves(queue, after.queue_offset + 1))
             return queue, first, end
 
         async def ranges_in(name: str) -> list[tuple[MessageQueue, int, int]]:
@@ -234,6 +239,8 @@ class DeadLetterAdmin(AdminRequests):
             offset = first
             while offset < end:
                 result = await consumer.pull(queue, offset, max_messages=min(PAGE_MESSAGES, end - offset))
+                if offset < result.min_offset:
+                    end = await after_moves(queue, end)
                 page = [
                     raw
                     for raw in result.messages

@@ -749,6 +749,8 @@ class DrainTopic(msgspec.Struct, kw_only=True):
     lag: dict[str, int] = {}
     """The number of unfinished messages of each consumer group that has offsets or a subscription here."""
     broadcast_groups: list[str] = []
+    holds_dead_letters: bool = False
+    """Whether the messages are dead letters that stay until they are resent or dismissed, whoever has read them."""
 
 
 class DrainStatus(msgspec.Struct, kw_only=True):

@@ -5,10 +5,14 @@ from __future__ import annotations
 from typing import Any
 
 import quorate
+from broker.cluster.subscriptions import PAUSE_S
 from quorate._consume.pop import pop
 from quorate.pull import subscription_of
 from tests.support.broker.node_rig import Cluster
 from tests.support.env import wait_until
+
+HELD = {"hold.unread": True}
+WORK = {"work.queue": True}
 
 
 def out(cluster: Cluster) -> int:
@@ -21,6 +25,15 @@ async def fill(mq: quorate.Client, count: int, *, queues: int = 1) -> None:
     for number in range(count):
         await mq.send_soon("jobs", str(number), queue=quorate.MessageQueue("jobs", "broker-a", number % queues))
     await mq.flush()
+
+
+async def declare(mq: quorate.Client, count: int, attributes: dict[str, bool], *groups: str, queues: int = 1) -> None:
+    """Fill a topic, give it `attributes` and subscribers, and let its leader ask the other Raft groups for more."""
+    await fill(mq, count, queues=queues)
+    await mq.admin.create_topic("jobs", attributes=attributes)
+    for group in groups:
+        await mq.admin.create_group(group, topics=["jobs"])
+    await mq.clock.sleep(2 * PAUSE_S)
 
 
 async def receive(inbox: quorate.Inbox, *, within_s: float = 10) -> quorate.ReceivedMessage:

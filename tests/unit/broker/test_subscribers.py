@@ -6,15 +6,14 @@ import trio
 import quorate
 from broker.cluster.subscriptions import JUST_DELETED_S
 from broker.consume.expired import SCAN_INTERVAL_S
+from broker.state.holds import READERS_SAMPLED
+from quorate._admin.drain import DrainAdmin
 from quorate.cluster.checkup import retention_findings
 from quorate.remoting.codes import RequestCode
-from tests.support.broker.trims import SHORT, pass_traffic
-from tests.support.client.jobs import fill, finish_all, receive
+from tests.support.broker.trims import SHORT, pass_traffic, store
+from tests.support.client.jobs import HELD, WORK, declare, fill, finish_all, receive, reject
 from tests.support.client.whole_cluster import second_raft_group, whole_cluster
 from tests.support.env import wait_until
-
-HELD = {"hold.unread": True}
-WORK = {"work.queue": True}
 
 
 async def lags(mq):
@@ -146,3 +145,76 @@ async def test_a_new_group_neither_lags_in_a_closed_queue_nor_holds_it(tmp_path,
         await pass_traffic(cluster.nodes["n0"])
         assert cluster.nodes["n0"].state.holds.oldest is None
         assert {each.expired for each in await mq.admin.groups()} == {0}
+
+
+async def test_a_closed_queue_is_not_held_after_its_last_reader_is_deleted(tmp_path):
+    async with whole_cluster(tmp_path, group=SHORT) as (mq, _, cluster):
+        node = cluster.nodes["n0"]
+        await declare(mq, 0, HELD, "old", queues=2)
+        await store(node, "jobs", 10, queue_id=1, nbytes=node.config.group.entry_bytes_max // 8)
+        assert len(await finish_all(mq, "old")) == 10
+        await mq.admin.create_topic("jobs", write_queues=1)
+        await mq.admin.create_topic("jobs", read_queues=1)
+        await mq.admin.create_group("new", topics=["jobs"])
+        await mq.admin.delete_group("old")
+        size = await pass_traffic(node, 40)
+        assert size <= 12, (size, node.state.holds.oldest, node.state.holds.obstacles)
+
+
+@pytest.mark.parametrize("pop", [False, True])
+async def test_the_slowest_of_many_groups_misses_nothing_in_an_added_queue(tmp_path, pop):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        node = cluster.nodes["n0"]
+        await declare(mq, 0, WORK, *[f"g{n}" for n in range(READERS_SAMPLED)], "audit")
+        await mq.admin.create_topic("jobs", queues=2, attributes={})
+        await store(node, "jobs", 5, queue_id=1)
+        for n in range(READERS_SAMPLED):
+            await mq.pull_consumer(f"g{n}").commit(quorate.MessageQueue("jobs", "broker-a", 1), 5)
+        await trio.sleep(40)
+        assert {e.group: e.lag for e in await mq.admin.groups()}["audit"] == 5
+        assert len(await finish_all(mq, "audit", start="first", pop=pop)) == 5
+
+
+async def test_a_deleted_groups_message_in_flight_does_not_bring_back_finished_ones(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, _, _):
+        await declare(mq, 20, WORK, "g")
+        async with mq.subscribe("jobs", group="g", pop=True) as inbox:
+            messages = [await receive(inbox) for _ in range(20)]
+            for each in messages[1:]:
+                await each.ack()
+            await trio.sleep(1)
+            await mq.admin.delete_group("g", clean_offsets=False)
+            assert len(await finish_all(mq, "other", pop=True)) <= 1
+
+
+async def test_a_learned_new_group_gets_no_finished_message(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, namesrv, first), second_raft_group(tmp_path, namesrv):
+        await mq.admin.create_topic("jobs", queues=1, attributes=WORK)
+        await mq.admin.create_group("workers", topics=["jobs"])
+        await mq.admin.create_group("new")
+        await trio.sleep(30)
+        b = quorate.MessageQueue("jobs", "broker-b", 0)
+        for n in range(3):
+            await mq.send("jobs", str(n), queue=b)
+        await mq.pull_consumer("workers").commit(b, 3)
+        await mq.admin.call(first.address("n0"), RequestCode.SUBSCRIBE_GROUP, {"consumerGroup": "new", "topic": "jobs"})
+        await mq.admin.create_topic("unrelated")
+        await trio.sleep(30)
+        assert await finish_all(mq, "new") == []
+
+
+@pytest.mark.parametrize("alerts", [False, True])
+async def test_a_drain_reports_held_dead_letters_whoever_reads_them(tmp_path, alerts):
+    async with whole_cluster(tmp_path) as (mq, namesrv, first):
+        await declare(mq, 1, WORK, "g")
+        await reject(mq, "g")
+        if alerts:
+            assert len(await finish_all(mq, "alerts", "%DLQ%g", start="first")) == 1
+        async with second_raft_group(tmp_path, namesrv):
+            await mq.admin.create_topic("jobs", queues=1, attributes=WORK)
+            drain = DrainAdmin(mq.admin._client)
+            await drain.set_draining("broker-a", True)
+            await trio.sleep(60)
+            assert first.nodes["n0"].state.holds.oldest[0].topic == "%DLQ%g"
+            report = await drain.report("broker-a")
+            assert [each.kind for each in report.remaining] == ["dead-letters"], (report.remaining, report.is_finished)

@@ -8,27 +8,17 @@ from broker.consume.expired import SCAN_INTERVAL_S
 from broker.state.holds import STEPS_AT_ONCE
 from quorate.remoting.bodies import SubscriptionGroupConfig, TopicConfig
 from tests.support.broker.trims import SEGMENT_BYTES, SHORT, SMALL, fill_segments, log, pass_traffic, store
-from tests.support.client.jobs import fill, finish_all, receive
+from tests.support.client.jobs import WORK, declare, fill, finish_all, receive
 from tests.support.client.whole_cluster import whole_cluster
-from tests.support.env import wait_until
 
-WORK = {"work.queue": True}
 LARGE = SEGMENT_BYTES * 3 // 4
-
-
-async def work_queue(mq, count, *groups):
-    await fill(mq, count)
-    await mq.admin.create_topic("jobs", attributes=WORK)
-    for group in groups:
-        await mq.admin.create_group(group, topics=["jobs"])
 
 
 @pytest.mark.parametrize("pop", [False, True], ids=["pull", "pop"])
 @pytest.mark.parametrize("clean", [False, True], ids=["offsets kept", "offsets deleted"])
 async def test_finished_messages_are_not_delivered_again_after_their_group_is_deleted(tmp_path, pop, clean):
-    async with whole_cluster(tmp_path) as (mq, _, cluster):
-        await work_queue(mq, 20)
-        await wait_until(lambda: cluster.nodes["n0"].state.holds.are_subscribers_known("jobs"))
+    async with whole_cluster(tmp_path) as (mq, _, _):
+        await declare(mq, 20, WORK)
         async with mq.subscribe("jobs", group="g", pop=pop) as inbox:
             for _ in range(20):
                 await (await receive(inbox)).ack()
@@ -39,8 +29,7 @@ async def test_finished_messages_are_not_delivered_again_after_their_group_is_de
 
 async def test_neither_a_new_group_nor_a_reset_goes_back_to_what_all_groups_have_finished(tmp_path):
     async with whole_cluster(tmp_path) as (mq, _, _):
-        await work_queue(mq, 3, "quick", "slow")
-        await trio.sleep(2)
+        await declare(mq, 3, WORK, "quick", "slow")
         queue = quorate.MessageQueue("jobs", "broker-a", 0)
         await mq.pull_consumer("quick").commit(queue, 3)
         await mq.pull_consumer("slow").commit(queue, 1)
@@ -50,7 +39,7 @@ async def test_neither_a_new_group_nor_a_reset_goes_back_to_what_all_groups_have
 
 async def test_the_floor_follows_the_first_unfinished_message_on_all_members(tmp_path):
     async with whole_cluster(tmp_path, 3) as (mq, _, cluster):
-        await work_queue(mq, 3, "g")
+        await declare(mq, 3, WORK, "g")
         async with mq.subscribe("jobs", group="g", pop=True) as inbox:
             first, second, third = [await receive(inbox) for _ in range(3)]
             for acknowledged, floor in (([first, third], 1), ([second], 3)):

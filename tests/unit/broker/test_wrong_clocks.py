@@ -67,3 +67,22 @@ async def test_messages_of_a_leader_whose_clock_is_behind_expire_on_time(tmp_pat
         assert first_offsets(cluster) == {0}
         await trio.sleep(SCANS_S)
         assert first_offsets(cluster) == {1}
+
+
+async def test_a_followers_wrong_clock_makes_no_delayed_message_early(tmp_path):
+    async with whole_cluster(tmp_path, 3) as (mq, _, cluster):
+        await mq.admin.create_topic("jobs", queues=1)
+        await lead(cluster, "n2")
+        await mq.send("jobs", "in an hour", delay_level=17)
+        await restart(cluster, "n1", 7_200_000)
+        await cluster.kill("n2")
+        await restart(cluster, "n0")
+        await lead(cluster, "n0")
+        await mq.send("other", "plain")
+        await trio.sleep(3)
+        await restart(cluster, "n1")  # its clock is corrected; it has never led
+        await cluster.start("n2")
+        await trio.sleep(5)
+        await lead(cluster, "n1")
+        await trio.sleep(20)
+        assert cluster.nodes["n1"].state.queues.max_offset("jobs", 0) == 0

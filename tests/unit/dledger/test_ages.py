@@ -98,7 +98,8 @@ def test_a_start_with_a_wrong_wall_clock_deletes_nothing_for_an_hour() -> None:
         (0, [2, 0], 0, 0),
         (0, [-2, 0], 0, 0),
         (2, [0], 0, 2),
-        (-2, [0], -2, 0),
+        (-2, [0], -2, -2),
+        (0, [2], 0, 0),
         (2, [], None, 2),
     ],
 )
