@@ -6,6 +6,7 @@ import json
 import signal
 import subprocess
 from functools import partial
+from pathlib import Path
 
 import pytest
 
@@ -13,7 +14,9 @@ from quorate.cli.backup_bucket import writing
 from quorate.runtime.real import real_env
 from quorate.runtime.system.bucket import Bucket
 from tests.support.cluster.harness import QUORATE, cluster, config_with, quorate, wait_for
+from tests.support.formats import unpack
 from tests.support.object_store import BUCKET, object_store
+from tests.support.trees import TESTS
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(900)]
 
@@ -79,6 +82,25 @@ def test_a_cluster_is_restored_from_its_newest_backup_and_old_ones_are_pruned(tm
         refused = s3("backup", url, "--data", str(running.data), "--keep", "1", check=False)
         assert (refused.returncode, "does not continue" in refused.stderr) == (2, True)
     s3("backup", "verify", f"{url}/{index}")
+
+
+def test_the_backups_of_an_earlier_release_are_restored_and_continued(tmp_path, s3, variables):
+    url, objects, data = f"{BUCKET}/released", tmp_path / "objects", tmp_path / "data"
+    bucket = Bucket(url, variables)
+    unpack(TESTS / "formats" / "v5" / "bucket.tar.xz", objects)
+    for path in filter(Path.is_file, objects.rglob("*")):
+        bucket.put(path.relative_to(objects).as_posix(), path.read_bytes())
+    older, newer = sorted(bucket.objects("backups"))
+    s3("backup", "verify", f"{url}/{older}")
+    assert json.loads(s3("backup", "verify", url, "--json").stdout)["folder"] == f"{url}/{newer}"
+    s3("restore", url, "--data", str(data))
+    with cluster(data, config=config_with(segment_bytes=8 << 20)):
+        lines = quorate("consume", "orders", "--json", "--data", str(data)).stdout.splitlines()
+        assert sorted(json.loads(line)["body"] for line in lines) == ["one", "three", "two"]
+        assert (
+            json.loads(s3("backup", url, "--data", str(data), "--keep", "1", "--json").stdout)["deleted_backups"] == 2
+        )
+    s3("backup", "verify", url)
 
 
 def test_failures_are_explained_and_damage_no_earlier_backup(tmp_path, s3, variables):

@@ -7,12 +7,17 @@ import time
 import tomllib
 
 import pytest
+import trio
 from celery import chain
 from kombu import pools
 
 from quorate import AccessDenied, CertificateError
+from quorate.blocking import connect
+from quorate.remoting.message import PROPERTY_PRIORITY
 from tests.support.celery_app import make_app, runs, url_of, worker, worker_command, worker_environment
 from tests.support.cluster.harness import cluster, quorate, wait_for
+from tests.support.cluster.workload import delayed_messages
+from tests.support.released import celery_sample
 
 pytestmark = pytest.mark.cluster
 WAIT_S = 120
@@ -63,6 +68,36 @@ def test_a_worker_runs_tasks_obeys_commands_and_sends_events(running, tmp_path, 
         with app.connection() as connection:
             assert connection.default_channel.queue_declare("celery", passive=True).message_count == 0
     assert runs(tmp_path) == {"watched": 1}
+
+
+def test_a_worker_runs_the_tasks_that_an_earlier_release_sent(running, tmp_path):
+    url, sample = url_of(running.namesrv), celery_sample("v5")
+    with connect(running.namesrv) as mq, make_app(url, tmp_path) as app:
+
+        def send(*names):
+            for each in map(sample["messages"].get, names):
+                properties = dict(each["properties"])
+                tag, priority = properties.pop("TAGS", None), properties.pop(PROPERTY_PRIORITY, None)
+                mq.send(
+                    each["topic"], each["body"], tag=tag, priority=priority and int(priority), properties=properties
+                )
+
+        for topic, config in sample["topics"].items():
+            mq.admin.create_group(topic)
+            mq.admin.create_topic(topic, **config)
+        send("plain", "eta", "far-eta", "retry", "priority")
+        with worker(url, tmp_path, "a", "-P", "solo"):
+            wait_for_workers(app, 1)
+            assert app.AsyncResult("retry").get(WAIT_S, interval=0.05) == 1
+            send("exchange", "broadcast", "revoke")
+            wait_for(lambda: len(runs(tmp_path)) == 5, WAIT_S, "the tasks")
+            wait_for(
+                lambda: app.control.inspect(limit=1).revoked() == {"a@test": ["revoked"]}, WAIT_S, "the revocation"
+            )
+            assert app.control.inspect(limit=1, timeout=WAIT_S).scheduled() == {"a@test": []}
+        assert [each.topic for each in trio.run(delayed_messages, running.namesrv)] == ["celery-queue-celery"]
+    assert next(iter(runs(tmp_path))) == "priority"
+    assert runs(tmp_path) == dict.fromkeys(["priority", "plain", "eta", "exchange", "broadcast"], 1)
 
 
 def test_a_new_worker_learns_which_tasks_are_revoked(running, tmp_path):

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.cluster.harness import wait_for
+from tests.support.cluster.installation import LAST_RELEASE
 from tests.support.formats import unpack
 from tests.support.kubernetes import images
 from tests.support.kubernetes.node import WITHIN_S, Node
@@ -19,7 +20,7 @@ from tests.support.trees import ROOT
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(3600)]
 
-LAST_RELEASE, LAST_VERSION = "babc2473", "0.3.0"
+LAST_VERSION = "0.4.0"
 
 
 def secret(release: Release, name: str) -> dict[str, bytes]:

@@ -29,8 +29,9 @@ from quorate.telemetry import OpenTelemetryHooks
 from tests.support.public_api import members_of
 from tests.support.released import interfaces, missing, promises_of
 
-RELEASED = {release: promises_of(release) for release in ("v2", "v3", "v4")}
+RELEASED = {release: promises_of(release) for release in ("v2", "v3", "v4", "v5")}
 each_release = pytest.mark.parametrize("release", RELEASED)
+each_release_since_0_3 = pytest.mark.parametrize("release", ["v4", "v5"])
 POSITIONAL = ("POSITIONAL_ONLY", "POSITIONAL_OR_KEYWORD")
 
 
@@ -76,9 +77,10 @@ def test_python_programs_find_what_they_import(release: str) -> None:
     assert faults == []
 
 
-def test_a_released_state_machine_needs_no_new_method() -> None:
+@each_release_since_0_3
+def test_a_released_state_machine_needs_no_new_method(release: str) -> None:
     name = "dledger.group.StateMachine"
-    assert members_of(name).keys() == RELEASED["v4"]["python"][name]["members"].keys()
+    assert members_of(name).keys() == RELEASED[release]["python"][name]["members"].keys()
 
 
 def a_client() -> Client:
@@ -130,8 +132,9 @@ def test_exit_codes_and_settings_are_what_they_were(release: str) -> None:
         assert set(names) <= {field.name for field in attrs.fields(getattr(config, section))}
 
 
-def test_request_codes_routes_properties_and_scenario_keys_remain(tmp_path: Path) -> None:
-    assert missing(RELEASED["v4"]["interfaces"], interfaces(tmp_path)) == []
+@each_release_since_0_3
+def test_request_codes_routes_properties_and_scenario_keys_remain(tmp_path: Path, release: str) -> None:
+    assert missing(RELEASED[release]["interfaces"], interfaces(tmp_path)) == []
 
 
 def test_every_module_still_has_its_names() -> None:
@@ -150,4 +153,4 @@ def test_client_metrics_keep_their_names() -> None:
     provider = Mock()
     OpenTelemetryHooks(meter_provider=provider)
     created = {call.args[0] for call in provider.get_meter.return_value.method_calls}
-    assert {*RELEASED["v3"]["client_metrics"], *RELEASED["v4"]["client_metrics"]} <= created
+    assert {name for released in RELEASED.values() for name in released.get("client_metrics", ())} <= created

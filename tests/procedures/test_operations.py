@@ -12,15 +12,13 @@ import pytest
 
 from tests.support.cluster.containers import needs
 from tests.support.cluster.harness import wait_for
-from tests.support.cluster.installation import Installation
+from tests.support.cluster.installation import LAST_RELEASE, Installation
 from tests.support.procedures.guides import section
 from tests.support.procedures.hosts import BALANCER, HOSTS, NAMESRV, Hosts, for_host
 from tests.support.procedures.load import WITHIN_S, Load
 from tests.support.procedures.secured import NODE_FILES, configure_new_cluster, create_user, deploy
 
 pytestmark = [pytest.mark.timeout(900), needs("ip", "unshare", "nsenter", "setpriv", "haproxy", "openssl")]
-
-RELEASE = "babc2473"
 
 
 def test_install_and_the_loss_of_a_host(hosts: Hosts, load: Load) -> None:
@@ -48,11 +46,11 @@ def test_rolling_restart(hosts: Hosts, load: Load) -> None:
 
 
 def test_upgrade_from_the_previous_release(hosts: Hosts, load: Load) -> None:
-    release = Installation(hosts.folder / "programs" / "release", RELEASE)
+    release = Installation(hosts.folder / "programs" / "release", LAST_RELEASE)
     compileall.compile_dir(hosts.folder / "programs/release/code", quiet=2, rx=re.compile("/(tests|benchmarks)/"))
     for host in HOSTS:
         hosts.install(host, release.python)
-    assert "No such command" in hosts.attempt("quorate cert check").stderr
+    assert "--work-queue" not in hosts.run("quorate topic create --help")
     configure_new_cluster(hosts)
     hosts.start()
     hosts.run("quorate health --wait --timeout 180; quorate topic create orders")
@@ -69,7 +67,7 @@ def test_upgrade_from_the_previous_release(hosts: Hosts, load: Load) -> None:
         hosts.run(for_host(restart.block(), host), host)
         wait_for(lambda: hosts.attempt(guide.inline("quorate status")).returncode == 0, WITHIN_S, "a healthy status")
         load.check()
-    hosts.run("quorate doctor; quorate cert check")  # nodes of the release fail the latter
+    hosts.run("quorate doctor; quorate cert check")
     load.check_stored()
 
 

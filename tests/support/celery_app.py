@@ -15,6 +15,7 @@ from pathlib import Path
 from celery import Celery
 from celery.exceptions import Reject
 from kombu import Exchange, Queue
+from kombu.common import Broadcast
 
 from tests.support.trees import ROOT
 
@@ -28,7 +29,7 @@ def make_app(url: str, folder: Path) -> Celery:
     app = Celery("tests", broker=url, backend=os.environ.get("TEST_BACKEND", f"file://{folder}"))
     app.conf.broker_transport = "quorate.celery:Transport"
     app.conf.task_acks_late = True
-    app.conf.task_queues = [Queue("celery"), Queue("feeds", Exchange("news", "topic"), "feed.#")]
+    app.conf.task_queues = [Queue("celery"), Queue("feeds", Exchange("news", "topic"), "feed.#"), Broadcast("all")]
 
     def note(line: object) -> None:
         with (folder / "runs").open("a") as file:

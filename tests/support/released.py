@@ -36,6 +36,11 @@ def promises_of(release: str) -> dict[str, Any]:
     return json.loads((TESTS / "formats" / release / "promises.json").read_text())
 
 
+def celery_sample(release: str) -> dict[str, Any]:
+    """Return the topics and messages that the Celery transport of a release wrote."""
+    return json.loads((TESTS / "formats" / release / "celery.json").read_text())
+
+
 def missing(recorded: Mapping[str, Iterable[str]], now: Facts) -> list[str]:
     return [
         f"{subject}: {fact}" for subject in recorded for fact in recorded[subject] if fact not in now.get(subject, ())

@@ -11,6 +11,9 @@ from pathlib import Path
 from tests.support.formats import unpack
 from tests.support.trees import ROOT
 
+LAST_RELEASE = "90afc59e"
+"""The commit of release 0.4.0."""
+
 
 class Installation:
     """Starts with the code of `commit`. The dependencies are those of the test run."""

@@ -16,6 +16,8 @@ from attrs import Factory, define, field
 
 import quorate
 from quorate import Client, MessageExt, MessageQueue, SendFailed
+from quorate._admin.search import MessageSearch
+from quorate.remoting.bodies import PendingMessage
 from quorate.runtime.env import Clock, Env
 from tests.support.cluster.harness import BROKERS, STATUS_EVERY_S, Cluster, differing, wait_for
 from tests.support.env import HANG_S
@@ -188,6 +190,13 @@ def check_stored(found: Mapping[MessageQueue, Sequence[MessageExt]], receipts: R
     assert not strangers, f"nobody sent these: {strangers[:10]}"
     used = sorted(receipts.acknowledged.values())
     assert all(a != b for a, b in pairwise(used)), "two acknowledgements with the same queue offset"
+
+
+async def delayed_messages(namesrv: str) -> list[PendingMessage]:
+    """Return the first hundred messages that the brokers hold until their due time."""
+    async with quorate.connect(namesrv) as client:
+        listing = await MessageSearch(client.admin, {}).pending(transactions=False, limit=100)
+    return [message for _, message in listing.messages]
 
 
 async def same_logs(env: Env, running: Cluster, *, within_s: float = SAME_LOGS_WITHIN_S) -> None:

@@ -3,27 +3,42 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Sequence
 from pathlib import Path
 
 import pytest
 
 import quorate
+from quorate._admin.search import MessageSearch
 from quorate.remoting.codes import RequestCode, ResponseCode
 from quorate.remoting.command import Command
 from quorate.remoting.pool import Client
 from tests.support.broker.node_rig import Cluster, cluster_of
+from tests.support.broker.trims import SEGMENT_BYTES, SMALL, fill_segments
 from tests.support.client.jobs import out, receive
 from tests.support.client.whole_cluster import whole_cluster
 from tests.support.env import wait_until
 from tests.support.formats import unpack
 from tests.support.holdings import MESSAGES, holdings, lost
-from tests.support.released import missing, promises_of, served_over_http
+from tests.support.released import celery_sample, missing, promises_of, served_over_http
 from tests.support.trees import TESTS
 
 FORMATS = TESTS / "formats"
 SENT = 5
+TASKS = "celery-queue-celery"
+HELD_TOTALS = {
+    "billing": (0, 0, 0),
+    "audit": (2, 0, 0),
+    "leasing": (2, 0, 0),
+    "bouncing": (1, 1, 0),
+    "returning": (1, 1, 0),
+    "dying": (0, 0, 2),
+    TASKS: (2, 0, 1),
+}
+"""The lag, retries and dead letters that release 0.4.0 reported for the groups in its `held-*` directories."""
 each_folder = pytest.mark.parametrize("name", ["node-stopped", "node-killed"])
-each_release_with_pending_work = pytest.mark.parametrize("release", ["v3", "v4"])
+each_held_folder = pytest.mark.parametrize("name", ["held-stopped", "held-killed"])
+each_release_with_pending_work = pytest.mark.parametrize("release", ["v3", "v4", "v5"])
 
 
 async def sent(client: Client, address: str, number: int) -> int:
@@ -49,7 +64,7 @@ async def restart(cluster: Cluster) -> None:
 
 
 @each_folder
-@pytest.mark.parametrize("release", ["v2", "v3", "v4"])
+@pytest.mark.parametrize("release", ["v2", "v3", "v4", "v5"])
 async def test_everything_is_there_and_continues(tmp_path: Path, release: str, name: str) -> None:
     unpack(FORMATS / release / f"{name}.tar.xz", tmp_path)
     recorded = json.loads((FORMATS / release / f"{name}.json").read_text())
@@ -69,15 +84,18 @@ async def test_everything_is_there_and_continues(tmp_path: Path, release: str, n
             await restart(cluster)
 
 
-async def consume(mq: quorate.Client, topic: str, group: str, **options: bool) -> list[quorate.ReceivedMessage]:
-    """Receive and acknowledge the two recorded messages of a topic, and check that there is no third."""
+async def consume(
+    mq: quorate.Client, topic: str, group: str, bodies: Sequence[str] | None = None, **options: bool
+) -> list[quorate.ReceivedMessage]:
+    """Receive and acknowledge `bodies`, by default a topic's two recorded messages, and check that no more follow."""
+    bodies = [f"{topic} 0", f"{topic} 1"] if bodies is None else bodies
     messages = []
     async with mq.subscribe(topic, group=group, start="first", **options) as inbox:  # type: ignore[arg-type]
-        for _ in range(2):
+        for _ in bodies:
             messages.append(await receive(inbox, within_s=90))
             messages[-1].ack()
         assert await inbox.receive(timeout=1) is None
-    assert sorted(message.body.decode() for message in messages) == [f"{topic} 0", f"{topic} 1"]
+    assert sorted(message.body.decode() for message in messages) == sorted(bodies)
     return messages
 
 
@@ -117,9 +135,58 @@ async def test_pending_work_is_completed(tmp_path: Path, release: str, name: str
         await consume(mq, "failed", "failing")
 
 
+@each_held_folder
+async def test_held_topics_open_with_their_messages_offsets_and_lags(tmp_path: Path, name: str) -> None:
+    unpack(FORMATS / "v5" / f"{name}.tar.xz", tmp_path)
+    recorded = json.loads((FORMATS / "v5" / f"{name}.json").read_text())
+    async with whole_cluster(tmp_path, group=SMALL) as (mq, _, cluster):
+        for _ in range(2):  # the second start reads a checkpoint of this version
+            assert lost(recorded, await holdings(mq.remoting, cluster.address("n0"))) == []
+            assert out(cluster) == 2
+            totals = {group: (await mq.admin.group_progress(group)).totals for group in HELD_TOTALS}
+            assert {group: (each.lag, each.retries, each.dead_letters) for group, each in totals.items()} == HELD_TOTALS
+            await cluster.nodes["n0"].state.checkpoint()
+            await restart(cluster)
+
+
+@each_held_folder
+@pytest.mark.chaos  # more than a minute of virtual time
+async def test_unfinished_held_messages_outlast_retention(tmp_path: Path, name: str) -> None:
+    unpack(FORMATS / "v5" / f"{name}.tar.xz", tmp_path)
+    tasks = {key: each["body"] for key, each in celery_sample("v5")["messages"].items()}
+    async with whole_cluster(tmp_path, group={**SMALL, "retention_bytes": 5 * SEGMENT_BYTES}) as (mq, _, cluster):
+        await mq.admin.create_topic("filler", queues=1)
+        for _ in range(4):
+            await fill_segments(cluster.nodes["n0"])
+            await mq.clock.sleep(15)  # retention runs, and the recorded delays and invisible times end
+        await restart(cluster)
+
+        await consume(mq, "unread", "new")
+        await consume(mq, "shared", "billing", [])
+        await consume(mq, "shared", "audit", ["shared 2", "shared 3"])
+        await consume(mq, "later", "new")
+        for topic, group, is_pop in [
+            ("leased", "leasing", True),
+            ("bounced", "bouncing", True),
+            ("returned", "returning", False),
+        ]:
+            assert [message.reconsume_times for message in await consume(mq, topic, group, pop=is_pop)] == [1, 1]
+        assert await mq.admin.resend_dead_letters("dying") == 2
+        await consume(mq, "dead", "dying")
+
+        for queue in (TASKS, "celery-queue-abandoned"):
+            waiting = await consume(mq, queue, queue, [tasks["plain"], tasks["priority"]], pop=True)
+            assert [(message.priority, message.reconsume_times) for message in waiting] == [(7, 0), (0, 0)]
+        assert await mq.admin.resend_dead_letters(TASKS) == 1
+        await consume(mq, TASKS, TASKS, [tasks["eta"]], pop=True)
+        ((_, scheduled),) = (await MessageSearch(mq.admin, {}).pending(transactions=False, limit=10)).messages
+        assert scheduled.topic == TASKS
+
+
 async def test_http_routes_and_metrics_keep_their_names_types_and_labels(tmp_path: Path) -> None:
-    unpack(FORMATS / "v4" / "node-stopped.tar.xz", tmp_path)
+    unpack(FORMATS / "v5" / "node-stopped.tar.xz", tmp_path)
     now = await served_over_http(tmp_path)
-    assert missing(promises_of("v4")["http"], now) == []
+    for release in ("v4", "v5"):
+        assert missing(promises_of(release)["http"], now) == []
     families = map(str.split, promises_of("v3")["broker_metrics"])
     assert missing({f"broker {name.removesuffix('_total')}": [kind] for name, kind in families}, now) == []
