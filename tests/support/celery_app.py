@@ -1,7 +1,11 @@
-"""A Celery application for tests with real workers. Each run of a task appends a line to a file."""
+"""A Celery application for tests with real workers. Each run of a task appends a line to a file.
+
+As a program, it is a producer that sends large tasks steadily.
+"""
 
 from __future__ import annotations
 
+import base64
 import os
 import signal
 import subprocess
@@ -9,7 +13,7 @@ import sys
 import time
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from pathlib import Path
 
 from celery import Celery
@@ -17,7 +21,13 @@ from celery.exceptions import Reject
 from kombu import Exchange, Queue
 from kombu.common import Broadcast
 
-from tests.support.trees import ROOT
+from tests.support.trees import TESTS
+
+TASK_BYTES = 256 << 10
+"""The size of the argument of each task that `send_steadily` sends."""
+TASKS_PER_SECOND = 20
+BACKLOG_MAX = 40
+"""`send_steadily` pauses while this many tasks have not started, so that slow workers do not fill a small disk."""
 
 
 def url_of(namesrv: str, namespace: str = "", *, keys: str = "", query: str = "") -> str:
@@ -36,7 +46,7 @@ def make_app(url: str, folder: Path) -> Celery:
             file.write(f"{line}\n")
 
     @app.task(name="run", ignore_result=True, shared=False)
-    def run(name, seconds=0.0):
+    def run(name, seconds=0.0, padding=""):
         note(name)
         time.sleep(seconds)
 
@@ -56,6 +66,12 @@ def make_app(url: str, folder: Path) -> Celery:
             raise Reject(requeue=True)
         return "redelivered"
 
+    @app.task(name="rejected_once", ignore_result=True, shared=False)
+    def rejected_once(name):
+        note(name)
+        if runs(folder)[name] == 1:
+            raise Reject(requeue=False)
+
     return app
 
 
@@ -65,19 +81,38 @@ def runs(folder: Path) -> Counter[str]:
     return Counter(path.read_text().split() if path.exists() else ())
 
 
-def worker_command(name: str, *flags: str) -> list[str]:
-    return [sys.executable, "-m", "celery", "-A", __name__, "worker", "-n", f"{name}@test", "-c", "2", *flags]
+def send_steadily(app: Celery, folder: Path) -> None:
+    """Send the tasks 0, 1, ... until the file `stop` exists, and add a byte to the file `sent` for each.
+
+    Celery does not retry these sends, so the first one that fails raises.
+    """
+    padding = base64.b64encode(os.urandom(TASK_BYTES * 3 // 4)).decode()  # compression must not shrink it much
+    with (folder / "sent").open("ab", buffering=0) as sent:
+        while not (folder / "stop").exists():
+            next_at = time.monotonic() + 1 / TASKS_PER_SECOND
+            if sent.tell() - sum(map(str.isdigit, runs(folder))) < BACKLOG_MAX:
+                app.tasks["run"].apply_async([str(sent.tell())], {"padding": padding}, retry=False)
+                sent.write(b".")
+            time.sleep(max(0.0, next_at - time.monotonic()))
+
+
+def worker_command(name: str, *flags: str, python: str = sys.executable) -> list[str]:
+    return [python, "-m", "celery", "-A", __name__, "worker", "-n", f"{name}@test", "-c", "2", *flags]
 
 
 def worker_environment(url: str, folder: Path) -> dict[str, str]:
-    return {**os.environ, "TEST_BROKER": url, "TEST_FOLDER": str(folder), "PYTHONPATH": str(ROOT)}
+    """Only `tests` is added to the path, so that the interpreter of an earlier release imports its own Quorate."""
+    path = folder / "path"
+    if not path.exists():
+        path.mkdir()
+        (path / "tests").symlink_to(TESTS)
+    return {**os.environ, "TEST_BROKER": url, "TEST_FOLDER": str(folder), "PYTHONPATH": str(path)}
 
 
 @contextmanager
-def worker(url: str, folder: Path, name: str, *flags: str) -> Iterator[subprocess.Popen[bytes]]:
-    """Start a worker, and kill it with its children when the block ends."""
-    command, environment = worker_command(name, *flags), worker_environment(url, folder)
-    with subprocess.Popen(command, env=environment, start_new_session=True) as process:
+def program(url: str, folder: Path, command: list[str]) -> Iterator[subprocess.Popen[bytes]]:
+    """Start a process of this application, and kill it with its children when the block ends."""
+    with subprocess.Popen(command, env=worker_environment(url, folder), cwd=folder, start_new_session=True) as process:
         try:
             yield process
         finally:
@@ -85,5 +120,13 @@ def worker(url: str, folder: Path, name: str, *flags: str) -> Iterator[subproces
                 os.killpg(process.pid, signal.SIGKILL)
 
 
+def worker(
+    url: str, folder: Path, name: str, *flags: str, python: str = sys.executable
+) -> AbstractContextManager[subprocess.Popen[bytes]]:
+    return program(url, folder, worker_command(name, *flags, python=python))
+
+
 if "TEST_FOLDER" in os.environ:
     app = make_app(os.environ["TEST_BROKER"], Path(os.environ["TEST_FOLDER"]))
+    if __name__ == "__main__":
+        send_steadily(app, Path(os.environ["TEST_FOLDER"]))
