@@ -137,6 +137,13 @@ def test_rejected_and_foreign_messages_become_dead_letters(connection, mq):
     assert mq.admin.group_progress(topic_of(connection)).totals.dead_letters == 2
 
 
+def test_a_resent_dead_letter_is_delivered_again(connection, mq):
+    put(connection, "a")
+    get(connection).reject()
+    assert mq.admin.resend_dead_letters(topic_of(connection)) == 1
+    assert get(connection).payload == "a"
+
+
 def test_the_broker_holds_a_task_until_its_eta_even_beyond_the_longest_delay(connection, monkeypatch):
     monkeypatch.setattr(_session, "NEAR_MS", 0)
     monkeypatch.setattr(_session, "FAR_MS", 300)
