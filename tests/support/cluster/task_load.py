@@ -66,17 +66,18 @@ class TaskLoad:
         assert self.producer.wait(WAIT_S) == 0, "a send failed; see the producer's output"
         _wait_until_drained(self.running, BUSY)
         expected, ran = Counter([*map(str, range(self.sent)), "dead"]), runs(self.folder)
-        assert ran.keys() == expected.keys()
+        assert ran.keys() == expected.keys(), f"lost or unexpected: {sorted(ran.keys() ^ expected.keys())}"
         return ran - expected
 
     def check_old_tasks(self) -> None:
         """Check that the scheduled task is pending, and run the dead letter and the abandoned tasks."""
         running, folder = self.running, self.folder
         delayed = trio.run(delayed_messages, running.namesrv)
-        assert {
-            "scheduled": [(each.topic, each.due_ms, each.is_cancelled) for each in delayed],
-            "dead letters": [each["topic"] for each in running.run_json("dlq", "list", BUSY)],
-        } == {"scheduled": [(BUSY, self.due_ms, False)], "dead letters": [BUSY]}
+        assert [(each.topic, each.is_cancelled) for each in delayed] == [(BUSY, False)], f"delayed: {delayed}"
+        # Each leader converts the remaining time with its own clock.
+        assert abs(delayed[0].due_ms - self.due_ms) < 1_000, f"due at {delayed[0].due_ms}, not at {self.due_ms}"
+        letters = running.run_json("dlq", "list", BUSY)
+        assert [each["topic"] for each in letters] == [BUSY], f"dead letters: {letters}"
         before = runs(folder)
         assert running.run_json("dlq", "resend", BUSY, "--yes")["sent"] == 1
         expected = Counter([*ABANDONED_TASKS, "dead"])
@@ -85,7 +86,7 @@ class TaskLoad:
                 wait_for(lambda name=name: runs(folder)[name] > before[name], WAIT_S, f"a run of {name}")
             for group in (BUSY, ABANDONED):
                 _wait_until_drained(running, group)
-        assert runs(folder) - before == expected
+        assert runs(folder) - before == expected, f"these ran: {runs(folder) - before}"
 
 
 def _wait_until_drained(running: Cluster, group: str) -> None:
