@@ -60,6 +60,13 @@ class TaskLoad:
         wanted = len(runs(self.folder)) + count
         self.wait_for(lambda: len(runs(self.folder)) >= wanted, f"{count} more tasks")
 
+    @contextmanager
+    def slowed(self) -> Iterator[None]:
+        """Send at a fifth of the rate during the block."""
+        (self.folder / "slow").touch()
+        yield
+        (self.folder / "slow").unlink()
+
     def finish(self) -> Counter[str]:
         """Stop the producer, wait until the queue is empty, and check that every task ran. Return the extra runs."""
         (self.folder / "stop").touch()
@@ -74,7 +81,7 @@ class TaskLoad:
         running, folder = self.running, self.folder
         delayed = trio.run(delayed_messages, running.namesrv)
         assert [(each.topic, each.is_cancelled) for each in delayed] == [(BUSY, False)], f"delayed: {delayed}"
-        # Each leader converts the remaining time with its own clock.
+        # Each leader converts the due time with its own wall clock.
         assert abs(delayed[0].due_ms - self.due_ms) < 1_000, f"due at {delayed[0].due_ms}, not at {self.due_ms}"
         letters = running.run_json("dlq", "list", BUSY)
         assert [each["topic"] for each in letters] == [BUSY], f"dead letters: {letters}"
