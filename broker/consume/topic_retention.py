@@ -18,7 +18,7 @@ from broker.jobs import TOO_MANY_READS
 from broker.peer_versions import FLOORS_SINCE, upgrade_problem
 from broker.service import TOPIC_DELETED, Callback, Caller, ErrorCode, Failure, failure_of, ignore_result
 from broker.state.deletions import pop_retry_topics_of
-from broker.state.holds import STEPS_AT_ONCE
+from broker.state.holds import STEPS_AT_ONCE, Hold
 from broker.state.proposer import is_committed
 from broker.state.retry_topics import owner_of
 from broker.state.topics import HALF_TOPIC
@@ -39,6 +39,7 @@ if TYPE_CHECKING:
 CHECKS_PER_RESERVE_TIME: Final = 100
 """A topic is checked this often within its retention time, but at most once per scan."""
 TOPICS_PER_ENTRY: Final = 50
+SHORT_LIVED_HOURS: Final = 1
 _TICK_S: Final = 1.0
 _SYSTEM_QUEUES: Final = (SCHEDULE_TOPIC, TIMER_TOPIC, HALF_TOPIC)
 """These keep only what has yet to be delivered, which `retention_floor` covers."""
@@ -81,16 +82,22 @@ class TopicRetention:
         if state.is_ready_leader and not state.raft.older_members(FLOORS_SINCE):
             await self._hide_finished(started)
             await self._expire_all()
-        if state.is_ready_leader and (kept := await holds.run_steps(self._first_kept())):
+        short_lived: list[Hold] = []
+        if state.is_ready_leader and (kept := await holds.run_steps(self._first_kept(short_lived))):
+            holds.short_lived = short_lived
             # Once it is finished, a held message may be kept for replay.
-            state.raft.release_before(kept if holds.oldest is None else min(kept, holds.oldest[0].position))
+            first_held = kept if holds.oldest is None else holds.oldest[0].position
+            state.raft.release_before(min(kept, first_held, *(each.position for each in short_lived)))
             state.reappend_before(kept, is_urgent=False)
 
-    def _first_kept(self) -> Steps[int]:
-        """Find the position before which all messages may be deleted or moved, or 0 if that frees no segment."""
+    def _first_kept(self, short_lived: list[Hold]) -> Steps[int]:
+        """Find the position before which all messages may be deleted or moved, or 0 if that frees no segment.
+
+        Besides the held ones, those of `short_lived`, which this fills, must be moved first.
+        """
         state, queues, holds = self._state, self._state.queues, self._state.holds
         kept, segment_bytes = state.raft.trim_limit(), state.config.group.segment_bytes
-        for topic in (self._keeping, *queues.topics()):
+        for topic in dict.fromkeys((self._keeping, *queues.topics())):
             if kept < queues.trimmed_to + segment_bytes:
                 return 0
             owner = owner_of(topic)
@@ -99,10 +106,19 @@ class TopicRetention:
                 first = 0 if owner is None else state.offsets.query(owner, topic, queue_id) or 0
                 position, hold = queues.first_position(topic, queue_id, first), holds.found.get((topic, queue_id))
                 if position is not None and position < min(kept, kept if hold is None else hold.position):
-                    kept, self._keeping = position, topic
+                    if self._is_short_lived(topic):
+                        short_lived.append(Hold(position, topic, None, queue_id, first))
+                    else:
+                        kept, self._keeping = position, topic
                 yield
             yield
         return kept - kept % segment_bytes
+
+    def _is_short_lived(self, topic: str) -> bool:
+        """Return whether a topic has only broadcasts that soon expire by their own time, wherever they lie."""
+        state, config = self._state, self._state.topics.get(topic)
+        hours = RESERVE_TIME.of({} if config is None else config.attributes)
+        return 0 < hours <= SHORT_LIVED_HOURS and topic in state.queues.floors and not state.offsets.readers_of(topic)
 
     async def _hide_finished(self, started: set[str]) -> None:
         """Raise the floors of the work queues, except for those in which a group has `started` lately."""

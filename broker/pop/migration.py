@@ -112,10 +112,13 @@ class RetryMigration:
         """Yield each pull retry queue with messages whose group only pops."""
         for name in popping:
             group = self._clients.consumer_group(name)
-            # A remoting consumer that does not subscribe to its retry topic has chosen to get no retries.
+            if group is not None and retry_topic(name) in group.subscriptions:
+                continue
+            # A remoting consumer that does not subscribe to its retry topic has chosen to get none, unless it is held.
             has_grpc = group is None or any(member.is_grpc for member in group.members.values())
-            if has_grpc and (group is None or retry_topic(name) not in group.subscriptions):
-                yield from ((queue, 0.0) for queue in self._backlogs(name, retry_topic(name)))
+            queues = self._backlogs(name, retry_topic(name))
+            if queues and (has_grpc or self._state.holds.is_holder(name)):
+                yield from ((queue, 0.0) for queue in queues)
 
     def _backlogs(self, group: str, topic: str) -> list[QueueKey]:
         queues = self._state.queues

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import partial
+from itertools import chain
 from typing import TYPE_CHECKING, Final
 
 import trio
@@ -71,7 +72,10 @@ class Mover:
         """Move queues, the oldest first. Beyond `urgent_to`, stop at the first that stays, because it keeps the log."""
         state = self._state
         obstacles: dict[tuple[str, int], str] = {}
-        for hold in sorted(hold for hold in state.holds.found.values() if hold.position < wanted_to):
+        short_lived = (each for each in state.holds.short_lived if each.position >= urgent_to)
+        for hold in sorted(
+            each for each in chain(state.holds.found.values(), short_lived) if each.position < wanted_to
+        ):
             await trio.lowlevel.checkpoint()
             is_urgent = hold.position < urgent_to
             if not state.is_ready_leader or (obstacles and not is_urgent):

@@ -68,6 +68,8 @@ class Holds:
         """The holds at the last `refresh`, by topic and queue id."""
         self.oldest: tuple[Hold, int | None] | None = None
         """The oldest of them, and its store time if that could be read."""
+        self.short_lived: list[Hold] = []
+        """On the leader, the queues that are not held, but are moved too if that frees the log early."""
         self.obstacles: dict[tuple[str, int], str] = {}
         """On the leader, why the messages of a queue were not moved at the last attempt."""
         self.started: set[str] = set()

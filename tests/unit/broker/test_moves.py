@@ -347,3 +347,22 @@ async def test_an_ordered_pop_keeps_its_attempts_and_acknowledgements_through_a_
                 message = await receive(inbox)
                 assert (message.body, message.reconsume_times) == expected
                 await message.ack()
+
+
+async def test_short_lived_broadcasts_are_moved_until_they_expire(tmp_path):
+    async with whole_cluster(tmp_path, group=SMALL) as (mq, _, cluster):
+        node = cluster.nodes["n0"]
+        await mq.admin.create_topic("events", queues=1, attributes={"reserve.time": 0.02})
+        await mq.admin.create_topic("filler", queues=1)
+        async with mq.subscribe("events", group="listeners", broadcast=True) as inbox:
+            await mq.send("events", "hello")
+            await (await receive(inbox)).ack()
+            for _ in range(3):
+                await pass_traffic(node, 5)
+                await mq.admin.purge_topic("filler")
+            assert node.state.queues.trimmed_to > 5 * SEGMENT_BYTES
+            assert await inbox.receive(timeout=1) is None
+        for count, wait_s in ((1, 0), (0, 60)):
+            await trio.sleep(wait_s)
+            low, high = node.state.queues.offsets_of("events", 0)
+            assert high - low == count
