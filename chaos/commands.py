@@ -18,6 +18,7 @@ import json
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
+from itertools import count, islice
 from typing import TYPE_CHECKING
 
 import click
@@ -78,6 +79,15 @@ def _engine(name: str) -> Engine:
     return CORE
 
 
+def _seeds_with(workload: str, start: int, seeds: int) -> Sequence[int]:
+    """Return the first seeds of the full engine, from `start` on, that run a workload. Raises UsageError."""
+    from chaos.sim.full.plan import DRAWN, HELD, MIXED, draw_plan
+
+    if workload not in (known := (*DRAWN, MIXED, HELD)):
+        raise click.UsageError(f"no seed runs the workload {workload!r}; choose from {', '.join(known)}")
+    return list(islice((seed for seed in count(start) if workload in draw_plan(seed).workloads), seeds))
+
+
 def _play_seed(name: str, seed: int) -> SeedResult:
     """Simulate one seed with the simulator engine `name`, "core" or "full". Safe to call in a worker process."""
     engine = _engine(name)
@@ -97,7 +107,7 @@ def _play_again(name: str, seeds: Sequence[int]) -> list[str]:
 class _Tally:
     """Adds up the results of all seeds, and periodically prints progress to stderr."""
 
-    def __init__(self, engine: Engine, seeds: range) -> None:
+    def __init__(self, engine: Engine, seeds: Sequence[int]) -> None:
         self._engine = engine
         self._seeds = seeds
         self._watch = Stopwatch()
@@ -157,7 +167,7 @@ class _Tally:
             document = {
                 "engine": self._engine.name,
                 "seeds": len(self._seeds),
-                "start": self._seeds.start,
+                "start": self._seeds[0],
                 "broken": self.broken,
                 "unstable": self.unstable,
                 "audited": len(self.to_audit),
@@ -170,7 +180,7 @@ class _Tally:
             f"{len(self._seeds)} seeds of engine {self._engine.name}, {len(self.broken)} violations; "
             f"{self._sim_seconds / 3600:.2f} simulated hours, {self._done / seconds:.2f} seeds/s"
         )
-        click.echo(", ".join(f"{count} {name.replace('_', ' ')}" for name, count in self.totals.items()))
+        click.echo(", ".join(f"{total} {name.replace('_', ' ')}" for name, total in self.totals.items()))
         click.echo(f"{len(self.to_audit)} seeds audited{self._states('; reached ')}")
         never = [state for state, times in self.reached.items() if not times]
         if never:
@@ -203,13 +213,18 @@ Examples:
 @click.option("--out", default="chaos-out", show_default=True, help="Directory for the files of failing runs.")
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object per seed and one with the totals.")
 @click.option("--full", "is_full", is_flag=True, help="Use the full engine, with the real servers and client.")
-def sim(seeds: int, start: int, jobs: int, is_shrinking: bool, out: str, as_json: bool, is_full: bool) -> None:
+@click.option("--workload", metavar="NAME", help="With --full, skip the seeds that do not run this workload.")
+def sim(
+    seeds: int, start: int, jobs: int, is_shrinking: bool, out: str, as_json: bool, is_full: bool, workload: str | None
+) -> None:
     """Simulate Raft groups on virtual time, with crashes, power losses, disk faults and partitions.
 
     Each seed is one schedule of faults. With --full, most seeds run a whole cluster and the others a bare Raft group.
     """
     engine = _engine("full" if is_full else "core")
-    numbers = range(start, start + seeds)
+    if workload is not None and not is_full:
+        raise click.UsageError("--workload needs --full")
+    numbers = range(start, start + seeds) if workload is None else _seeds_with(workload, start, seeds)
     tally = _Tally(engine, numbers)
     with _one_line_errors():
         engine.check()

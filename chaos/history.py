@@ -223,6 +223,35 @@ class Expired(Event, tag="expired", frozen=True):
     count: int
 
 
+class Unsubscribed(Event, tag="unsubscribed", frozen=True):
+    """Event: an operator asks to delete a consumer group that has no member."""
+
+    group: str
+
+
+class Dismissed(Event, tag="dismissed", frozen=True):
+    """Event: an operator has dismissed a dead letter."""
+
+    message: int
+    group: str
+
+
+class Settled(Event, tag="settled", frozen=True):
+    """Event: the faults have ended and the busy groups have no lag, so only a few old messages are still needed."""
+
+    is_work_queue: bool
+
+
+class LogSeen(Event, tag="log", frozen=True):
+    """Event: the longest log of a Raft group exceeds its limit by `excess` bytes, which may be 0."""
+
+    excess: int
+
+
+class Ended(Event, tag="ended", frozen=True):
+    """Event: an operator has resent all dead letters that it could find, and does nothing more."""
+
+
 class Overfull(Event, tag="overfull", frozen=True):
     """Event: a disk was so full that brokers may have deleted undelivered transactional or delayed messages."""
 

@@ -32,7 +32,9 @@ from chaos.history import (
     Rewound,
     Sending,
     Sent,
+    Settled,
     Subscribed,
+    Unsubscribed,
 )
 from quorate.remoting.codes import RETRY_TOPIC_PREFIX
 
@@ -112,6 +114,9 @@ class Delivery(Checker):
         match event:
             case Subscribed():
                 self._has_started = True
+            case Unsubscribed():
+                self._has_started = False
+                self._open.clear()
             case Sending(topic=self._topic):
                 self._send(event)
             case Sent() if event.message in self._sending:
@@ -366,6 +371,8 @@ class LagMatches:
         self._idle_lag: int | None = None
         self._may_exceed = is_filtered
         """Whether the lag may include messages that never arrive, because they do not match or were deleted."""
+        self._is_settled = False
+        """Whether the group has caught up, so that later messages are not part of its idle lag."""
         self._arrived = 0
         self._due: set[int] = set()
         """The messages that have arrived since the idle lag was read, and that were not finished before."""
@@ -380,7 +387,9 @@ class LagMatches:
                 self._last = event
                 if event.is_idle:
                     self._idle_lag = event.lag
-            case Received() | DeadLettered() if self._idle_lag is not None:
+            case Settled():
+                self._is_settled = True
+            case Received() | DeadLettered() if self._idle_lag is not None and not self._is_settled:
                 self._arrived += 1
                 if isinstance(event, Received) and delivery.is_due(event.message):
                     self._due.add(event.message)

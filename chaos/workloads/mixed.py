@@ -15,7 +15,7 @@ from typing import ClassVar, Final, TypeVar, get_args
 
 import trio
 
-from chaos.history import Configured, DeadLettered, LagSeen, Limited, Purged, Purging, Resent, Rewound, Sending
+from chaos.history import Configured, DeadLettered, LagSeen, Purged, Purging, Resent, Rewound, Sending
 from chaos.workloads.mixed_members import RETRY_DELAY_S, TOPIC, Group, Kind, Member
 from chaos.workloads.workload import Workload, WorkloadContext, number_in
 from quorate import DeadLetter
@@ -49,7 +49,7 @@ class Mixed(Workload):
         operator = context.connect_admin() if context.connect_admin is not None else context.connect("operator")
         async with operator as client, context.connect("mixed-shop") as shop, trio.open_nursery() as nursery:
             admin = client.admin
-            await _until_done(context, partial(admin.create_topic, TOPIC, queues=QUEUES))
+            await until_done(context, partial(admin.create_topic, TOPIC, queues=QUEUES))
             await self._set_policies(admin)
             nursery.start_soon(self._resize, admin)
             if context.policies.purges:
@@ -62,13 +62,13 @@ class Mixed(Workload):
             await trio.sleep_forever()
 
     async def _set_policies(self, admin: Admin) -> None:
-        context, (holds_unread, reserve_s, rate, _purges) = self.context, self.context.policies
+        context, (holds_unread, reserve_s, rate, *_) = self.context, self.context.policies
         context.history.add(Configured(context.history.now(), "operator", holds_unread, reserve_s, rate))
         if holds_unread or reserve_s:
             attributes = {"hold.unread": holds_unread, "reserve.time": f"{reserve_s / 3600:.9f}" if reserve_s else None}
-            await _until_done(context, partial(admin.create_topic, TOPIC, attributes=attributes))
+            await until_done(context, partial(admin.create_topic, TOPIC, attributes=attributes))
         for name in GROUPS if rate else ():
-            await _until_done(context, partial(admin.create_group, name, attributes={"consume.rate": rate}))
+            await until_done(context, partial(admin.create_group, name, attributes={"consume.rate": rate}))
 
     async def _purge(self, admin: Admin) -> None:
         history, rng = self.context.history, self.context.rng("mixed-purge")
@@ -106,11 +106,20 @@ class Mixed(Workload):
                 await admin.create_topic(TOPIC, queues=rng.randint(1, QUEUES_MAX))
 
 
-async def _until_done(context: WorkloadContext, request: Callable[[], Awaitable[T]]) -> T:
+async def until_done(context: WorkloadContext, request: Callable[[], Awaitable[T]]) -> T:
+    """Repeat a request until it succeeds."""
     while True:
         with suppress(QuorateError):
             return await request()
         await context.clock.sleep(POLL_S)
+
+
+async def read_lag(admin: Admin, group: str) -> int:
+    """Return a consumer group's lag. Raises QuorateError if it is unknown."""
+    rows = await admin.group_lags([group])
+    if not rows or rows[0].lag is None:
+        raise QuorateError(f"no broker reports the lag of {group}")
+    return rows[0].lag
 
 
 class _OperatedGroup:
@@ -146,8 +155,8 @@ class _OperatedGroup:
         return Member(self._context, self._group, f"{self._group.name}-{next(self._numbers)}")
 
     async def run(self, has_sent_all: trio.Event) -> None:
-        await _until_done(self._context, self._configure)
-        await _until_done(self._context, self._new_letters)  # those of an earlier run on the same cluster
+        await until_done(self._context, self._configure)
+        await until_done(self._context, self._new_letters)  # those of an earlier run on the same cluster
         await self._clock.sleep(self._rng.uniform(0, START_S))
         await self._member().begin_group()
         async with trio.open_nursery() as nursery:
@@ -157,13 +166,13 @@ class _OperatedGroup:
             await has_sent_all.wait()
             if self._ends_idle:
                 await has_left.wait()
-                await _until_done(self._context, self._read_lag)  # a leader is there to end the retry delays
+                await until_done(self._context, self._read_lag)  # a leader is there to end the retry delays
                 await self._clock.sleep(3 * RETRY_DELAY_S)  # a delayed retry does not count as lag yet
-                await _until_done(self._context, partial(self._report_lag, is_idle=True))
+                await until_done(self._context, partial(self._report_lag, is_idle=True))
                 nursery.start_soon(self._run_generation, trio.Event(), 0.0)
             while True:
                 await self._clock.sleep(2 * POLL_S)
-                await _until_done(self._context, self._report_lag)
+                await until_done(self._context, self._report_lag)
 
     # Members
 
@@ -207,9 +216,7 @@ class _OperatedGroup:
         await self._configure()
 
     async def _configure(self) -> None:
-        group = self._group
-        self._history.add(Limited(self._history.now(), "operator", group.name, group.retries))
-        await self._admin.create_group(group.name, max_reconsume_times=group.retries, orderly=group.is_ordered)
+        await self._group.configure(self._admin, self._history)
 
     async def _reset(self, _rng: Random) -> None:
         history, since, pulls = self._history, self._history.now(), self._pull_generations
@@ -240,10 +247,7 @@ class _OperatedGroup:
             self._unsent.append(letter)
 
     async def _read_lag(self) -> int:
-        rows = await self._admin.group_lags([self._group.name])
-        if not rows or rows[0].lag is None:
-            raise QuorateError(f"no broker reports the lag of {self._group.name}")
-        return rows[0].lag
+        return await read_lag(self._admin, self._group.name)
 
     async def _report_lag(self, *, is_idle: bool = False) -> None:
         """Record the lag. Dead letters are recorded before an idle lag if they are older, and before a lag of 0."""

@@ -10,10 +10,21 @@ from typing import Any, Final, Literal
 import trio
 from attrs import define
 
-from chaos.history import Acknowledged, Acknowledging, Failed, Interrupted, Joined, Received, Subscribed
+from chaos.history import (
+    Acknowledged,
+    Acknowledging,
+    Failed,
+    History,
+    Interrupted,
+    Joined,
+    Limited,
+    Received,
+    Subscribed,
+)
 from chaos.workloads.grpc_client import CallFailed, GrpcClient
 from chaos.workloads.grpc_consumer import GrpcConsumer, connect
 from chaos.workloads.workload import REBALANCE_S, WorkloadContext, number_in
+from quorate.admin import Admin
 from quorate.grpc import messages as pb
 
 TOPIC: Final = "mixed"
@@ -30,6 +41,7 @@ class Group:
     """A consumer group's current settings, and the behaviour of its listener."""
 
     name: str
+    topic: str = TOPIC
     tag: str
     """The group's filter, or "" for all messages."""
     is_busy: Callable[[], bool]
@@ -39,6 +51,15 @@ class Group:
     """The mean time that the listener takes for a message."""
     retries: int
     is_ordered: bool
+
+    def is_poison(self, number: int) -> bool:
+        """Return whether a message fails every time. Such messages cause half of the failures."""
+        return number % 20 < 20 * self.failure_share / 2
+
+    async def configure(self, admin: Admin, history: History) -> None:
+        """Create or update the group with its current settings."""
+        history.add(Limited(history.now(), "operator", self.name, self.retries))
+        await admin.create_group(self.name, max_reconsume_times=self.retries, orderly=self.is_ordered)
 
 
 class Member:
@@ -54,7 +75,7 @@ class Member:
 
     async def begin_group(self) -> None:
         """Make the group's first request, which takes one message at most and so reaches only some queues."""
-        async with connect(self.context, self.name, TOPIC) as (client, queues):
+        async with connect(self.context, self.name, self.group.topic) as (client, queues):
             consumer = _GrpcMember(self, client, is_push=False)
             messages = await consumer.receive(queues[0], 1)
             self._history.add(Subscribed(self._history.now(), self.name, self.group.name))
@@ -85,9 +106,7 @@ class Member:
         group = self.group
         if group.is_busy() and group.work_s:
             await self.context.clock.sleep(self.rng.expovariate(1 / group.work_s))
-        # Half of the failures come from messages that fail every time, so that some become dead letters.
-        is_poison = number % 20 < 20 * group.failure_share / 2
-        if group.is_busy() and (is_poison or self.rng.random() < group.failure_share / 2):
+        if group.is_busy() and (group.is_poison(number) or self.rng.random() < group.failure_share / 2):
             self._history.add(Failed(self._history.now(), self.name, number, group.name))
             return False
         return True
@@ -101,7 +120,7 @@ class Member:
         async with (
             self.context.connect(self.name) as client,
             client.subscribe(
-                TOPIC,
+                group.topic,
                 group=group.name,
                 filter=group.tag or "*",
                 start="first",
@@ -131,15 +150,18 @@ class Member:
             self.interrupted()
 
     async def _run_grpc(self, stop: trio.Event, *, is_push: bool) -> None:
-        async with connect(self.context, self.name, TOPIC) as (client, queues):
+        async with connect(self.context, self.name, self.group.topic) as (client, queues):
             consumer = _GrpcMember(self, client, is_push=is_push)
+            firsts = [queue for queue in queues if queue.id == queues[0].id]  # one for each Raft group
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(_cancel_on, stop, nursery.cancel_scope)
-                nursery.start_soon(consumer.send_heartbeats, queues[0])
+                for queue in firsts:
+                    nursery.start_soon(consumer.send_heartbeats, queue)
                 # A push consumer of an ordered group keeps one receive open per queue.
-                for queue in queues if is_push and self.group.is_ordered else queues[:1]:
+                for queue in queues if is_push and self.group.is_ordered else firsts:
                     nursery.start_soon(consumer.receive_forever, queue)
-            await consumer.terminate(queues[0])
+            for queue in firsts:
+                await consumer.terminate(queue)
 
 
 async def _cancel_on(event: trio.Event, scope: trio.CancelScope) -> None:

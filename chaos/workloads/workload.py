@@ -40,6 +40,17 @@ class Policies(NamedTuple):
     reserve_s: float = 0.0
     rate: int = 0
     purges: bool = False
+    features: tuple[str, ...] = ()
+    """Those of `chaos.workloads.held.FEATURES` that the `held` workload uses."""
+
+
+class RaftGroups(NamedTuple):
+    """Lets a workload do to a simulated cluster what no client can."""
+
+    excess_bytes: Callable[[], int]
+    """Returns by how much the longest log exceeds its size limit, or 0."""
+    remove: Callable[[str], None]
+    """Stops a Raft group for good."""
 
 
 @frozen(kw_only=True)
@@ -62,6 +73,7 @@ class WorkloadContext:
     are_wall_clocks_right: bool = True
     """Whether all wall clocks agree throughout the run, so that messages can be scheduled by timestamp."""
     policies: Policies = Factory(Policies)
+    raft_groups: RaftGroups | None = None
     access_point: AccessPoint | None = None
     """How to reach the cluster without `connect`."""
     connect_admin: Callable[[], AbstractAsyncContextManager[Client]] | None = None

@@ -15,6 +15,7 @@ from typing import Any, Final
 
 import cbor2
 import trio
+from attrs import evolve
 
 from broker.config import BrokerConfig
 from broker.node import BrokerNode
@@ -22,21 +23,26 @@ from broker.storage.records import UNIT, decode_record
 from chaos.sim.full.cluster_checks import check_connections, check_keys, wrong_route
 from chaos.sim.full.operators import Operators
 from chaos.sim.full.oracle import Names, Oracle, Place, Sent, number_in
-from chaos.sim.full.plan import INITIAL_MEMBERS, MIXED, FullPlan
+from chaos.sim.full.plan import HELD, INITIAL_MEMBERS, MIXED, FullPlan
 from chaos.sim.full.programs import PROGRAMS, QUEUES_MAX, Readers, Senders, Sending
 from chaos.sim.full.servers import BROKER_PORT, NAMESRV_PORT, PEER_PORT, ServerSystem
 from chaos.sim.full.workloads import DELAY_LEVELS, Workloads
 from chaos.sim.full.world import Broken, World
 from chaos.sim.machines.machine import ProcessDead
 from chaos.sim.machines.process import Process
+from chaos.workloads.held import CLICKS, SECOND
 from chaos.workloads.mixed import GROUPS
 from chaos.workloads.mixed_members import TOPIC as MIXED_TOPIC
+from chaos.workloads.workload import RaftGroups
 from dledger.core.types import Role
 from dledger.group import RaftGroup
 
 POLL_SECONDS: Final = 0.1
 REPAIR_SECONDS: Final = 30.0
 """The time limit for repairing a corrupted segment."""
+SECOND_NODE: Final = "b0"
+"""The only node of the second Raft group, which exists for the "held" workload. No fault aims at it."""
+ADDED_AT: Final = 5.0
 
 
 def names_of(plan: FullPlan) -> Names:
@@ -67,6 +73,9 @@ class ClusterSystem(ServerSystem):
         self._applied_index = 0
         self._lives: dict[str, int] = {}
         self._floor_readers: dict[str, Callable[[], None]] = {}
+        self._second: BrokerNode | None = None
+        if HELD in world.plan.workloads:
+            world.add_machine(SECOND_NODE).restart_at = ADDED_AT if "added" in world.plan.features else 0.0
 
     def _leader_address(self) -> str | None:
         leader = self.leader()
@@ -90,9 +99,30 @@ class ClusterSystem(ServerSystem):
         if process.machine.name == "p0":
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._senders.run, process, self.namesrv)
-                nursery.start_soon(self._workloads.run)
+                nursery.start_soon(self._workloads.run, RaftGroups(self._excess_bytes, self._remove_second))
+        elif process.machine.name == SECOND_NODE:
+            await self._run_second(process)
         else:
             await self._readers.run(process, self.namesrv)
+
+    async def _run_second(self, process: Process) -> None:
+        name, config = SECOND_NODE, self.broker_config(SECOND_NODE, auto_create_topic=False)
+        # It has no other topic, so a work queue must free its space without a size limit.
+        limit = None if "work queue" in self._plan.features else config.group.retention_bytes
+        peers = {name: self._address(name)}
+        group = evolve(config.group, group=SECOND, peers=peers, founders=(name,), retention_bytes=limit)
+        config = evolve(config, broker_name=SECOND, group=group)
+        self._second = BrokerNode(process.env, config, log=self._world.logger(name))
+        await self._second.run()
+
+    def _remove_second(self, _name: str) -> None:
+        self._second, self._world.machines[SECOND_NODE].is_spare = None, True
+        self._world.kill_process(SECOND_NODE, power=False, down_seconds=0.0)
+
+    def _excess_bytes(self) -> int:
+        nodes = (self.nodes.get(self.leader() or ""), self._second)
+        sizes = [node.group.end_position - _kept_from(node.group) for node in nodes if node is not None]
+        return max(0, max(sizes, default=0) - self._plan.retention_bytes)
 
     def broker_config(self, name: str, **settings: Any) -> BrokerConfig:
         return super().broker_config(
@@ -139,9 +169,12 @@ class ClusterSystem(ServerSystem):
             if not process.is_dead:
                 purged_to = node.state.tables.purges.committed.get(MIXED_TOPIC, 0)
                 self._workloads.hidden(node.state.queues.floors.get(MIXED_TOPIC, {}), purged_to)
+                if any(node.state.queues.floors.get(CLICKS, {}).values()):
+                    self._world.fail(f"{name} hides messages of {CLICKS} before their retention time is over")
 
         node.state.on_role.append(leads)
-        node.state.tables.floors.on_raised.append(floors_raised)
+        if not self._plan.holds_unread:  # a move raises a floor too, and its copies must be read first
+            node.state.tables.floors.on_raised.append(floors_raised)
         self._floor_readers[name] = floors_raised
         node.state.on_dispatch.append(dispatched)
         node.state.on_topics_changed.append(topics_changed)
@@ -173,8 +206,6 @@ class ClusterSystem(ServerSystem):
         waiting, self.oracle.to_read = self.oracle.to_read, []
         groups = [self.nodes[name].group for name in self.running()]
         self._note_lagging_nodes()
-        for read_floors in self._floor_readers.values():  # a purge of empty queues raises no floor
-            read_floors()
         kept_from = self._kept_from()
         for unit in waiting:
             record = None
@@ -187,6 +218,8 @@ class ClusterSystem(ServerSystem):
                 self._workloads.stored(unit, decode_record(record).body)
             else:
                 self.oracle.found(unit, decode_record(record).body, kept_from=kept_from)
+        for read_floors in self._floor_readers.values():  # a purge of empty queues raises no floor
+            read_floors()
         if self.name_server is not None:
             names = {f"{self._world.machines[name].host}:{BROKER_PORT}": name for name in self._plan.members}
             wrong = wrong_route(self.name_server.routes, names, self.oracle.leaders)

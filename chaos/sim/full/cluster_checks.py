@@ -35,11 +35,11 @@ def check_keys(name: str, node: BrokerNode, topic: str) -> None:
 def wrong_route(routes: RouteManager, names: Mapping[str, str], leaders: Mapping[int, str]) -> str | None:
     """Return an error message if the name server lists a broker as the leader of a term that it did not lead.
 
-    `names` maps addresses to node names, and `leaders` maps terms to node names.
+    `names` maps the addresses of one Raft group to node names, and `leaders` maps terms to node names.
     """
     for broker in routes.live_brokers():
-        name, term = names[broker.address], broker.raft_term or 0
-        if broker.broker_id == LEADER_ID and leaders.get(term) != name:
+        name, term = names.get(broker.address), broker.raft_term or 0
+        if name is not None and broker.broker_id == LEADER_ID and leaders.get(term) != name:
             return f"{name} is registered as the leader of term {term}, which {leaders.get(term)} led"
     return None
 

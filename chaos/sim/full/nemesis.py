@@ -7,7 +7,7 @@ from random import Random
 
 import trio
 
-from chaos.sim.full.plan import FAR_BEHIND, FREEZE, ISOLATE, MISTAKES, MIXED, TOPIC_FAULTS
+from chaos.sim.full.plan import CLOCK_AHEAD, FAR_BEHIND, FREEZE, ISOLATE, MISTAKES, MIXED, TOPIC_FAULTS
 from chaos.sim.full.world import SystemUnderTest, World
 from chaos.sim.machines.disk import Disk
 from chaos.sim.machines.machine import Machine
@@ -49,6 +49,7 @@ class Nemesis:
             "restart": self._restart,
             "wall clock": self._wall_clock,
             "all clocks": self._all_clocks,
+            CLOCK_AHEAD: self._clock_ahead,
             "members": self._members,
             "retention": self._retention,
             FAR_BEHIND: self._far_behind,
@@ -159,6 +160,15 @@ class Nemesis:
 
     def _all_clocks(self, fault: Fault, name: str, rng: Random) -> None:
         self._step_wall_clocks(list(self._world.machines), fault, rng)
+
+    def _clock_ahead(self, fault: Fault, name: str, rng: Random) -> None:
+        """Restart one node, once per run, with its wall clock an hour ahead. Then ask that it leads."""
+        name = self._system.victim
+        if self._machine(name).clock.stepped_at < 0:
+            self._world.kill_process(name, power=False, down_seconds=fault.seconds / 2)
+            self._note(f"the wall clock of {name} is set ahead")
+            self._machine(name).clock.step_wall(max(WALL_STEPS_MS))
+        self._later(fault.seconds + 1.0, lambda: self._transfer(fault, name, rng))
 
     def _step_wall_clocks(self, names: list[str], fault: Fault, rng: Random) -> None:
         """Make the wall clocks of these machines jump. Half of the time, the jump is reversed when the fault ends."""

@@ -206,15 +206,17 @@ class Oracle:
         """
         if queue_id >= queues:
             self._world.fail(f"{node} puts a message into queue {queue_id} of {topic:.20}, which has {queues}")
-        names = self._names
+        # The offsets of a recreated topic begin at 0 again. Deleting a consumer group deletes its retry topics.
+        is_remade = topic == self._names.remade or (
+            topic.startswith("%RETRY%") and "delete" in self._world.plan.features
+        )
         first = max_offset - len(units) // UNIT.size
         for number in range(len(units) // UNIT.size):
             unit = units[number * UNIT.size : (number + 1) * UNIT.size]
             position, size, _ = UNIT.unpack(unit)
             self._newest = max(self._newest, position)
-            # The offsets of a recreated topic begin at 0 again.
             offset = first + number
-            key = (topic, queue_id, offset if topic != names.remade else position)
+            key = (topic, queue_id, position if is_remade else offset)
             if key not in self.units and topic in self._read_from:
                 # Blocking calls may have moved a node's clock ahead of world time.
                 ahead = max(machine.clock.ahead for machine in self._world.machines.values())

@@ -9,7 +9,8 @@ from attrs import evolve, frozen
 
 from chaos.sim.randomness import stream
 from chaos.sim.scenario import RunPlan
-from chaos.workloads.catalogue import WORKLOADS
+from chaos.workloads.catalogue import SIMULATED, WORKLOADS
+from chaos.workloads.held import FEATURES, Held
 from chaos.workloads.mixed import Mixed
 from dledger.core.config import RaftConfig
 
@@ -31,6 +32,9 @@ POLICY_SECONDS_OF_FAULTS: Final = 15.0
 """Runs with a hold or a rate are shorter, because their consumers need longer to catch up."""
 MIXED_SECONDS_TO_SETTLE: Final = 180.0
 """Replaces SECONDS_TO_SETTLE, because brokers need up to two minutes to give up on a gRPC client that has crashed."""
+HELD: Final = Held.kind
+HELD_EVERY: Final = 10
+"""One seed in this many runs the "held" workload."""
 DRAWN: Final = tuple(name for name in WORKLOADS if name not in ("orders", MIXED))
 """The names of the optional workloads that a cluster simulation picks from at random.
 
@@ -77,6 +81,8 @@ ISOLATE: Final = "isolate"
 """The fault that partitions a node from its peers but not from clients. It is never chosen at random."""
 FREEZE: Final = "freeze"
 """The fault that pauses a follower for longer than a client waits for a call. Only the "mixed" workload gets it."""
+CLOCK_AHEAD: Final = "clock ahead"
+"""The fault that restarts a node with its wall clock an hour ahead, and lets it lead. Only for the "held" workload."""
 FAR_BEHIND: Final = "far behind"
 """The fault that keeps a follower down for a long time. One seed in `CATCH_UP_EVERY` runs only this fault."""
 CATCH_UP_EVERY: Final = 25
@@ -154,6 +160,8 @@ class FullPlan(RunPlan):
     consume_rate: int = 0
     purges: bool = False
     """These four are the `Policies` of the "mixed" workload."""
+    features: tuple[str, ...] = ()
+    """What happens in the "held" workload, from `chaos.workloads.held.FEATURES`."""
     delete_when_full: bool = True
     hot_bytes: int = 0
     """How much of the end of its log a broker assumes to be in the page cache, or 0 for the real figure."""
@@ -171,12 +179,12 @@ class FullPlan(RunPlan):
 
     @property
     def weights(self) -> Mapping[str, int]:
-        known = {**KINDS, **MISTAKES, FAR_BEHIND: 1, ISOLATE: 1, FREEZE: 2}
+        known = {**KINDS, **MISTAKES, FAR_BEHIND: 1, ISOLATE: 1, FREEZE: 2, CLOCK_AHEAD: 4}
         return {kind: weight for kind, weight in known.items() if self.kind == "cluster" or kind not in TOPIC_FAULTS}
 
     @property
     def seconds_to_settle(self) -> float:
-        return MIXED_SECONDS_TO_SETTLE if MIXED in self.workloads else SECONDS_TO_SETTLE
+        return MIXED_SECONDS_TO_SETTLE if {MIXED, HELD} & {*self.workloads} else SECONDS_TO_SETTLE
 
     def lengths(self, kind: str) -> tuple[float, ...]:
         return LENGTHS.get(kind, ANY_LENGTH)
@@ -192,14 +200,17 @@ class FullPlan(RunPlan):
             return f"names of topics have {NAME_LENGTH_MIN} to {TOPIC_LENGTH_MAX} characters"
         if not NAME_LENGTH_MIN <= self.group_letters <= GROUP_LENGTH_MAX:
             return f"names of groups have {NAME_LENGTH_MIN} to {GROUP_LENGTH_MAX} characters"
-        if unknown := sorted(set(self.workloads) - WORKLOADS.keys()):
-            return f"unknown workload {unknown[0]!r}; known are {', '.join(WORKLOADS)}"
+        if unknown := sorted(set(self.workloads) - SIMULATED.keys()):
+            return f"unknown workload {unknown[0]!r}; known are {', '.join(SIMULATED)}"
+        if unknown := sorted(set(self.features) - FEATURES.keys()):
+            return f"unknown feature {unknown[0]!r}; known are {', '.join(FEATURES)}"
         return None
 
     def describe(self) -> str:
         retention = f"{self.retention_bytes} bytes" if self.retention_bytes else "any size"
         names = f", names of {self.topic_letters} and {self.group_letters} characters" if self.kind == "cluster" else ""
         names += f", {' and '.join(self.workloads)}" if self.workloads else ""
+        names += f" ({', '.join(self.features)})" if self.features else ""
         return (
             f"{self.kind}, {self.spares} spares, flush={self.flush}, latency {self.latency * 1000:.1f} ms, "
             f"late {self.jitter:.1%}, drift {self.drift:.1%}, sync {self.sync_seconds * 1000:.1f} ms, segments of "
@@ -220,6 +231,8 @@ def draw_plan(seed: int) -> FullPlan:
     if seed % MIXED_EVERY == 2:
         return with_policies(draw_mixed(seed)) if seed % 2 else draw_mixed(seed)
     plan = draw_wide(seed) if seed % 4 == 0 else _narrowed(draw_wide(seed))
+    if seed % HELD_EVERY == 6:
+        return with_holds(plan)
     rng = stream(seed, "mistakes")
     return evolve(plan, kinds=(*plan.kinds, *(kind for kind in MISTAKES if rng.random() < MISTAKE_SHARE)))
 
@@ -259,6 +272,29 @@ def with_policies(plan: FullPlan) -> FullPlan:
         consume_rate=int(plan.rate / 2) if "rate" in chosen else 0,
         purges="purge" in chosen,
         delete_when_full=rng.random() < 0.5,
+    )
+
+
+def with_holds(plan: FullPlan) -> FullPlan:
+    """Derive the settings for the "held" workload: a log that is limited by size, and a few kinds of fault."""
+    rng = stream(plan.seed, "held plan")
+    kinds = rng.sample([kind for kind in KINDS if kind not in TOPIC_FAULTS and "clock" not in kind], rng.randint(1, 3))
+    if rng.random() < 0.2:  # after a second restart, the node's own timestamps would confirm its clock
+        kinds = [CLOCK_AHEAD, rng.choice(("transfer", "partition", "reset"))]
+    return evolve(
+        plan,
+        kind="cluster",
+        segment_bytes=65_536,
+        retention_bytes=6 * 65_536,
+        retention_seconds=72 * 3600.0,
+        delete_when_full=False,
+        rate=2.0,
+        record_bytes_max=64,
+        fault_interval=rng.choice((1.5, 4.0)),
+        fault_seconds=SECONDS_OF_FAULTS["cluster"],
+        kinds=tuple(kinds),
+        workloads=(HELD,),
+        features=tuple(name for name, share in FEATURES.items() if rng.random() < share),
     )
 
 

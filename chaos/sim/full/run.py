@@ -16,7 +16,7 @@ from chaos.sim.full.world import World
 from chaos.sim.machines.clock import VirtualTime, collecting_later, probe_scheduler, run_virtually
 from chaos.sim.result import SeedResult
 from chaos.sim.scenario import Scenario, draw_schedule
-from chaos.workloads.catalogue import WORKLOADS
+from chaos.workloads.catalogue import SIMULATED, WORKLOADS
 
 TOTALS = (
     "delivered",
@@ -41,7 +41,7 @@ TOTALS = (
     "repairs",
     "installs",
     "faults",
-    *WORKLOADS,
+    *SIMULATED,
 )
 SIMPLER: Final[tuple[dict[str, Any], ...]] = (
     {"workloads": ()},

@@ -16,12 +16,12 @@ import trio
 from chaos.checkers.verdict import Checker
 from chaos.history import Event, Expired, Hidden, History, Misdated, Overfull, Received, Removed, Sending
 from chaos.sim.full.oracle import DRIFT_SHARE, EARLY_SECONDS_MAX, Unread
-from chaos.sim.full.plan import MIXED
+from chaos.sim.full.plan import HELD, MIXED
 from chaos.sim.full.programs import PROGRAMS, connect
 from chaos.sim.full.world import Broken, World
 from chaos.sim.machines.process import Process
-from chaos.workloads.catalogue import WORKLOADS
-from chaos.workloads.workload import AccessPoint, Policies, Workload, WorkloadContext, number_in
+from chaos.workloads.catalogue import SIMULATED
+from chaos.workloads.workload import AccessPoint, Policies, RaftGroups, Workload, WorkloadContext, number_in
 from quorate import Credentials
 from quorate.client import Client
 from quorate.runtime.delay_levels import parse_levels
@@ -66,17 +66,17 @@ class Workloads:
         self._workloads: list[Workload] = []
         self._is_busy = False
         names = world.plan.workloads
-        self.topics: dict[str, str] = {topic: name for name in names for topic in WORKLOADS[name][0].topics}
+        self.topics: dict[str, str] = {topic: name for name in names for topic in SIMULATED[name][0].topics}
         """The name of the workload that owns each topic."""
         self._history = History(lambda: world.time.now)
         self._history.listeners.append(self._on_event)
-        self._checkers: list[Checker] = [make() for name in names for make in WORKLOADS[name][1]]
+        self._checkers: list[Checker] = [make() for name in names for make in SIMULATED[name][1]]
         for checker in self._checkers:
             checker.clocks_differ = DRIFT_SHARE
         self._ahead = -1.0
         self.ahead(0.0)
 
-    async def run(self) -> None:
+    async def run(self, raft_groups: RaftGroups) -> None:
         """Run all workloads until cancelled."""
         plan = self._world.plan
         names = plan.workloads
@@ -97,10 +97,11 @@ class Workloads:
                     bytes_max=plan.record_bytes_max,
                     delay_levels=parse_levels(DELAY_LEVELS),
                     are_wall_clocks_right=not plan.drift and not {"wall clock", "all clocks"} & {*plan.kinds},
-                    policies=Policies(plan.holds_unread, plan.reserve_s, plan.consume_rate, plan.purges),
+                    policies=Policies(plan.holds_unread, plan.reserve_s, plan.consume_rate, plan.purges, plan.features),
+                    raft_groups=raft_groups,
                     access_point=AccessPoint(process.env, [self._namesrv], Credentials()),
                 )
-                workload = WORKLOADS[name][0](context)
+                workload = SIMULATED[name][0](context)
                 workload.is_busy = self._is_busy
                 self._workloads.append(workload)
                 nursery.start_soon(workload.run)
@@ -151,11 +152,21 @@ class Workloads:
     def stored(self, unit: Unread, body: bytes) -> None:
         """Remember where a message is stored, so that its deletion by retention can be detected later."""
         number = number_in(body)
+        if self.topics[unit.topic] == HELD:
+            return  # no deletion excuses the loss of a message
+        if self.topics[unit.topic] == MIXED and self._world.plan.holds_unread:
+            self._forget_moved(number)
         self._stored.append((unit.position, number))
         if self.topics[unit.topic] == MIXED:
             self._visible[unit.queue_id].append((unit.offset, number))
             self._unpurged[unit.position] = number
             self.hidden({}, 0)
+
+    def _forget_moved(self, number: int) -> None:
+        """Treat an earlier copy of a message, and all before it in its queue, as deleted: a move raises the floor."""
+        for visible in self._visible.values():
+            while any(each == number for _, each in visible):
+                self._history.add(Removed(self._history.now(), "all", visible.popleft()[1]))
 
     def hidden(self, floors: Mapping[int, int], purged_to: int) -> None:
         """Report what a broker hides of the "mixed" workload, given its floors and the position of its last purge."""

@@ -25,7 +25,9 @@ from chaos.history import (
     Rewound,
     Sending,
     Sent,
+    Settled,
     Subscribed,
+    Unsubscribed,
 )
 
 BEGIN = Limited(0, "operator", "G", 1), Subscribed(0, "c", "G")
@@ -142,3 +144,16 @@ def test_a_group_keeps_its_rate() -> None:
 
     assert arriving_at(2.0) == []
     assert arriving_at(1.5) == ["10 messages have arrived in 1.5 s, at a rate of 2"]
+
+
+def test_a_deleted_group_is_due_only_what_is_sent_after_it_is_made_again() -> None:
+    deleted = *BEGIN, *send(1), Unsubscribed(1, "operator", "G"), *send(2)
+    assert violations(*deleted, *BEGIN, END) == []
+    assert violations(*deleted, *BEGIN, *send(3), END) == ["message 3 has never reached the group"]
+
+
+def test_messages_after_a_group_has_caught_up_are_not_part_of_its_idle_lag() -> None:
+    idle = *BEGIN, *send(1), LagSeen(1, "operator", "G", 1, True), *consume(2, 1)
+    later = *send(2), *consume(4, 2), END
+    assert violations(*idle, Settled(3, "operator", False), *later) == []
+    assert violations(*idle, *later) == ["the lag was 1, and then 2 unfinished messages arrived"]
