@@ -28,6 +28,7 @@ from chaos.history import (
     Resent,
     Sending,
     Settled,
+    Subscribed,
     Unsubscribed,
 )
 from chaos.workloads.mixed import POLL_S, read_lag, until_done
@@ -54,6 +55,7 @@ FEATURES: Final = {
     "alerts": 0.6,  # another group reads them
     "dismiss": 0.2,  # they are dismissed instead of resent
     **dict.fromkeys(("unread", "delayed", "in flight", "retry"), 0.2),  # the old messages of `parked`
+    "declared": 0.5,  # the operator subscribes the groups, instead of their first requests
 }
 """The things that may happen in a run, each with its probability."""
 OLD_S: Final = 45
@@ -235,7 +237,11 @@ class Held(Workload):
 
     async def _subscribe(self, name: str) -> None:
         await until_done(self.context, partial(self._groups[name].configure, self._admin, self._history))
-        await self._member(name).begin_group()
+        if "declared" in self._features:
+            await until_done(self.context, partial(self._admin.create_group, name, topics=[GROUPS[name]]))
+            self._history.add(Subscribed(self._history.now(), "operator", name))
+        else:
+            await self._member(name).begin_group()
 
     async def _make_again(self, name: str) -> None:
         self._history.add(Unsubscribed(self._history.now(), "operator", name))

@@ -151,9 +151,10 @@ class Workloads:
 
     def stored(self, unit: Unread, body: bytes) -> None:
         """Remember where a message is stored, so that its deletion by retention can be detected later."""
+        # No deletion excuses a loss in the "held" workload. An empty record marks the offset that a move leaves unused.
+        if self.topics[unit.topic] == HELD or not body:
+            return
         number = number_in(body)
-        if self.topics[unit.topic] == HELD:
-            return  # no deletion excuses the loss of a message
         if self.topics[unit.topic] == MIXED and self._world.plan.holds_unread:
             self._forget_moved(number)
         self._stored.append((unit.position, number))
