@@ -56,8 +56,9 @@ class Kept(Checker):
                 self._repeatable.add((event.group, event.message))
             case Resent() | Dismissed():
                 self._dead.pop((event.group, event.message), None)
-            case LogSeen() if event.excess and settled is not None and event.at > settled.at + SHORTEN_S:
-                self.fail(f"a log stays {event.excess} bytes too long, although few messages are needed", event)
+            case LogSeen() if event.excess and settled is not None:
+                if event.at > max(settled.at, settled.in_flight_until) + SHORTEN_S:
+                    self.fail(f"a log stays {event.excess} bytes too long, although few messages are needed", event)
             case Ended():
                 self._has_ended = True
                 for (group, number), letter in self._dead.items():
