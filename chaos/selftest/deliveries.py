@@ -59,7 +59,7 @@ def shutdown_costs_an_attempt(patch: Any) -> None:
 
 def holds_ignored(patch: Any) -> None:
     """Injected bug: Retention deletes the messages of a topic with `hold.unread`."""
-    patch.setattr(Holds, "floor", lambda _self: None)
+    patch.setattr(Holds, "floor", lambda _self: 1 << 62)
 
 
 def floors_not_restored(patch: Any) -> None:
