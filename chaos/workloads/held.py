@@ -178,7 +178,9 @@ class Held(Workload):
         if topic == JOBS and not self._groups["workers"].is_poison(number):
             body = body.ljust(self._rng.randrange(JOB_BYTES // 2, JOB_BYTES), b".")
         self._history.add(Sending(self._history.now(), "operator", number, topic))
-        await self.send("operator", number, self._client.send(topic, body, delay=delay), is_placed=False)
+        # A send that is repeated in another Raft group is stored twice, which is tolerated only during the faults.
+        key = str(number) if topic == JOBS and not self.is_busy else None
+        await self.send("operator", number, self._client.send(topic, body, delay=delay, order_key=key), is_placed=False)
 
     async def _park(self) -> None:
         if "retry" in self._features:
