@@ -195,7 +195,7 @@ class BrokerContext:
         self.dead_letters = DeadLetterService(state, self.acks, self.send_backs)
         self.reviver = PopReviver(state, batcher, waits, self.stats)
         self.retry_migration = RetryMigration(state, batcher, self.pops, self.clients)
-        self.mover = Mover(state, batcher, self._reappends)
+        self.mover = Mover(state, batcher, self.offsets, self._reappends)
 
     def service_tasks(self) -> Iterator[Task]:
         """Yield the services' background tasks. Start them once the Raft group runs."""

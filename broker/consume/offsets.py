@@ -17,6 +17,7 @@ from broker.service import BUSY, DISK_FULL, Callback, Caller, Done, ErrorCode, F
 from broker.settings import BrokerSettings
 from broker.state.machine import BrokerState
 from broker.state.offsets import OffsetRow
+from broker.state.topics import retry_topic
 from broker.storage.records import UNIT
 from broker.storage.store_times import LOWER, NotCached, search_by_time
 from quorate.remoting.bodies import TopicConfig
@@ -24,6 +25,8 @@ from quorate.remoting.names import validate_group
 
 RESETS_MAX: Final = 100_000
 PULLED_MAX: Final = 200_000
+COMMITS_WITHIN_S: Final = 15.0
+"""A running pull consumer commits at least this often, even if its offsets have not changed."""
 LOG_UNAVAILABLE: Final = Failure(
     ErrorCode.UNAVAILABLE, "the log of this node cannot be read now: it is being repaired or installed; retry later"
 )
@@ -125,11 +128,26 @@ class OffsetService:
         self.resets = PendingResets()
         self.pulled: dict[tuple[str, str, int], int] = {}
         """Maps (group, topic, queue id) to the offset of the latest pull. Cleared when it grows too large."""
+        self._committed_at: dict[str, float] = {}
+        self._role_changed_at = 0.0
+        state.on_role.append(self._role_changed)
         self.on_reset: list[Callable[[str, str, int], None]] = []
         """Called as (group, topic, queue id) when the reset of an offset has been committed."""
         self.recreated = RecreatedTopics(state, clients, self.pulled)
         state.on_topics_changed.append(self._topics_changed)
         state.on_groups_changed.append(self._groups_changed)
+
+    def _role_changed(self, *_role: object) -> None:
+        self._role_changed_at = self._state.env.clock.monotonic()
+
+    def may_be_pulling(self, group: str) -> bool:
+        """Return whether a member of a group may have pulled messages, and may yet send them back for a retry."""
+        connected, state = self._clients.consumer_group(group), self._state
+        if connected is not None and connected.pulls(retry_topic(group)):
+            return True
+        # Behind a group address, the members' heartbeats may reach only a follower.
+        heard_at = max(self._role_changed_at, self._committed_at.get(group, 0.0))
+        return state.config.group_address is not None and state.env.clock.monotonic() < heard_at + COMMITS_WITHIN_S
 
     def _topics_changed(self, names: list[str]) -> None:
         for name in names:
@@ -140,6 +158,7 @@ class OffsetService:
         for name in names:
             if self._state.groups.get(name) is None:
                 self.resets.forget(group=name)
+                self._committed_at.pop(name, None)
                 for key in [key for key in self.pulled if key[0] == name]:
                     del self.pulled[key]
 
@@ -181,6 +200,7 @@ class OffsetService:
         elif (problem := validate_queue(state, topic, queue_id)) is not None:
             outcome = Failure(ErrorCode.INVALID_ARGUMENT, problem)
         else:
+            self._committed_at[group] = state.env.clock.monotonic()
             outcome = self.update(group, topic, queue_id, offset)
         if done is None:
             return

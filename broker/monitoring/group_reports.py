@@ -118,6 +118,7 @@ class GroupReporter:
             is_enabled=config is None or config.consume_enable,
             rate_limit=self._broker.rates.of(group),
             dead_letters=sum(high - low for low, high in spans),
+            keeps_progress=self._state.holds.keeps_progress(group),
             expired_dead_letters=self._broker.expired.of(group, dlq),
             expired_since_ms=self._broker.expired.since_ms,
         )

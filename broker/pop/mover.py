@@ -26,6 +26,7 @@ from quorate.remoting.codes import DLQ_TOPIC_PREFIX, RETRY_TOPIC_PREFIX
 from quorate.remoting.message import PROPERTY_RESENT, offset_msg_id
 
 if TYPE_CHECKING:
+    from broker.consume.offsets import OffsetService
     from broker.pop.batcher import PopBatcher
     from broker.state.holds import Hold
     from broker.state.machine import BrokerState
@@ -44,9 +45,12 @@ _BUSY: Final = "their queue is changing"
 class Mover:
     """Moves the held messages that lie in the part of the log that retention wants to delete."""
 
-    def __init__(self, state: BrokerState, batcher: PopBatcher, reappends: ReappendLimiter) -> None:
+    def __init__(
+        self, state: BrokerState, batcher: PopBatcher, offsets: OffsetService, reappends: ReappendLimiter
+    ) -> None:
         self._state = state
         self._batcher = batcher
+        self._offsets = offsets
         self._reappends = reappends
         self._wanted: dict[bool, int] = {}
         """The position before which messages should be moved, by whether that is urgent."""
@@ -151,12 +155,15 @@ class Mover:
             key = group, topic, queue_id
             window = state.tables.pop_order.get(key)
             is_blocked = window is not None and window.visible_at > state.env.clock.monotonic()
-            if is_blocked or queue_id in state.tables.pop.first_in_flight(group, topic):
-                return f"a member of {group} has received one of them, and has not acknowledged it"
+            offset = state.holds.offset_of(*key) if state.groups.get(group) else None
+            low, high = state.queues.offsets_of(topic, queue_id)
+            # A send-back names a log position, and some clients drop the message if that has been trimmed.
+            is_pulled = offset is not None and max(offset, low) < high and self._offsets.may_be_pulling(group)
+            if is_blocked or is_pulled or queue_id in state.tables.pop.first_in_flight(group, topic):
+                return f"a member of {group} may be processing one of them"
             if self._batcher.is_popping(key) or state.offsets.has_unlogged(*key):
                 return _BUSY
-            offset = state.holds.offset_of(*key) if state.groups.get(group) else None
-            if offset is not None and max(offset, state.queues.min_offset(topic, queue_id)) < first:
+            if offset is not None and max(offset, low) < first:
                 return _BUSY  # it was reset after the search
         return None
 

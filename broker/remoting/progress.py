@@ -241,6 +241,8 @@ class ProgressProcessor:
     def subscribe(self, request: Command, conn: Client) -> None:
         """Handle SUBSCRIBE_GROUP: subscribe a consumer group to a topic before any member connects."""
         group, topic = require(request.ext, "consumerGroup", str), require(request.ext, "topic", str)
+        if self._state.groups.get(group) is not None:
+            self._broker.consumers.ensure(group)  # mqadmin finds a group's brokers by its retry topic
         self._broker.subscribers.declare(group, topic, respond_when_done(self._broker.loop, request, conn))
 
     def list_subscriptions(self, request: Command, conn: Client) -> bytes | None:

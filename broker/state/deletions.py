@@ -30,8 +30,10 @@ def delete_topic(state: BrokerState, name: str, done: Done) -> None:
 def delete_group(state: BrokerState, name: str, done: Done, *, clean: bool) -> None:
     """Propose the deletion of a consumer group.
 
-    If `clean` is true, the group's offsets and retry topics are deleted too. Its dead-letter topic is always kept.
+    If `clean` is true, the group's offsets and retry topics are deleted too, unless they are all that records the
+    unfinished messages of its work queues. Its dead-letter topic is always kept.
     """
+    clean = clean and not state.holds.keeps_progress(name)
     topics = [retry_topic(name), *_pop_retry_topics(state, name)] if clean else []
     _propose(state, [*_last_floors(state, name, clean=clean), ("group_del", name, clean)], topics, done)
 
@@ -39,13 +41,9 @@ def delete_group(state: BrokerState, name: str, done: Done, *, clean: bool) -> N
 def _last_floors(state: BrokerState, group: str, *, clean: bool) -> Iterator[tuple[Any, ...]]:
     """Yield the operations that hide what a group has finished in the work queues that it is the last to leave."""
     holds, offsets = state.holds, state.offsets
-    for topic in filter(holds.is_work_queue, offsets.topics_of(group) if state.groups.get(group) else ()):
-        others = (other for other in holds.subscribers(topic) if other != group and state.groups.get_pending(other))
-        if (
-            next(others, None) is None
-            and holds.are_subscribers_known(topic)
-            and not state.topics.is_being_deleted(topic)
-        ):
+    for topic in offsets.topics_of(group) if state.groups.get(group) else ():
+        is_last = holds.is_last_of_work_queue(group, topic) and holds.are_subscribers_known(topic)
+        if is_last and not state.topics.is_being_deleted(topic):
             # With its offsets, the group loses its in-flight messages, as it does its retries.
             first = {} if clean else state.tables.pop.first_in_flight(group, topic)
             rows = [

@@ -140,6 +140,20 @@ class Holds:
         tables = self._tables
         return tables.groups.get(group) is not None and any(map(self.__contains__, tables.offsets.topics_of(group)))
 
+    def is_last_of_work_queue(self, group: str, topic: str) -> bool:
+        """Return whether `topic` is a work queue to which no other group will subscribe once the log is committed."""
+        tables = self._tables
+        others = (
+            each for each in tables.offsets.readers_of(topic) if each != group and tables.groups.get_pending(each)
+        )
+        return self.is_work_queue(topic) and next(others, None) is None
+
+    def keeps_progress(self, group: str) -> bool:
+        """Return whether a group's offsets and retries outlast it, because it alone knows what its topics have left."""
+        topics = [each for each in self._tables.offsets.topics_of(group) if not each.startswith(RETRY_TOPIC_PREFIX)]
+        is_last = (self.is_last_of_work_queue(group, topic) for topic in topics)
+        return bool(topics) and self._tables.groups.get(group) is not None and all(is_last)
+
     def owner_of_letters(self, topic: str) -> str | None:
         """Return the group for which `topic` holds dead letters until they are resent or dismissed, if any."""
         group = topic.removeprefix(DLQ_TOPIC_PREFIX)

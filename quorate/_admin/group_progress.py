@@ -76,6 +76,8 @@ class GroupLag:
     """The group's `consume.rate`, or 0 if it has none."""
     holds_messages: bool = False
     """Whether the group consumes a held topic, whose messages are kept until it has finished them."""
+    keeps_progress: bool = False
+    """Whether its offsets and retries would outlast its deletion, because it consumes only work queues, and alone."""
 
 
 @frozen
@@ -451,6 +453,8 @@ def _totals_of(reports: Sequence[GroupReport]) -> GroupLag:
         group=reports[0].group,
         is_enabled=all(report.is_enabled for report in reports),
         rate_limit=max(report.rate_limit for report in reports),
+        keeps_progress=all(report.keeps_progress for report in reports if _topics_by_group([report])[report.group])
+        and bool(topics),
         holds_messages=any(part.is_held for part in parts),
         is_broadcast=is_broadcast,
         is_mismatched=any(report.is_mismatched for report in reports),

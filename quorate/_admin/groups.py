@@ -197,6 +197,8 @@ class GroupAdmin(AdminRequests):
         """
         if topics is not None and attributes is None:
             attributes = {}
+        if topics and is_rocketmq_group(group := config if isinstance(config, str) else config.group_name):
+            raise InvalidArgument(f"{group} is a system group, which cannot be deleted: subscribe another one")
         hosts = await self._hosts_of(topics or ())
         given = {
             "retry_max_times": max_reconsume_times,
@@ -270,7 +272,7 @@ class GroupAdmin(AdminRequests):
         """Delete a consumer group on all brokers. Its dead letters are kept.
 
         Its offsets and pending retries are deleted too. Pass `clean_offsets=False` to keep them for a later group of
-        the same name.
+        the same name. They are always kept if the group consumes only work queues, and is their last subscriber.
         """
         fields = {"groupName": group, "cleanOffset": clean_offsets, "removeOffset": clean_offsets}
         await self._on_each_group(RequestCode.DELETE_SUBSCRIPTIONGROUP, fields)

@@ -39,8 +39,9 @@ FAR_MS = (LONGEST_DAYS - 1) * 86_400_000
 """The longest delay of one send. A task that is due later is sent again whenever it arrives."""
 DUE_MS: Final = "CELERY_DUE_MS"
 """The property with the due time of such a task."""
-BROADCAST_HOURS: Final = 0.1
-"""Broadcasts keep the log, so they last only about as long as Celery's `control_queue_ttl`."""
+BROADCAST_HOURS: Final = 1
+EVENT_HOURS: Final = 0.1
+"""Celery's events are too many to be moved, so they keep the log for as long as they last."""
 BROADCASTS_BUFFERED: Final = 1_000
 
 Broadcast = tuple[int, int, bytes]
@@ -123,7 +124,7 @@ class Session(ThreadPortal[Client]):
         admin = self.value.admin
         # A send to a deleted topic recreates it without attributes.
         if not await self.exists(topic) or (
-            is_queue and "hold.unread" not in (await admin.topic_config(topic)).attributes
+            is_queue and {"hold.unread", "work.queue"}.isdisjoint((await admin.topic_config(topic)).attributes)
         ):
             try:
                 await self._create(topic, is_queue=is_queue)
@@ -138,8 +139,9 @@ class Session(ThreadPortal[Client]):
         admin = self.value.admin
         await admin.create_group(topic)
         if not is_queue:
+            hours = EVENT_HOURS if topic.endswith("-exchange-celeryev") else BROADCAST_HOURS
             try:
-                await admin.create_topic(topic, queues=1, attributes={"reserve.time": BROADCAST_HOURS})
+                await admin.create_topic(topic, queues=1, attributes={"reserve.time": hours})
             except RequestRefused as error:
                 if "reserve.time" not in error.remark:
                     raise

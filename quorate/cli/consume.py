@@ -74,8 +74,9 @@ async def consume(
 ) -> None:
     """Receive messages from TOPIC, with or without a consumer group.
 
-    With --group, a new group starts at the end of the topic, or at the oldest message with --from-start. An existing
-    group resumes from its committed offsets. Each message is acknowledged after it is printed.
+    With --group, a new group starts at the end of the topic, or at the oldest message with --from-start or in
+    a held topic. An existing group resumes from its committed offsets. Each message is acknowledged after it is
+    printed, which removes it from a work queue that has no other subscriber.
 
     Without --group, nothing is created or committed. The command prints the stored messages, oldest first, and exits.
     --follow waits for new messages, and starts at the end unless --from-start, --since or --offset is given.

@@ -9,6 +9,7 @@ import attrs
 import click
 
 import quorate
+from quorate._admin.group_progress import total_of
 from quorate._admin.groups import is_rocketmq_group
 from quorate.cli.connect import check_reachable, connected, fail_if_incomplete, unregistered_groups
 from quorate.cli.exits import NOBODY_REACHED, USAGE, Failure, confirm, print_json, print_result
@@ -265,7 +266,8 @@ def _print_description(found: quorate.GroupDescription, unavailable: Mapping[str
 async def delete(name: str, preview: bool, force: bool, yes: bool, target: Target, as_json: bool) -> None:
     """Delete consumer group GROUP with its offsets and retries, after showing what is lost.
 
-    The messages in its topics and its dead letters are kept. Stop its consumers first, or they create it again.
+    The messages in its topics and its dead letters are kept. Stop its consumers first, or they create it again. A
+    group that consumes only work queues, and is their last subscriber, leaves its offsets and retries to its successor.
     """
     loss = await _loss(name, target)
     if not as_json:
@@ -297,6 +299,7 @@ async def _loss(name: str, target: Target) -> dict[str, Any]:
         if unavailable:
             text = f"Raft group {', '.join(sorted(unavailable))} is down, and would keep group {name}; start it first"
             raise Failure(text, NOBODY_REACHED, unavailable=sorted(unavailable))
+        keeps_progress = any(row.keeps_progress for row in await mq.admin.group_lags([name]))
         try:
             dead_letters, _ = await mq.admin._size(DLQ_TOPIC_PREFIX + name, None)
         except quorate.NoTopic:
@@ -312,13 +315,20 @@ async def _loss(name: str, target: Target) -> dict[str, Any]:
         "topics": list(topics.values()),
         "retries": found.retries,
         "dead_letters": dead_letters,
+        **({"keeps_progress": True} if keeps_progress else {}),
     }
 
 
 def _print_loss(loss: Mapping[str, Any]) -> None:
     rows = [(row["topic"], number(row["offsets"]), number(row["lag"])) for row in loss["topics"]]
-    click.echo(table(("topic", "offsets lost", "unconsumed messages"), rows) if rows else "the group has no offsets")
-    click.echo(f"retries lost: {number(loss['retries'])} that are due, and any that are not due yet")
+    if "keeps_progress" in loss:
+        waiting = total_of([loss["retries"], *(row["lag"] for row in loss["topics"])])
+        click.echo(f"its work queues keep {number(waiting)} unfinished messages for a new group of this name")
+        click.echo(f"to drop them: {command('topic', 'purge', loss['topics'][0]['topic'])}")
+    else:
+        headings = ("topic", "offsets lost", "unconsumed messages")
+        click.echo(table(headings, rows) if rows else "the group has no offsets")
+        click.echo(f"retries lost: {number(loss['retries'])} that are due, and any that are not due yet")
     if loss["dead_letters"]:
         remove = command("topic", "delete", f"%DLQ%{loss['group']}")
         click.echo(f"dead letters kept: {number(loss['dead_letters'])}; to delete them: {remove}")

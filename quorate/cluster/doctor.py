@@ -150,7 +150,9 @@ def check_retention(groups: Sequence[GroupLag]) -> Iterator[Finding]:
         about = f"consumer group {group.group}"
         if _is_unattended(group):
             text = f"no member is connected, so nobody consumes its {group.lag:,} held message{'s' * (group.lag != 1)}"
-            yield Finding(about, "warning", text, "start a consumer, or delete the group or its topic if it is unused")
+            yield Finding(
+                about, "warning", text, "start a consumer, or if it is unused, delete its topics or the group"
+            )
         if group.expiring_topics:
             yield Finding(
                 about,

@@ -84,6 +84,8 @@ class GroupReport(msgspec.Struct, kw_only=True, omit_defaults=True):
     """Whether the members subscribe to different topics, or with different filters."""
     member_count: int | None = 0
     dead_letters: int | None = 0
+    keeps_progress: bool = False
+    """Whether the group's offsets and retries would outlast its deletion."""
     expired_dead_letters: int = 0
     expired_since_ms: int | None = None
     """The Unix time from which the topics' `expired` counts are complete. Earlier losses may be missing."""

@@ -98,9 +98,7 @@ def test_a_rolling_upgrade_runs_each_task_once_and_then_finished_tasks_free_thei
         for topic in (BUSY, ABANDONED):
             running.run_json("topic", "create", topic, "--work-queue")
             running.run_json("group", "create", topic, "--topic", topic)
-        for topic in (row["topic"] for row in running.run_json("topic", "list")):
-            if topic.startswith("celery-exchange-"):
-                running.run_json("topic", "create", topic, "--retention-hours", "0.1")
+        running.run_json("topic", "create", "celery-exchange-celeryev", "--retention-hours", "0.1")
         load.wait_for(lambda: not any(path.exists() for path in written), "the deletion of all earlier segments")
         assert load.finish() == {}
         print(f"{load.sent} tasks, {len(written)} segments deleted")

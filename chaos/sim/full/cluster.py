@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from random import Random
 from typing import Any, Final
 
@@ -169,7 +170,8 @@ class ClusterSystem(ServerSystem):
             if not process.is_dead:
                 purged_to = node.state.tables.purges.committed.get(MIXED_TOPIC, 0)
                 self._workloads.hidden(node.state.queues.floors.get(MIXED_TOPIC, {}), purged_to)
-                if any(node.state.queues.floors.get(CLICKS, {}).values()):
+                moved_to = partial(node.state.tables.floors.purged_to, CLICKS)  # nobody purges this topic
+                if any(floor > moved_to(each) for each, floor in node.state.queues.floors.get(CLICKS, {}).items()):
                     self._world.fail(f"{name} hides messages of {CLICKS} before their retention time is over")
 
         node.state.on_role.append(leads)

@@ -89,6 +89,13 @@ def test_a_queue_that_no_worker_has_read_has_a_lag(connection, mq):
     assert ["nobody consumes its 12" in each.text for each in check_retention([row])] == [True]
 
 
+def test_a_work_queue_that_an_operator_has_created_is_left_as_it_is(connection, mq):
+    connection.connect()
+    mq.admin.create_topic(topic := topic_of(connection), attributes={"work.queue": True})
+    put(connection, "a")
+    assert mq.admin.topic_config(topic).attributes == {"work.queue": "true"}
+
+
 def test_finished_tasks_do_not_run_again_after_their_group_is_deleted(connection, url, mq):
     put(connection, *range(20))
     topic = topic_of(connection)
@@ -197,7 +204,7 @@ def test_temporary_queues_of_other_connections_get_what_their_patterns_match(con
         assert [receivers[0]().payload for _ in range(3)] == ["worker.up", "task.begun", "task.done"]
         assert receivers[1]().payload == "task.done"
     attributes = mq.admin.topic_config(connection.transport.topic("exchange", "events")).attributes
-    assert attributes["reserve.time"] == "0.1" and "hold.unread" not in attributes
+    assert attributes["reserve.time"] == "1" and "hold.unread" not in attributes
 
 
 def test_a_temporary_queue_delivers_by_priority(connection):

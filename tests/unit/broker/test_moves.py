@@ -5,6 +5,7 @@ import shutil
 
 import pytest
 import trio
+from attrs import evolve
 
 import quorate
 from broker.pop import mover
@@ -89,16 +90,28 @@ async def test_a_running_consumer_receives_nothing_again_and_a_slow_group_misses
         assert {each.expired or 0 for each in await mq.admin.groups()} == {0}
 
 
-async def test_a_pull_consumer_finishes_what_it_received_before_a_move(tmp_path):
+async def test_offsets_from_before_a_move_are_translated_in_pulls_and_commits(tmp_path):
     async with whole_cluster(tmp_path, group=SHORT) as (mq, _, cluster):
-        await declare(mq, 3, HELD)
-        async with mq.subscribe("jobs", group="g") as inbox:
-            messages = [await receive(inbox) for _ in range(3)]
-            assert await pass_traffic(cluster.nodes["n0"]) <= NEAR_LIMIT
-            for message in messages[:2]:
-                await message.ack()
-            assert await inbox.receive(timeout=10) is None
+        await declare(mq, 3, HELD, "g")
+        assert await pass_traffic(cluster.nodes["n0"]) <= NEAR_LIMIT
+        consumer = mq.pull_consumer("g")
+        redirected = await consumer.pull(QUEUE, 1)
+        assert [each.body for each in (await consumer.pull(QUEUE, redirected.next_offset)).messages] == [b"1", b"2"]
+        await consumer.commit(QUEUE, 2)
         assert await finish_all(mq, "g") == [b"2"]
+
+
+async def test_behind_a_group_address_commits_show_that_a_pull_consumer_runs(tmp_path):
+    async with whole_cluster(tmp_path, group=SHORT) as (mq, _, cluster):
+        node = cluster.nodes["n0"]
+        await declare(mq, 1, HELD, "g")
+        node.state.config = evolve(node.config, group_address=node.config.listen)
+        for _ in range(5):
+            await mq.pull_consumer("g").commit(QUEUE, 0)
+            await pass_traffic(node, 3)
+        assert node.state.queues.trimmed_to == 0
+        await pass_traffic(node)
+        assert node.state.queues.trimmed_to > 0
 
 
 async def test_a_message_in_flight_stays_where_it_is(tmp_path):
@@ -107,7 +120,7 @@ async def test_a_message_in_flight_stays_where_it_is(tmp_path):
         await declare(mq, 2, HELD, "g")
         await log(node, "pop", [["g", "jobs", 0, 1, 0, 1, 40_000, 0b1]])
         assert await pass_traffic(node) > 10
-        assert "has not acknowledged" in node.state.holds.obstacles["jobs", 0]
+        assert "may be processing" in node.state.holds.obstacles["jobs", 0]
         await pass_traffic(node)
         assert node.state.queues.trimmed_to > 20 * SEGMENT_BYTES
         assert sorted(await finish_all(mq, "g", pop=True)) == [b"0", b"1"]
@@ -239,12 +252,13 @@ async def test_a_held_dead_letter_topic_keeps_a_resent_letter_for_its_subscriber
 
 
 @pytest.mark.parametrize("how", ["nack", "reject"])
-async def test_a_message_can_be_sent_back_after_it_was_moved(tmp_path, how):
+async def test_a_message_that_a_running_pull_consumer_may_send_back_stays_where_it_is(tmp_path, how):
     async with whole_cluster(tmp_path, group=SHORT) as (mq, _, cluster):
         await declare(mq, 1, HELD, "g")
         async with mq.subscribe("jobs", group="g") as inbox:
             message = await receive(inbox)
             await pass_traffic(cluster.nodes["n0"])
+            assert cluster.nodes["n0"].state.queues.trimmed_to == 0
             await inbox.send_back(message, -1 if how == "reject" else 1)
             again = await inbox.receive(timeout=60)
             if how == "reject":

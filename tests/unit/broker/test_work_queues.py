@@ -8,7 +8,7 @@ from broker.consume.expired import SCAN_INTERVAL_S
 from broker.state.holds import STEPS_AT_ONCE
 from quorate.remoting.bodies import SubscriptionGroupConfig, TopicConfig
 from tests.support.broker.trims import SEGMENT_BYTES, SHORT, SMALL, fill_segments, log, pass_traffic, store
-from tests.support.client.jobs import WORK, declare, fill, finish_all, receive
+from tests.support.client.jobs import WORK, declare, expire, fill, finish_all, receive
 from tests.support.client.whole_cluster import whole_cluster
 
 LARGE = SEGMENT_BYTES * 3 // 4
@@ -140,3 +140,18 @@ async def test_what_becomes_needed_after_a_long_search_is_kept(tmp_path, monkeyp
         else:
             await finish_all(mq, "new", start="first", pop=True)
         assert node.state.trim_floor() < end
+
+
+@pytest.mark.parametrize("has_other_topic", [False, True])
+async def test_the_last_group_of_a_work_queue_leaves_its_retries_to_its_successor(tmp_path, has_other_topic):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        await declare(mq, 4, WORK, "g")
+        await expire(mq, cluster, "g", 1)
+        await log(cluster.nodes["n0"], "pop", [["g", "jobs", 0, 3, 1, 1, 3_000, 0b1]])
+        if has_other_topic:
+            await mq.send("other", "x")
+            await mq.admin.create_group("g", topics=["other"])
+        assert [each.keeps_progress for each in await mq.admin.group_lags()] == [not has_other_topic]
+        await mq.admin.delete_group("g")
+        assert await mq.admin.groups() == []
+        assert sorted(await finish_all(mq, "g", pop=True)) == ([b"3"] if has_other_topic else [b"0", b"1", b"3"])
