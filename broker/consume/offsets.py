@@ -128,7 +128,7 @@ class OffsetService:
         self.resets = PendingResets()
         self.pulled: dict[tuple[str, str, int], int] = {}
         """Maps (group, topic, queue id) to the offset of the latest pull. Cleared when it grows too large."""
-        self._committed_at: dict[str, float] = {}
+        self._committed_at: dict[tuple[str, str], float] = {}
         self._role_changed_at = 0.0
         state.on_role.append(self._role_changed)
         self.on_reset: list[Callable[[str, str, int], None]] = []
@@ -140,13 +140,13 @@ class OffsetService:
     def _role_changed(self, *_role: object) -> None:
         self._role_changed_at = self._state.env.clock.monotonic()
 
-    def may_be_pulling(self, group: str) -> bool:
-        """Return whether a member of a group may have pulled messages, and may yet send them back for a retry."""
+    def may_be_pulling(self, group: str, topic: str) -> bool:
+        """Return whether a member of a group may have pulled messages of a topic, and may yet send them back."""
         connected, state = self._clients.consumer_group(group), self._state
-        if connected is not None and connected.pulls(retry_topic(group)):
+        if connected is not None and connected.pulls(topic) and connected.pulls(retry_topic(group)):
             return True
         # Behind a group address, the members' heartbeats may reach only a follower.
-        heard_at = max(self._role_changed_at, self._committed_at.get(group, 0.0))
+        heard_at = max(self._role_changed_at, self._committed_at.get((group, topic), 0.0))
         return state.config.group_address is not None and state.env.clock.monotonic() < heard_at + COMMITS_WITHIN_S
 
     def _topics_changed(self, names: list[str]) -> None:
@@ -158,12 +158,13 @@ class OffsetService:
         for name in names:
             if self._state.groups.get(name) is None:
                 self.resets.forget(group=name)
-                self._committed_at.pop(name, None)
                 for key in [key for key in self.pulled if key[0] == name]:
                     del self.pulled[key]
 
     def evict(self) -> None:
-        """Clear `pulled`, the table of the groups' latest pull offsets, if it is too large. Call this periodically."""
+        """Forget old commit times, and the groups' latest pull offsets if they are too many. Call this periodically."""
+        since = self._state.env.clock.monotonic() - COMMITS_WITHIN_S
+        self._committed_at = {key: at for key, at in self._committed_at.items() if at > since}
         if len(self.pulled) > PULLED_MAX:
             self.pulled.clear()
 
@@ -200,7 +201,8 @@ class OffsetService:
         elif (problem := validate_queue(state, topic, queue_id)) is not None:
             outcome = Failure(ErrorCode.INVALID_ARGUMENT, problem)
         else:
-            self._committed_at[group] = state.env.clock.monotonic()
+            if state.config.group_address is not None:
+                self._committed_at[group, topic] = state.env.clock.monotonic()
             outcome = self.update(group, topic, queue_id, offset)
         if done is None:
             return

@@ -158,7 +158,7 @@ class Mover:
             offset = state.holds.offset_of(*key) if state.groups.get(group) else None
             low, high = state.queues.offsets_of(topic, queue_id)
             # A send-back names a log position, and some clients drop the message if that has been trimmed.
-            is_pulled = offset is not None and max(offset, low) < high and self._offsets.may_be_pulling(group)
+            is_pulled = offset is not None and max(offset, low) < high and self._offsets.may_be_pulling(group, topic)
             if is_blocked or is_pulled or queue_id in state.tables.pop.first_in_flight(group, topic):
                 return f"a member of {group} may be processing one of them"
             if self._batcher.is_popping(key) or state.offsets.has_unlogged(*key):

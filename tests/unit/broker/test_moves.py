@@ -380,3 +380,12 @@ async def test_short_lived_broadcasts_are_moved_until_they_expire(tmp_path):
             await trio.sleep(wait_s)
             low, high = node.state.queues.offsets_of("events", 0)
             assert high - low == count
+
+
+async def test_a_running_push_consumer_does_not_keep_its_dead_letters_from_being_moved(tmp_path):
+    async with whole_cluster(tmp_path, group=SHORT) as (mq, _, cluster):
+        await declare(mq, 1, HELD, "g")
+        await reject(mq, "g")
+        async with mq.subscribe("jobs", group="g"):
+            assert await pass_traffic(cluster.nodes["n0"]) <= NEAR_LIMIT
+        assert len(await mq.admin.dead_letters("g")) == 1
