@@ -28,7 +28,9 @@ async def fall_behind(world: World, system: RaftNodes, leader: str, rng: Random)
     faults_before = _other_faults(world)
     world.kill_process(name, power=False, down_seconds=OUTAGE_SECONDS)
     await trio.sleep(OUTAGE_SECONDS + POLL_SECONDS)
-    allowed = (leading.end_position - leading.first_position) / world.plan.fetch_bytes_per_second + ENTRIES_SECONDS
+    # The segments come from any other member, whose files may begin earlier than the leader's.
+    first = min(system.groups[other].first_position for other in leading.members.all if other != name)
+    allowed = (leading.end_position - first) / world.plan.fetch_bytes_per_second + ENTRIES_SECONDS
     deadline = world.time.now + allowed
     while _other_faults(world) == faults_before:
         follower = system.groups[name].statistics()
