@@ -11,6 +11,7 @@ raises BucketError.
 from __future__ import annotations
 
 import hashlib
+import math
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -23,7 +24,7 @@ from quorate.cli.backup_files import CONTROL_FILE, Contents, Index, contents_of,
 from quorate.runtime.system.bucket import Bucket, BucketError, BucketRefused, BucketUnusable
 
 STALE_AFTER_S: Final = 1800.0
-"""The age at which a mark under `running/` counts as that of a killed run. A backup renews its mark with each file."""
+"""The age at which a mark under `running/` counts as that of a killed run. A run renews its mark with each file."""
 _INDEXES: Final = "backups"
 _DATA: Final = "data"
 _MARKS: Final = "running"
@@ -97,11 +98,50 @@ class StoredBackup:
         return data
 
 
+class _Mark:
+    """Shows other runs that this one is in progress. All times are the store's, by which they judge the mark.
+
+    Each run writes its mark before it looks for others, so of two overlapping runs at least one sees the other.
+    """
+
+    def __init__(self, bucket: Bucket, name: str, kind: str) -> None:
+        self._bucket = bucket
+        self._run = f"{_MARKS}/{name}."
+        self.key = self._run + kind
+        self._written_s = math.inf
+        self.may_have_lapsed = False
+        """Whether another run may ever have taken this one for killed."""
+        self.others: list[str] = []
+        """The marks of the other runs that were in progress at the last renewal."""
+        self.ended: list[str] = []
+
+    def renew(self) -> None:
+        self._bucket.put(self.key, b"")
+        self.look()
+
+    def look(self) -> None:
+        """Read all marks, after this one has been written."""
+        marks = {key: mark for key, mark in self._bucket.objects(_MARKS).items() if re.match(f"{_MARKS}/{_NAME}", key)}
+        now_s = max((mark.modified_s for mark in marks.values()), default=0.0)
+        # Half of the time is left for the request that follows a renewal.
+        self.may_have_lapsed |= self.key not in marks or now_s - self._written_s > STALE_AFTER_S / 2
+        self._written_s = marks[self.key].modified_s if self.key in marks else now_s
+        self.ended = [key for key, mark in marks.items() if mark.nbytes or mark.modified_s < now_s - STALE_AFTER_S]
+        self.others = [key for key in marks if key not in self.ended and not key.startswith(self._run)]
+
+    def require_no_pruning(self) -> None:
+        for key in self.others:
+            if key.endswith(".prune"):
+                url = f"{self._bucket.url}/{key}"
+                raise BucketError(f"another run is deleting old backups; try again, or delete {url} if it was killed")
+
+
 class BucketWriter:
     """Adds one backup to a prefix. Create it with `writing`."""
 
-    def __init__(self, bucket: Bucket, name: str, warnings: list[str]) -> None:
+    def __init__(self, bucket: Bucket, name: str, mark: _Mark, warnings: list[str]) -> None:
         self._bucket = bucket
+        self._mark = mark
         self._warnings = warnings
         self._name = name
         self.folder = f"{bucket.url}/{_INDEXES}/{name}"
@@ -145,7 +185,7 @@ class BucketWriter:
         self._files[path] = len(data), sha256
         if self._stored.get((label, len(data))) == sha256:
             return False
-        self._bucket.put(f"{_MARKS}/{self._name}.backup", b"")
+        self._mark.renew()
         self._bucket.put(f"{_DATA}/{label}.{sha256}", data)
         return True
 
@@ -162,6 +202,9 @@ class BucketWriter:
             log = self._relative(segment_path(folder, 0)).rstrip("0")
             if _end_of(log, self._files) < _end_of(log, self._last.files):
                 raise self._other_log(folder)
+        self._mark.renew()
+        if self._mark.may_have_lapsed:  # a pruning that began meanwhile could delete files after the check below
+            self._mark.require_no_pruning()
         if not set(self._files.values()) <= {(nbytes, sha256) for _key, _label, nbytes, sha256 in _files(self._bucket)}:
             raise BucketError(f"objects in {self._bucket.url}/{_DATA} were deleted during the backup; try again")
         index = Index(groups=list(groups), files=self._files, warnings=list(warnings))
@@ -173,22 +216,31 @@ class BucketWriter:
         deleted = 0
         try:
             if keep is not None:
-                with _marked(self._bucket, self._name, "prune", self._warnings) as others:
-                    if others:  # they may rely on files that no index lists yet
+                with _marked(self._bucket, self._name, "prune", self._warnings) as mark:
+                    if mark.others:  # they may rely on files that no index lists yet
                         self._warnings.append(
                             "no old backup was deleted, because another backup is running or was killed recently"
                         )
                     else:
-                        deleted = self._prune(keep)
+                        deleted = self._prune(keep, mark)
         except BucketError as error:
             raise BucketError(f"the backup is stored as {self.folder}, but pruning failed: {error}") from None
         return {"uploaded_segments": self.uploaded_segments, "deleted_backups": deleted}
 
-    def _prune(self, keep: int) -> int:
+    def _prune(self, keep: int, mark: _Mark) -> int:
         """Delete all but the newest `keep` backups, and then the files that none lists. Return how many backups."""
         bucket, refusals = self._bucket, list[BucketRefused]()
 
+        def renew() -> None:
+            mark.renew()
+            if mark.may_have_lapsed:
+                raise BucketError(
+                    "it stalled for so long that another backup may have begun; a later run continues it. "
+                    f"Check the newest backup with `quorate backup verify {bucket.url}`"
+                )
+
         def is_deleted(key: str) -> bool:
+            renew()
             try:
                 bucket.delete(key)
             except BucketRefused as error:
@@ -196,6 +248,7 @@ class BucketWriter:
                 return False
             return True
 
+        files = list(_files(bucket))  # before the indexes, so that it has no file of a backup that begins later
         names, needed, deleted = _names(bucket), set[str](), 0
         for number, key in enumerate(names):
             index = _index(bucket, key)
@@ -203,10 +256,12 @@ class BucketWriter:
             if number < len(names) - keep and (index.warnings or self._is_complete) and is_deleted(key):
                 deleted += 1
             else:
+                renew()
                 needed.update(sha256 for _nbytes, sha256 in index.files.values())
         old = len(refusals)
-        unused = [(key, nbytes) for key, _label, nbytes, sha256 in _files(bucket) if sha256 not in needed]
+        unused = [(key, nbytes) for key, _label, nbytes, sha256 in files if sha256 not in needed]
         deleted_bytes = sum(nbytes for key, nbytes in unused if is_deleted(key))
+        renew()  # the last deletion may have stalled too
         if refusals:
             self._warnings.append(
                 f"pruning is not allowed to delete {old} of the old backups and {len(refusals) - old} of the unused "
@@ -232,27 +287,22 @@ def _end_of(log: str, files: Mapping[str, tuple[int, str]]) -> int:
 
 
 @contextmanager
-def _marked(bucket: Bucket, name: str, kind: str, warnings: list[str]) -> Iterator[list[str]]:
-    """Mark a run of `kind` as in progress, and yield the marks of other runs.
-
-    Each run writes its mark before it looks for others, so of two overlapping runs at least one sees the other.
-    """
-    own = f"{_MARKS}/{name}.{kind}"
-    bucket.put(own, b"")
+def _marked(bucket: Bucket, name: str, kind: str, warnings: list[str]) -> Iterator[_Mark]:
+    """Mark a run of `kind` as in progress, and delete the marks of runs that have ended."""
+    mark = _Mark(bucket, name, kind)
+    bucket.put(mark.key, b"")  # if this fails, there is no mark to delete
     try:
-        marks = {key: mark for key, mark in bucket.objects(_MARKS).items() if re.match(f"{_MARKS}/{_NAME}", key)}
-        now_s = max((mark.modified_s for mark in marks.values()), default=0.0)
-        ended = [key for key, mark in marks.items() if mark.nbytes or mark.modified_s < now_s - STALE_AFTER_S]
+        mark.look()
         with _as_warning("the marks of earlier runs remain", warnings):
-            for key in ended:
+            for key in mark.ended:
                 bucket.delete(key)
-        yield [key for key in marks if key not in ended and not key.startswith(f"{_MARKS}/{name}.")]
+        yield mark
     finally:
         with _as_warning("the mark of this run remains", warnings):
             try:
-                bucket.delete(own)
+                bucket.delete(mark.key)
             except BucketRefused:
-                bucket.put(own, b"ended")  # or it would hold up other runs until it is stale
+                bucket.put(mark.key, b"ended")  # or it would hold up other runs until it is stale
                 raise
 
 
@@ -279,10 +329,6 @@ def writing(
         raise BucketUnusable(f"{url} names one backup; give its prefix, {prefix}")
     bucket = Bucket(url, environment)
     name = f"{datetime.fromtimestamp(now_ms // 1000, UTC):%Y-%m-%dT%H%M%S}.{now_ms % 1000:03d}Z-{suffix:04x}"
-    with _marked(bucket, name, "backup", warnings) as others:
-        for mark in others:
-            if mark.endswith(".prune"):
-                raise BucketError(
-                    f"another run is deleting old backups; try again, or delete {bucket.url}/{mark} if it was killed"
-                )
-        yield BucketWriter(bucket, name, warnings)
+    with _marked(bucket, name, "backup", warnings) as mark:
+        mark.require_no_pruning()
+        yield BucketWriter(bucket, name, mark, warnings)
