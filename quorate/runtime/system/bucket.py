@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import os
 import re
+import socket
 import ssl
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from datetime import timedelta
+from ipaddress import IPv6Address
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
@@ -145,7 +147,7 @@ class Bucket:
                 if not is_temporary or (pause_s := next(pauses_s, None)) is None:
                     kind = BucketError if is_temporary or _status_of(error) is None else BucketRefused
                     raise kind(f"cannot {verb} {self.url}/{key} at {self._endpoint}: {_cause_of(error)}") from None
-                time.sleep(pause_s)
+                time.sleep(pause_s)  # back off; callers block anyway, and have no `Env` clock
             else:
                 self._has_answered = True
                 return result
@@ -168,11 +170,26 @@ def _variables_of(environment: Mapping[str, str]) -> dict[str, str]:
         if not re.fullmatch("[!-~]*", values[name]):
             raise BucketUnusable(f"{name} has a space or another character that is not printable ASCII")
     for name in filter(values.get, _ENDPOINTS):
-        found = re.fullmatch(r"(?a)https?://([\w.-]+|\[[0-9A-Fa-f:]+\])(?::(\d{1,5}))?(/[\w./-]*)?", values[name])
-        if found is None or int(found[2] or 0) > 65_535:
+        if not _is_endpoint(values[name]):
             raise BucketUnusable(f"{name} must be a URL such as https://s3.example.com:9000")
         return {**values, _ENDPOINTS[0]: values[name]}
     return values
+
+
+def _is_endpoint(url: str) -> bool:
+    """Return whether the library can parse `url`. It panics otherwise."""
+    found = re.fullmatch(r"(?a)https?://([\w.-]+|\[[0-9A-Fa-f:]+\])(?::(\d{1,5}))?(/[\w./-]*)?", url)
+    if found is None:
+        return False
+    host = found[1]
+    try:
+        if host.startswith("["):
+            IPv6Address(host[1:-1])
+        elif re.search(r"(?i)(^|\.)(\d+|0x[0-9a-f]*)\.?$", host):  # in a URL, such a host is an IPv4 address
+            socket.inet_aton(host.removesuffix("."))
+    except (OSError, ValueError):
+        return False
+    return int(found[2] or 0) <= 65_535
 
 
 @contextmanager

@@ -60,11 +60,13 @@ def test_variables_are_stripped_and_empty_ones_are_unset(store, opened, name, va
     ("name", "value"),
     [
         ("AWS_ENDPOINT_URL_S3", "http://127.0.0.1:99999"),
+        ("AWS_ENDPOINT_URL", "http://[:::1]:9000"),
+        ("AWS_ENDPOINT_URL", "http://127.0.0.256:9000"),
         ("AWS_DEFAULT_REGION", "us\neast"),
         ("AWS_CA_BUNDLE", f"{__file__}.missing"),
         ("AWS_CA_BUNDLE", __file__),
     ],
-    ids=["port", "region", "missing file", "not PEM"],
+    ids=["port", "IPv6", "IPv4", "region", "missing file", "not PEM"],
 )
 def test_an_unusable_variable_is_named(store, opened, name, value):
     with pytest.raises(BucketUnusable, match=name):
