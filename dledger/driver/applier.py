@@ -26,6 +26,8 @@ APPLY_BYTES_MAX = 2 * 1024 * 1024
 loop."""
 APPLY_SECONDS_MAX = 0.020
 APPLY_CHECK_EVERY = 16
+QUICK_COMMIT_SECONDS = 0.0005
+"""A commit that takes less than this proves that the network and the disks add little to a round trip."""
 
 
 class InFlight:
@@ -83,6 +85,8 @@ class Applier:
         """The log position where the applied entries end."""
         self.waiting_records = 0
         """The number of records proposed by this leader whose requests still wait for the commit."""
+        self.quick_commit_at = -math.inf
+        """The monotonic time at which an entry of this leader last committed within `QUICK_COMMIT_SECONDS`."""
 
     @property
     def oldest_since(self) -> float:
@@ -131,7 +135,10 @@ class Applier:
         staged = self._staged
         if staged and staged[0].index <= target:
             if staged[0].is_own:
-                self._metrics.commit.record(now - staged[0].since)
+                took = now - staged[0].since
+                self._metrics.commit.record(took)
+                if took < QUICK_COMMIT_SECONDS:
+                    self.quick_commit_at = now
             started = self._monotonic() if is_sampled else now
             target = self._apply_staged(target, started)
             if is_sampled:

@@ -234,6 +234,11 @@ class OpenBatch:
         self._count += count
         self._end += len(records)
 
+    @property
+    def end_position(self) -> int:
+        """The position at which the log will end, once everything proposed so far is appended."""
+        return self._end if self._parts else self.log_end
+
     def seal(self) -> None:
         parts = self._parts
         if parts:

@@ -258,6 +258,7 @@ class Driver:
             perform=self._perform,
             write=self._flusher.write,
             schedule_iteration=self.schedule_iteration,
+            schedule_proposal=self._schedule_proposal,
             end_iteration=self._end_iteration,
         )
 
@@ -401,6 +402,11 @@ class Driver:
         if not self._is_deferring:
             self._iteration_wake_up.notify()
 
+    def _schedule_proposal(self) -> None:
+        """Schedule an iteration that appends the open batch, unless the next commit will start one anyway."""
+        if not self.leadership.is_collecting():
+            self.schedule_iteration()
+
     def defer_iteration(self) -> None:
         """Stop new proposals from waking the driver's background task, to save a task switch.
 
@@ -411,11 +417,11 @@ class Driver:
     def iterate_now_if_idle(self) -> None:
         """Append and send the pending proposals at once, unless an earlier entry is waiting to commit.
 
-        If one is waiting, a background task sends the proposals later. So a lone proposal is not delayed, while under
-        load many proposals share one log entry.
+        If one is waiting, the proposals follow its commit (see `Leadership.is_collecting`), or a background task sends
+        them soon. So a lone proposal is not delayed, while under load many proposals share one log entry.
         """
         self._is_deferring = False
-        if self.batch.is_empty:
+        if self.batch.is_empty or self.leadership.is_collecting():
             if self._is_iteration_due:
                 self.schedule_iteration()
         elif self.store.last_index > self.applier.commit_index:
@@ -509,8 +515,10 @@ class Driver:
         self._machine.iteration_done()
         if is_leader and self.role is Role.LEADER:
             leadership.send_rest(now, is_read_asked=bool(reads.rounds), is_sampled=is_sampled)
-        if inbox or not self.batch.is_empty:
+        if inbox:
             self.schedule_iteration()
+        elif not self.batch.is_empty:
+            self._schedule_proposal()
 
     def _report_marks(self, now: float) -> bool:
         """Tell the Raft core how far the log has been written and synced.

@@ -41,6 +41,9 @@ COMMIT_UPDATE_SECONDS = 0.010
 
 Such a message and its reply cost as much as an entry, so a shorter wait would double the cost of a moderate load.
 """
+COLLECTED_BYTES_MAX = 128 * 1024
+"""Proposals below this size may wait for the commit of the entry in flight (see `Leadership.is_collecting`)."""
+QUICK_COMMIT_VALID_SECONDS = 0.1
 THROTTLE_CHECK_EVERY = 8
 """The leader checks for a lagging follower once per this many commits, or at every commit while it is throttling
 producers."""
@@ -80,6 +83,7 @@ class Leadership:
         perform: Callable[[Sequence[fx.Effect]], bool],
         write: Callable[..., None],
         schedule_iteration: Callable[[], None],
+        schedule_proposal: Callable[[], None],
         end_iteration: Callable[[], None],
     ) -> None:
         """Set up the leader's logic, with these callbacks into the driver:
@@ -87,6 +91,7 @@ class Leadership:
         - `perform` carries out the effects (writes, sends and so on) that the Raft core returned. It returns False if
           some effects must wait for a log truncation.
         - `write` writes newly appended entries to the page cache.
+        - `schedule_proposal` is called when the open batch has something new to append.
         - `end_iteration` makes the Raft core send its pending messages.
         """
         self._clock = env.clock
@@ -120,7 +125,7 @@ class Leadership:
             segment_bytes,
             min(config.entry_bytes_max, segment_bytes - HEADER_BYTES),
             self.check_capacity,
-            schedule_iteration,
+            schedule_proposal,
             self.check_disk_usage,
             peers.older_members,
         )
@@ -168,6 +173,19 @@ class Leadership:
             self._open_batch()
         return True
 
+    def is_collecting(self) -> bool:
+        """Return whether the open batch should keep collecting proposals until the entry in flight has committed.
+
+        A round of replication costs three nodes about the same for one message as for a hundred. The wait adds up to a
+        round trip, so it applies only while commits are quick. Otherwise, and for large batches, entries are pipelined.
+        """
+        store, applier = self._store, self._applier
+        return (
+            store.last_index > applier.commit_index
+            and self._batch.end_position - store.position_end < COLLECTED_BYTES_MAX
+            and self._clock.monotonic() - applier.quick_commit_at < QUICK_COMMIT_VALID_SECONDS
+        )
+
     def propose(self, now: float, *, is_sampled: bool) -> None:
         """Append the pending proposals to the log, and start a leadership transfer if one was requested.
 
@@ -176,7 +194,7 @@ class Leadership:
         """
         batch = self._batch
         if batch.leading:
-            if not batch.is_empty:
+            if not batch.is_empty and (self._control.asked or self._transfers.wanted or not self.is_collecting()):
                 proposals = batch.take_sealed()
                 self._propose_batch(proposals, now)
                 for proposal in proposals:
