@@ -1,6 +1,6 @@
 """Compares Quorate with other brokers, or with itself.
 
-    uv run python -m benchmarks.compare             beside NATS JetStream, Kafka and RocketMQ, with their Java clients
+    uv run python -m benchmarks.compare             beside NATS JetStream, Kafka and RocketMQ
     uv run python -m benchmarks.compare --paired    the cost of Quorate's features, settings and changes
 
 ``benchmarks/README.md`` explains the method.
@@ -22,6 +22,8 @@ from benchmarks.harness.clusters import is_built
 from benchmarks.harness.java import ToolMissing
 from benchmarks.harness.report import print_comparison
 from benchmarks.harness.variants import OURS
+
+_ALIASES = {"ours": OURS}
 
 
 def _parser() -> argparse.ArgumentParser:
@@ -50,7 +52,7 @@ def _parser() -> argparse.ArgumentParser:
 
 
 def _chosen(text: str, known: Sequence[str], parser: argparse.ArgumentParser) -> list[str]:
-    words = [word.strip() for word in text.split(",") if word.strip()]
+    words = [_ALIASES.get(word, word) for word in map(str.strip, text.split(",")) if word]
     for word in words:
         if word not in known:
             parser.error(f"{word!r} is not one of {', '.join(known)}")
@@ -71,8 +73,12 @@ def _run_systems(
     if (systems.BASELINE in chosen) != (options.baseline is not None):
         parser.error("--baseline and the system baseline need each other")
     _set_lengths(options, quick=(1, 2.0, 6.0), default=(3, 30.0, 90.0))
+    loads = _chosen(options.only, list(systems.LOADS), parser) or list(systems.LOADS)
+    chosen = [name for name in chosen if any(systems.can_take(name, load) for load in loads)]
+    if not chosen:
+        parser.error("none of these systems can take any of these loads")
     comparison = systems.Comparison(
-        loads=_chosen(options.only, list(systems.LOADS), parser) or list(systems.LOADS),
+        loads=loads,
         systems=chosen,
         rounds=options.rounds,
         seconds=options.seconds,
@@ -117,9 +123,11 @@ def main() -> None:
     with tempfile.TemporaryDirectory(prefix="quorate-compare-", dir=options.data) as data:
         try:
             found, table = (_run_paired if options.paired else _run_systems)(options, Path(data), parser)
-        except ToolMissing as error:
+        except (ToolMissing, systems.UnequalScheduling) as error:
             print(str(error), file=sys.stderr)
             sys.exit(2)
+        except KeyboardInterrupt:
+            sys.exit(130)
     print_comparison(found, table, options.json)
     if options.out is not None:
         options.out.write_text(json.dumps(found, indent=1) + "\n")

@@ -1,7 +1,7 @@
 """The default run of ``benchmarks.compare``: Quorate beside NATS JetStream, Kafka and Apache RocketMQ.
 
-One Java program drives every system through that system's published client. All clusters stay up, and take turns at
-each load. ``benchmarks/README.md`` explains the rows.
+One Java program drives every system through that system's published client, and one Go program applies the cheap loads.
+All clusters stay up, and take turns at each load. ``benchmarks/README.md`` explains the rows.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from itertools import count
 from pathlib import Path
 from typing import Any
 
-from attrs import asdict, define, field, frozen
+from attrs import asdict, define, evolve, field, frozen
 
 from benchmarks import losses
 from benchmarks.harness import driver, generator, kafka, kernel, nats, wire
@@ -39,22 +39,31 @@ SYSTEMS = {
     BASELINE: "baseline",
 }
 DEFAULT = (OURS, NATS, "kafka", "dledger")
+_QUORATES = (OURS, PYTHON, BASELINE)
+_JAVA, _CHEAP = "java", "cheap"
+_BUILD = {_JAVA: driver.build_java, _CHEAP: driver.build_cheap}
 _QUEUES = 8
 _RAMP_SHARE = 1 / 6
 _READY_WITHIN_S = 120.0
 _RETENTION = "retention_bytes = 4294967296"
 """Quorate cannot delete the data of one topic after its load, as NATS and Kafka do."""
 _PERCENTILES = LATENCY, TAIL_LATENCY, Figure("p999_ms", "ms at p99.9", 1)
+_FINE_FIGURES = evolve(LATENCY, digits=4), evolve(TAIL_LATENCY, digits=4), CPU
 _KILL_FIGURES = Figure("outage_s", "s to the next acknowledgement", 2), Figure("not_consumable", "messages lost", 0)
 
 
 @frozen
 class Load:
-    """:ivar command: the load of `Driver.java` with its two counts, or nothing for one that Python applies"""
+    """One row of the comparison.
+
+    :ivar command: the driver's load with its two counts, or nothing for one that Python applies
+    :ivar driver: the program that applies the load, or only creates its topic
+    """
 
     title: str
     figures: Sequence[Figure]
     command: str = ""
+    driver: str = _JAVA
 
 
 LOADS = {
@@ -68,30 +77,51 @@ LOADS = {
     "10000": Load("end to end at 10,000/s", _PERCENTILES, "fixed 10000 0"),
     "reads": Load("8 readers", (RATE, CPU), "read 8 0"),
     "grpc": Load("gRPC, 4 x 64 in flight", (RATE, CPU), "async 4 64"),
-    "ceiling": Load("the broker's ceiling: replayed frames, 4 x 256", (RATE, CPU)),
+    "cheap-4x256": Load("cheap client, 4 x 256", (RATE, CPU), "async 4 256", _CHEAP),
+    "cheap-4x8": Load("cheap client, 4 x 8", (RATE, CPU), "async 4 8", _CHEAP),
+    "cheap-64x1": Load("cheap client, 64 x 1", (RATE, CPU), "sync 64 1", _CHEAP),
+    "cheap-one": Load("cheap client, one in flight", _FINE_FIGURES, "sync 1 1", _CHEAP),
+    "cheap-consumed-4x8": Load("cheap client, 4 x 8 with a consumer", (RATE, CPU), "consumed 4 8", _CHEAP),
+    "cheap-consumed-1000": Load("cheap client, end to end at 1,000/s", _FINE_FIGURES, "fixed 1000 0", _CHEAP),
     "kills": Load("3 leader kills", _KILL_FIGURES),
 }
-_WARM_UP = ("4x256", "threads", "1000")
+_WARM_UP = {_JAVA: ("4x256", "threads", "1000"), _CHEAP: ("cheap-4x8",)}
+
+
+class UnequalScheduling(Exception):
+    """The scheduler would not treat all systems alike."""
+
+
+def can_take(system: str, load: str) -> bool:
+    if LOADS[load].driver == _CHEAP:
+        return system in (*_QUORATES, NATS)
+    return system in {"grpc": _QUORATES, "kills": (*_QUORATES, "dledger")}.get(load, SYSTEMS)
+
+
+def scheduler_groups(processes: Mapping[str, Sequence[int]]) -> dict[str, str]:
+    """Return the scheduler group of each named set of processes.
+
+    :raises UnequalScheduling: a set is not in exactly one group, or shares it with another set
+    """
+    groups = {name: sorted({kernel.scheduler_group(pid) for pid in pids}) for name, pids in processes.items()}
+    if any(len(found) != 1 for found in groups.values()) or len({*map(tuple, groups.values())}) < len(groups):
+        raise UnequalScheduling(f"each of these needs one scheduler group of its own, but they are in: {groups}")
+    return {name: found[0] for name, found in groups.items()}
 
 
 @frozen
 class _System:
-    """A running cluster, and the JVM with its client.
+    """A running cluster, and the programs with its clients.
 
     :ivar cluster: None unless the servers speak RocketMQ's protocol
     """
 
     name: str
-    driver: Driver
+    drivers: Mapping[str, Driver]
     client: str
     address: str
     pids: Callable[[], list[int]]
     cluster: Cluster | None = None
-
-    def can_take(self, load: str) -> bool:
-        if load in ("grpc", "ceiling"):
-            return isinstance(self.cluster, QuorateCluster)
-        return load != "kills" or (self.cluster is not None and self.cluster.replicas > 1)
 
     @contextmanager
     def turn(self) -> Iterator[None]:
@@ -107,12 +137,12 @@ class _System:
             self.cluster.freeze()
 
     @contextmanager
-    def topic(self, name: str) -> Iterator[str]:
+    def topic(self, name: str, program: Driver) -> Iterator[str]:
         """Create a topic, and yield the address of its leader or servers. Raises TimeoutError."""
 
         def created() -> str | None:
             try:
-                self.driver.run(self.client, self.address, name, "create")
+                program.run(self.client, self.address, name, "create")
             except LoadFailed as error:
                 log_progress(f"  {self.name} is not ready: {error}")
                 return None
@@ -121,8 +151,8 @@ class _System:
         if self.cluster is not None:
             yield self.cluster.make_topic(name, _QUEUES)
             return
-        yield wire.wait_until(created, _READY_WITHIN_S, f"{self.name} to create a topic", pause=2.0)
-        self.driver.run(self.client, self.address, name, "delete")
+        yield wire.wait_until(created, _READY_WITHIN_S, f"{self.name} to create a topic", pause=0.5)
+        program.run(self.client, self.address, name, "delete")
 
 
 @define
@@ -146,41 +176,60 @@ class Comparison:
     results: dict[tuple[str, str], list[Figures]] = field(factory=lambda: defaultdict(list))
     """The figures of each round, by load and system."""
     notes: list[str] = field(factory=list)
+    groups: dict[str, str] = field(factory=dict)
+    """The scheduler group of each system's servers, and of each client."""
+    pythons: dict[str, str] = field(factory=dict)
+    """The Python version of each Quorate's brokers."""
     load_before: float = field(factory=lambda: os.getloadavg()[0])
     _topics: Iterator[int] = field(factory=count, init=False)
 
     def run(self) -> None:
-        """Measure everything. A load that fails leaves a note, and the others still run. Raises java.ToolMissing."""
-        class_path = driver.build()
+        """Measure everything. A load that fails leaves a note, and the others still run.
+
+        :raises java.ToolMissing: a client or a server could not be built
+        :raises UnequalScheduling: the servers of a system, or a client, have no scheduler group of their own
+        """
+        commands = {kind: _BUILD[kind]() for kind in {LOADS[load].driver for load in self.loads}}
         with ExitStack() as running:
-            systems = []
+            systems, processes = [], {"benchmark": [os.getpid()]}
             for name in self.systems:
-                system = self._start(name, running.enter_context(Driver(class_path, self.data / name)), running)
+                drivers = {
+                    kind: running.enter_context(Driver(commands[kind], self.data / name / kind))
+                    for kind in {LOADS[load].driver for load in self.loads if can_take(name, load)}
+                }
+                system = self._start(name, drivers, running)
                 systems.append(system)
+                processes[f"{name} servers"] = system.pids()
+                processes |= {f"{name} {kind} client": [program.pid] for kind, program in drivers.items()}
+                self.groups = scheduler_groups(processes)
                 with system.turn():
                     if "idle" in self.loads:
                         self._record("idle", system)
-                    # gRPC has a client library of its own, which the other loads would leave uncompiled.
-                    has_grpc = "grpc" in self.loads and system.can_take("grpc")
-                    for load in (*_WARM_UP, "grpc") if has_grpc else _WARM_UP:
-                        log_progress(f"{name} warms up with {load}")
-                        with suppress(LoadFailed):  # a cold JVM may finish nothing in a short warm-up
-                            self._measure(load, system, self.warm_seconds / len(_WARM_UP))
+                    self._warm_up(system)
             steady = [load for load in self.loads if load not in ("idle", "kills")]
             for turn, load in enumerate(steady * self.rounds + ["kills"] * ("kills" in self.loads)):
                 # The systems take turns to go first, also from one round of a load to the next.
                 first = (turn % max(1, len(steady)) + turn // max(1, len(steady))) % len(systems)
                 for system in systems[first:] + systems[:first]:
-                    if system.can_take(load):
+                    if can_take(system.name, load):
                         with system.turn():
                             self._record(load, system)
 
-    def _start(self, name: str, jvm: Driver, running: ExitStack) -> _System:
+    def _warm_up(self, system: _System) -> None:
+        usual = _WARM_UP[_JAVA if _JAVA in system.drivers else _CHEAP]
+        # gRPC has a client library of its own, which the other loads would leave uncompiled.
+        has_grpc = "grpc" in self.loads and can_take(system.name, "grpc")
+        for load in (*usual, "grpc") if has_grpc else usual:
+            log_progress(f"{system.name} warms up with {load}")
+            with suppress(LoadFailed):  # a cold JVM may finish nothing in a short warm-up
+                self._measure(load, system, self.warm_seconds / len(usual))
+
+    def _start(self, name: str, drivers: Mapping[str, Driver], running: ExitStack) -> _System:
         if name in (NATS, "kafka"):
             servers = nats.NatsCluster(self.data) if name == NATS else kafka.KafkaCluster(self.data)
             running.enter_context(servers)
-            return _System(name, jvm, name, servers.addresses, lambda: servers.pids)
-        cluster: Cluster
+            return _System(name, drivers, name, servers.addresses, lambda: servers.pids)
+        cluster: ApacheCluster | QuorateCluster
         if name in ("dledger", "plain"):
             # A suspension causes an election, and only the leader of the warm-up has compiled a leader's code.
             cluster = ApacheCluster(name, data=self.data, leader="n0" if name == "dledger" else None)
@@ -194,7 +243,9 @@ class Comparison:
         running.enter_context(cluster).time_start()
         if isinstance(cluster, ApacheCluster):
             cluster.wait_until_stable()
-        return _System(name, jvm, "rocketmq", cluster.namesrv, lambda: cluster.broker_pids, cluster)
+        else:
+            self.pythons[name] = cluster.python_version()
+        return _System(name, drivers, "rocketmq", cluster.namesrv, lambda: cluster.broker_pids, cluster)
 
     def _record(self, load: str, system: _System) -> None:
         try:
@@ -208,7 +259,7 @@ class Comparison:
             self.notes.append(f"{SYSTEMS[system.name]}, {LOADS[load].title}: errors {found['errors']}")
         figures = (f"{found[figure.field]:,.{figure.digits}f} {figure.unit}" for figure in LOADS[load].figures)
         client = f"client {found.get('generator_cpu', 0):.2f} cores"
-        log_progress(f"{load:8}{system.name:9}{', '.join(figures)}, {client} {found.get('errors') or ''}")
+        log_progress(f"{load:20}{system.name:9}{', '.join(figures)}, {client} {found.get('errors') or ''}")
 
     def _measure(self, load: str, system: _System, seconds: float) -> Figures:
         if load == "kills":
@@ -216,7 +267,8 @@ class Comparison:
             lost = losses.measure(system.cluster)
             return asdict(lost) | {"outage_s": statistics.median(lost.seconds_without_acknowledgement)}
         topic, ramp_s = f"load{next(self._topics)}", seconds * _RAMP_SHARE
-        with system.topic(topic) as address:
+        program = system.drivers[LOADS[load].driver]
+        with system.topic(topic, program) as address:
             pids = system.pids()
             if load == "idle":
                 time.sleep(seconds / 2)  # the work of the start is no idle cost
@@ -224,13 +276,11 @@ class Comparison:
                 time.sleep(seconds / 2)  # the measured interval
                 memory = statistics.fmean(map(kernel.unique_megabytes, pids))
                 return {IDLE.field: meter.read(0).broker_cpu * 100, "megabytes": memory}
-            if load == "ceiling":
-                name = QuorateCluster.broker_name
-                return asdict(
-                    generator.run_sends(address, topic, broker_name=name, warm=ramp_s, seconds=seconds, pids=pids)
-                )
-            client = ("grpc", address) if load == "grpc" else (system.client, system.address)
-            return system.driver.measure([*client, topic, LOADS[load].command], ramp_s, seconds, pids)
+            if load == "grpc":
+                client = "grpc", address
+            else:  # the cheap client asks no name server for the leader
+                client = system.client, address if LOADS[load].driver == _CHEAP else system.address
+            return program.measure([*client, topic, LOADS[load].command], ramp_s, seconds, pids)
 
     def rows(self) -> list[dict[str, Any]]:
         """Return each figure of each load, with the values of all systems and rounds."""
@@ -256,6 +306,8 @@ class Comparison:
             **run_metadata(self.load_before),
             "settings": {"rounds": self.rounds, "seconds": self.seconds, "warm_seconds": self.warm_seconds},
             "systems": list(self.systems),
+            "broker_python": self.pythons,
+            "scheduler_groups": self.groups,
             "rows": self.rows(),
             "notes": self.notes,
             "details": [

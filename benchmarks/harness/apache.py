@@ -22,6 +22,7 @@ from pathlib import Path
 
 from benchmarks.harness import java, kernel, wire
 from benchmarks.harness.clusters import Cluster, Node
+from benchmarks.harness.session import Session
 from chaos.live.apache import (
     BROKER_CLASS,
     CLUSTER_NAME,
@@ -79,6 +80,7 @@ class ApacheCluster(Cluster):
         self._preferred = leader
         self._folder: Path | None = None
         self._servers: list[java.Server] = []
+        self._session = Session()
         self._frozen = False
 
     @property
@@ -129,7 +131,7 @@ class ApacheCluster(Cluster):
             command = java_command(str(home), self._heap, jars, BROKER_CLASS, str(file))
             self._servers.append(java.Server(f"n{k}", "broker", f"127.0.0.1:{port}", command, home / "out.log"))
         for server in self._servers:
-            server.launch()
+            server.launch(self._session)
 
     def start_proxy(self, settings: Mapping[str, object] | None = None) -> None:
         """Start Apache's proxy in cluster mode in front of the started brokers, and wait until it serves gRPC.
@@ -165,7 +167,7 @@ class ApacheCluster(Cluster):
         command = [program, *(f"-D{name}={value}" for name, value in properties.items()), *arguments]
         server = java.Server("proxy", "proxy", self.proxy, command, home / "out.log")
         self._servers.append(server)
-        server.launch()
+        server.launch(self._session)
 
         def ready() -> bool | None:
             if server.pid is None:
@@ -176,7 +178,7 @@ class ApacheCluster(Cluster):
 
     def stop(self) -> None:
         """Kill all processes and delete the data. Idempotent."""
-        java.kill(self._servers)
+        self._session.close()
         self._servers = []
         if self._folder is not None:
             shutil.rmtree(self._folder, ignore_errors=True)
@@ -186,7 +188,7 @@ class ApacheCluster(Cluster):
 
     def restart(self, name: str) -> None:
         """Restart a killed broker on its existing data."""
-        next(server for server in self._servers if server.name == name).launch()
+        next(server for server in self._servers if server.name == name).launch(self._session)
 
     def freeze(self) -> None:
         """Suspend all processes with SIGSTOP, so that the cluster stays warm but uses no CPU."""

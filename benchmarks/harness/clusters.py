@@ -231,10 +231,16 @@ class QuorateCluster(Cluster):
         self._folder = Path(tempfile.mkdtemp(prefix="quorate-bench-", dir=self._parent))
         self._up()
 
+    @kernel.uninterrupted()  # `stop` cannot find a supervisor that has only just detached
     def _up(self) -> None:
         response = self._run("up", "--detach", "--json", "--port-base", str(self._base), *self._options)
         self._namesrv = response["namesrv"]
         self._pids = [node["pid"] for node in response["nodes"]]
+
+    def python_version(self) -> str:
+        """Return the version of the interpreter that the running brokers use."""
+        command = [f"/proc/{self.broker_pids[0]}/exe", "--version"]
+        return subprocess.run(command, capture_output=True, text=True, check=True).stdout.split()[1]
 
     def start_again(self) -> float:
         """Restart the whole cluster on its existing data, and return the startup time in seconds."""
@@ -243,6 +249,7 @@ class QuorateCluster(Cluster):
         self._up()
         return time.perf_counter() - started
 
+    @kernel.uninterrupted()
     def stop(self) -> None:
         """Stop all processes and delete the data, unless ``keeps_data`` is set. Idempotent."""
         folder = self._folder
@@ -290,6 +297,7 @@ class QuorateCluster(Cluster):
                 text=True,
                 check=False,
                 timeout=_UP_LIMIT_S,
+                process_group=0,  # Ctrl-C must not interrupt `up` or `down`
             )
         except subprocess.TimeoutExpired as error:
             raise QuorateFailed(f"quorate {subcommand} did not return within {_UP_LIMIT_S:.0f} s") from error

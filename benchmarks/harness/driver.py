@@ -1,4 +1,4 @@
-"""Builds and runs the Java program in ``benchmarks/driver``, which loads each system through its published client."""
+"""Builds and runs the clients of a comparison: ``benchmarks/driver`` in Java, and ``benchmarks/cheap_client`` in Go."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Self
 
-from benchmarks.harness import java, kernel
+from benchmarks.harness import go, java, kernel, recorded, stock_sends
 from benchmarks.harness.clusters import REPOSITORY
 
 _SOURCE = REPOSITORY / "benchmarks" / "driver"
@@ -18,36 +18,43 @@ class LoadFailed(Exception):
     """A load could not be applied, or had no result."""
 
 
-def build() -> str:
-    """Compile the driver and return its class path. Raises java.ToolMissing."""
+def build_cheap() -> list[str]:
+    """Build the Go program and return its command. Raises java.ToolMissing."""
+    return [str(go.build("cheap_client")), str(recorded.FOLDER / f"{stock_sends.REFERENCE}.jsonl")]
+
+
+def build_java() -> list[str]:
+    """Compile the Java program and return its command. Raises java.ToolMissing."""
     jars, classes = java.class_path("driver", "1"), java.CACHE / "driver" / "classes"
     command = ["javac", "-proc:none", "-cp", jars, "-d", str(classes), *map(str, _SOURCE.glob("*.java"))]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     if done.returncode != 0:
         raise java.ToolMissing(f"javac could not compile benchmarks/driver: {done.stderr[-1500:]}")
-    return f"{classes}:{jars}"
+    return ["java", "-Xms1g", "-Xmx1g", "-XX:+UseParallelGC", "-Duser.home=.", "-cp", f"{classes}:{jars}", "Driver"]
 
 
 class Driver:
-    """One JVM with the clients of one system. Leaving the context kills it.
+    """One process with the clients of one system, in a session of its own. Leaving the context kills it.
 
     :param home: a directory for the clients' logs
     """
 
-    def __init__(self, class_path: str, home: Path) -> None:
+    def __init__(self, command: Sequence[str], home: Path) -> None:
         home.mkdir(parents=True)
         self._log = home / "driver.log"
-        command = ["java", "-Xms1g", "-Xmx1g", "-XX:+UseParallelGC", f"-Duser.home={home}", "-cp", class_path, "Driver"]
         with self._log.open("w") as log:
             self._process = subprocess.Popen(
                 command,
+                cwd=home,
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=log,
                 text=True,
                 bufsize=1,
                 preexec_fn=kernel.die_with_parent,
+                start_new_session=True,
             )
+        self.pid = self._process.pid
 
     def __enter__(self) -> Self:
         return self
@@ -67,7 +74,7 @@ class Driver:
         used = []
         for _mark in ("begin", "end"):
             self._read()
-            used.append((kernel.cpu_seconds(pids), kernel.cpu_seconds([self._process.pid])))
+            used.append((kernel.cpu_seconds(pids), kernel.cpu_seconds([self.pid])))
         servers, client = (after - before for before, after in zip(*used, strict=True))
         found = self._result()
         if not found["messages"]:

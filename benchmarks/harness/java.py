@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+import math
 import shutil
 import subprocess
 import tempfile
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from pathlib import Path
 
 from attrs import define
 
 from benchmarks.harness import kernel
 from benchmarks.harness.clusters import REPOSITORY
+from benchmarks.harness.session import Session
 from chaos.live.apache import properties_text
 from quorate.runtime.system.ports import take_ports
 
@@ -61,21 +63,18 @@ class Server:
     address: str
     command: list[str]
     log: Path
-    process: subprocess.Popen[bytes] | None = None
+    _pid: int | None = None
 
     @property
     def pid(self) -> int | None:
         """The process id, or None if the server is not running."""
-        return self.process.pid if self.process is not None and self.process.poll() is None else None
+        return self._pid if self._pid is not None and kernel.alive(self._pid) else None
 
-    def launch(self) -> None:
+    def launch(self, session: Session) -> None:
         """Start the server, after waiting for its previous process to exit."""
-        if self.process is not None:
-            self.process.wait()
-        with self.log.open("ab") as log:
-            self.process = subprocess.Popen(
-                self.command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, preexec_fn=kernel.die_with_parent
-            )
+        if self._pid is not None:
+            kernel.wait_gone(self._pid, math.inf)
+        self._pid = session.launch(self.command, self.log)
 
 
 class ServerGroup:
@@ -89,21 +88,13 @@ class ServerGroup:
         self._ports = take_ports()
         self._folder = Path(tempfile.mkdtemp(prefix=f"{name}-", dir=data))
         self._servers: list[Server] = []
+        self._session = Session()
 
     @property
     def pids(self) -> list[int]:
         return [pid for server in self._servers if (pid := server.pid) is not None]
 
     def __exit__(self, *_exception: object) -> None:
-        kill(self._servers)
+        self._session.close()
         self._ports.release()
         shutil.rmtree(self._folder, ignore_errors=True)
-
-
-def kill(servers: Iterable[Server]) -> None:
-    """Kill the servers and wait for them to exit."""
-    started = [server.process for server in servers if server.process is not None]
-    for process in started:
-        process.kill()
-    for process in started:
-        process.wait()

@@ -71,7 +71,7 @@ class KafkaCluster(java.ServerGroup):
                 java.Server(f"n{k}", "broker", self._address(k), [*program, "kafka.Kafka", file], home / "out.log")
             )
         for server in self._servers:
-            server.launch()
+            server.launch(self._session)
         return self
 
     def freeze(self) -> None:

@@ -9,8 +9,9 @@ import re
 import signal
 import sys
 import tempfile
+import threading
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 _PR_SET_PDEATHSIG = 1
@@ -27,6 +28,30 @@ def die_with_parent() -> None:
 def exit_on_sigterm() -> None:
     """Raise SystemExit on SIGTERM, so that the program stops its clusters and deletes their data."""
     signal.signal(signal.SIGTERM, lambda _number, _frame: sys.exit(143))
+
+
+@contextlib.contextmanager
+def uninterrupted() -> Iterator[None]:
+    """Delay SIGTERM and Ctrl-C until the end of the block. A signal mask would be inherited by child processes."""
+    arrived: list[int] = []
+    # Only the main thread is ever interrupted.
+    numbers = (signal.SIGINT, signal.SIGTERM) if threading.current_thread() is threading.main_thread() else ()
+    handlers = {number: signal.signal(number, lambda got, _frame: arrived.append(got)) for number in numbers}
+    try:
+        yield
+    finally:
+        for number, handler in handlers.items():
+            signal.signal(number, handler)
+        if arrived:
+            signal.raise_signal(arrived[0])
+
+
+def scheduler_group(pid: int) -> str:
+    """Return the name of a process's scheduler group, or that of its session if the kernel has no such groups."""
+    try:
+        return Path(f"/proc/{pid}/autogroup").read_text().split()[0]
+    except (FileNotFoundError, IndexError):
+        return f"session {os.getsid(pid)}"
 
 
 def cpu_seconds(pids: Iterable[int]) -> float:

@@ -2,27 +2,12 @@
 
 from __future__ import annotations
 
-import shutil
-import subprocess
 from pathlib import Path
 from typing import Self
 
-from benchmarks.harness import java
-from benchmarks.harness.clusters import REPOSITORY
+from benchmarks.harness import go, java
 
 _REPLICAS = 3
-
-
-def _build() -> Path:
-    """Build the server into ``.cache/`` unless it is up to date, and return its path. Raises java.ToolMissing."""
-    if shutil.which("go") is None:
-        raise java.ToolMissing("go is not on PATH; install it to build benchmarks/nats_server")
-    target, source = java.CACHE / "nats-server", REPOSITORY / "benchmarks" / "nats_server"
-    command = ["go", "build", "-buildvcs=false", "-o", str(target), "github.com/nats-io/nats-server/v2"]
-    done = subprocess.run(command, cwd=source, capture_output=True, text=True, check=False)
-    if done.returncode != 0:
-        raise java.ToolMissing(f"Go could not build benchmarks/nats_server: {done.stderr[-500:]}")
-    return target
 
 
 class NatsCluster(java.ServerGroup):
@@ -32,7 +17,7 @@ class NatsCluster(java.ServerGroup):
     """
 
     def __init__(self, data: Path | None = None) -> None:
-        self._program = str(_build())
+        self._program = str(go.build("nats_server", "github.com/nats-io/nats-server/v2"))
         super().__init__("nats", data)
 
     @property
@@ -51,5 +36,5 @@ class NatsCluster(java.ServerGroup):
             self._servers.append(
                 java.Server(name, "broker", f"127.0.0.1:{port}", command, self._folder / f"{name}.log")
             )
-            self._servers[-1].launch()
+            self._servers[-1].launch(self._session)
         return self

@@ -1,0 +1,15 @@
+module quorate/benchmarks/cheap_client
+
+go 1.26.0
+
+require (
+	github.com/nats-io/nats.go v1.56.0
+	golang.org/x/sys v0.50.0
+)
+
+require (
+	github.com/klauspost/compress v1.20.5 // indirect
+	github.com/nats-io/nkeys v0.4.17 // indirect
+	github.com/nats-io/nuid v1.0.1 // indirect
+	golang.org/x/crypto v0.58.0 // indirect
+)
