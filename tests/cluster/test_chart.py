@@ -110,6 +110,25 @@ def test_pods_can_leave_their_ids_to_openshift_and_use_a_service_account() -> No
     assert pods["mq-quorate-broker-a-haproxy"]["containers"][0]["image"].startswith("docker.io/")
 
 
+def test_further_volumes_reach_backups_and_restores() -> None:
+    volume, mount = {"name": "ca", "configMap": {"name": "ca"}}, {"name": "ca", "mountPath": "/etc/bucket"}
+    buckets = {"backup": {"to": "s3://backups/mq"}, "restore": {"from": "s3://backups/mq"}}
+    pods = pod_specs(rendered(volumes=[volume], volumeMounts=[mount], **buckets))
+    for name, containers in (("backup", "containers"), ("broker-a", "initContainers"), ("namesrv", "initContainers")):
+        pod = pods[f"mq-quorate-{name}"]
+        assert volume in pod["volumes"] and mount in pod[containers][0]["volumeMounts"]
+
+
+def test_only_the_pods_of_jobs_get_the_job_annotations() -> None:
+    shared = {"inject": "true", "team": "shop"}
+    objects = rendered(podAnnotations=shared, jobPodAnnotations={"inject": "false"}, backup={"to": "s3://backups/mq"})
+    (job,) = (each for (kind, _), each in objects.items() if kind == "Job")
+    for each in (job, objects["CronJob", "mq-quorate-backup"]["spec"]["jobTemplate"]):
+        assert each["spec"]["template"]["metadata"]["annotations"] == {**shared, "inject": "false"}
+    node = objects["StatefulSet", "mq-quorate-namesrv"]["spec"]["template"]
+    assert node["metadata"]["annotations"].items() >= shared.items()
+
+
 def test_rendering_yields_no_secret_and_always_the_same() -> None:
     objects = rendered()
     assert not [name for kind, name in objects if kind == "Secret"]
@@ -207,6 +226,19 @@ class TestOnAnApiServer:
         first, hosts = secrets("access", "ca"), certified_hosts()
         succeeds(helm("upgrade", *options, "mq", program=program))
         assert secrets("access", "ca") == first and set(certified_hosts()) == set(hosts)
+
+    @each_helm
+    def test_an_upgrade_does_not_delete_the_certificate_that_it_names(self, program: str, tmp_path: Path) -> None:
+        released = check_out(LAST_RELEASE, tmp_path) / CHART.relative_to(ROOT)
+        succeeds(helm("install", "mq", program=program, chart=released))
+        first = secrets()
+        named = {name: {"existingSecret": f"mq-quorate-{name}"} for name in ("access", "tls")}
+        refused = helm("upgrade", "mq", program=program, **named)
+        assert secrets() == first
+        (step,) = re.findall(r"`kubectl (.*)`", refused.stderr)
+        succeeds(kubectl(*step.split()))
+        succeeds(helm("upgrade", "mq", program=program, **named))
+        assert secrets() == first
 
     def test_applying_what_was_rendered_keeps_the_secrets(self) -> None:
         def apply(**values: Any) -> None:

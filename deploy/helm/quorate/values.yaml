@@ -97,5 +97,11 @@ serviceAccountName: ""
 nodeSelector: {}
 tolerations: []
 podAnnotations: {}
+# Further annotations for the pods of the Secrets' Job and of backups. An injected sidecar that never exits keeps a Job
+# from completing, and so blocks `helm upgrade`. Turn it off here, as with `linkerd.io/inject: disabled`.
+jobPodAnnotations: {}
 # Further environment variables of brokers, name servers and backups, in the form of a container's `env`.
 env: []
+# Further volumes of the same pods, and their mounts, in Kubernetes' form. Use them for the file in AWS_CA_BUNDLE.
+volumes: []
+volumeMounts: []

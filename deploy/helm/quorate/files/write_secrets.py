@@ -50,18 +50,17 @@ class Secrets:
         """Create the Secret unless it exists, and return its data."""
         metadata = {"name": name, "labels": self._labels}
         self._request("POST", name, {"metadata": metadata, "type": kind, "data": _encoded(initial)})
-        # Only a certificate is ever replaced. An empty patch reads the Secret without a further right.
-        if (
-            kind == TLS
-            and not self._labels.items() <= self._request("PATCH", name, {})["metadata"].get("labels", {}).items()
-        ):
+        if kind != TLS:
+            return self.patch(name, {})
+        # A certificate is replaced next, so it must be ours. An empty patch reads it without a further right.
+        found = self._request("PATCH", name, {})
+        if not self._labels.items() <= found["metadata"].get("labels", {}).items():
             sys.exit(f"the Secret {name} lacks this release's labels, and is unchanged; name it in tls.existingSecret")
-        return self.patch(name, {})
+        return _data_of(found)
 
     def patch(self, name: str, changes: Data) -> Data:
         """Set these keys, mark the Secret as kept, and return its data."""
-        found = self._request("PATCH", name, {"metadata": {"annotations": KEPT}, "data": _encoded(changes)})
-        return {key: b64decode(text) for key, text in found.get("data", {}).items()}
+        return _data_of(self._request("PATCH", name, {"metadata": {"annotations": KEPT}, "data": _encoded(changes)}))
 
     def _request(self, method: str, name: str, body: Any) -> Any:
         host, port = os.environ["KUBERNETES_SERVICE_HOST"], int(os.environ["KUBERNETES_SERVICE_PORT"])
@@ -87,6 +86,10 @@ def _encoded(data: Data) -> dict[str, str]:
     return {key: b64encode(value).decode() for key, value in data.items()}
 
 
+def _data_of(secret: Any) -> Data:
+    return {key: b64decode(text) for key, text in secret.get("data", {}).items()}
+
+
 def ensure_access(secrets: Secrets, name: str) -> None:
     admin = f'access_key = "administrator"\nsecret_key = "{token_hex(24)}"\n'
     secrets.ensure(name, {"cluster.secret": token_hex(32).encode(), "admin.toml": admin.encode()})
@@ -102,6 +105,11 @@ def renew_certificate(secrets: Secrets, name: str, ca_name: str, hosts: list[str
             raise ValueError("the key belongs to another certificate")
     except (KeyError, TypeError, ValueError) as error:
         sys.exit(f"the Secret {ca_name} needs a certificate in ca.crt, and its unencrypted key in ca.key: {error}")
+    if (end := authority.certificate.not_valid_after_utc).timestamp() * 1000 <= now_ms:
+        sys.exit(
+            f"the CA in the Secret {ca_name} expired on {end:%Y-%m-%d}; put a new one in ca.crt and ca.key, or delete "
+            "that Secret to have one generated. Then upgrade again, and give the new ca.crt to the clients"
+        )
     # The key alternate.crt exists only while the authority is being replaced.
     trusted = ca["ca.crt"].strip() + b"\n" + ca.get("alternate.crt", b"")
 

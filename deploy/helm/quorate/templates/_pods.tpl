@@ -59,13 +59,17 @@ imagePullPolicy: {{ .Values.image.pullPolicy }}
 {{ include "quorate.containerSecurity" . }}
 {{- end }}
 
+{{- define "quorate.jobPodAnnotations" -}}
+{{ mergeOverwrite dict (.Values.podAnnotations | default dict) (.Values.jobPodAnnotations | default dict) | toJson }}
+{{- end }}
+
 {{/* The pod template of the Job in secrets.yaml. Takes (root, selector, service account, the script's argument). */}}
 {{- define "quorate.secretsPod" -}}
 {{- $root := first . -}}
 metadata:
   labels:
     {{- index . 1 | nindent 4 }}
-  annotations: {{ toJson $root.Values.podAnnotations }}
+  annotations: {{ include "quorate.jobPodAnnotations" $root }}
 spec:
   {{- include "quorate.podBasics" (list $root (index . 1) 10001 false) | nindent 2 }}
   serviceAccountName: {{ index . 2 }}
@@ -90,6 +94,9 @@ volumeMounts:
   - {name: access, mountPath: /etc/quorate/access, readOnly: true}
   - {name: tls, mountPath: /etc/quorate/tls, readOnly: true}
   - {name: tmp, mountPath: /tmp}
+  {{- range (first .).Values.volumeMounts }}
+  - {{ toJson . }}
+  {{- end }}
 {{- end }}
 
 {{- define "quorate.accessSecret" -}}
@@ -126,6 +133,9 @@ A node rejects secrets that all users can read. The mode 288 is 0440.
     secretName: {{ $root.Values.tls.existingSecret | default (include "quorate.name" (list $root "tls")) | quote }}
     defaultMode: 288
 - {name: tmp, emptyDir: {sizeLimit: 64Mi}}
+{{- range $root.Values.volumes }}
+- {{ toJson . }}
+{{- end }}
 {{- end }}
 
 {{/* The pod template of a name server or broker. Takes the dictionary of "quorate.nodes". */}}

@@ -16,7 +16,7 @@ spec:
         metadata:
           labels:
             {{- $selector | nindent 12 }}
-          annotations: {{ toJson $.Values.podAnnotations }}
+          annotations: {{ include "quorate.jobPodAnnotations" $ }}
         spec:
           {{- include "quorate.podBasics" (list $ $selector 10001 false) | nindent 10 }}
           serviceAccountName: {{ include "quorate.serviceAccount" $ | quote }}

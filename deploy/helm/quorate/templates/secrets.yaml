@@ -1,6 +1,14 @@
 {{- if and (has "disabled" (list .Values.tls.mode .Values.tls.betweenNodes)) (has "enforcing" (list .Values.tls.mode .Values.tls.betweenNodes)) }}
 {{- fail "tls.mode and tls.betweenNodes cannot be disabled and enforcing; set both to disabled, or one to permissive" }}
 {{- end }}
+{{- /* The chart of 0.4.0 rendered this Secret. Helm deletes it unless it is marked as kept, which the Job would do. */}}
+{{- $tls := include "quorate.name" (list . "tls") }}
+{{- if eq $tls (.Values.tls.existingSecret | default "") }}
+{{- $live := lookup "v1" "Secret" .Release.Namespace $tls | dig "metadata" "annotations" dict }}
+{{- if and (eq (get $live "meta.helm.sh/release-name") .Release.Name) (ne (get $live "helm.sh/resource-policy") "keep") }}
+{{- fail (printf "this upgrade would delete the Secret %s, which tls.existingSecret names; first run `kubectl annotate secret %s --namespace %s --overwrite helm.sh/resource-policy=keep`" $tls $tls .Release.Namespace) }}
+{{- end }}
+{{- end }}
 {{- /*
 Helm stores what the chart renders in each revision, and a rollback applies it again. So the chart renders no Secret. A Job
 writes them in the cluster before each installation and upgrade, which also works where `lookup` finds nothing.
@@ -12,7 +20,7 @@ writes them in the cluster before each installation and upgrade, which also work
 {{- end }}
 {{- if not .Values.tls.existingSecret }}
 {{- $_ := set $names "ca" (include "quorate.name" (list . "ca")) }}
-{{- $_ := set $names "tls" (include "quorate.name" (list . "tls")) }}
+{{- $_ := set $names "tls" $tls }}
 {{- range $set := append .Values.groups (dict "name" "namesrv" "replicas" .Values.nameServers.replicas) }}
 {{- $service := include "quorate.name" (list $ $set.name) }}
 {{- $qualified := printf "%s.%s" $service $.Release.Namespace }}
