@@ -104,6 +104,13 @@ class AccessService:
         denial = self._denial(principal, rights)
         return None if denial is None else self._reject(principal, *denial)
 
+    def check_unnamed(self, principal: Principal | None, rights: Iterable[Right], what: str) -> Failure | None:
+        """Check rights on resources that the request has not named. Only the audit log names them."""
+        if self.check(principal, rights) is None:
+            return None
+        user, host = (principal or _NOBODY)[:2]
+        return _failure(f"User:{user} has no permission to {what} from {host}; the audit log has details.")
+
     def allows(self, principal: Principal | None, rights: Iterable[Right]) -> bool:
         """Return whether the principal has all of the rights. This logs nothing, and works the same in audit mode."""
         return self._denial(principal or _NOBODY, rights) is None
@@ -239,8 +246,7 @@ class AccessService:
     ) -> Failure | None:
         """Check that the principal may perform an action on a stored message's topic.
 
-        For a delayed message or a half message, the destination topic is checked. Only the audit log names the topic,
-        because the request has not.
+        For a delayed message or a half message, the destination topic is checked.
         """
         if not self.is_on:
             return None
@@ -251,10 +257,7 @@ class AccessService:
             return self.check_super(principal, "use a message that is in no queue")
         if topic in WAITING_TOPICS:
             topic = real_topic(message)
-        if self.check(principal, self.topic_rights(any_of, topic, group)) is None:
-            return None
-        user, host = (principal or _NOBODY)[:2]
-        return _failure(f"User:{user} has no permission to access this message from {host}; the audit log has details.")
+        return self.check_unnamed(principal, self.topic_rights(any_of, topic, group), "access this message")
 
     def may_read(self, principal: Principal | None, message: Record) -> bool:
         """Return whether a search over many topics may show a message to the principal. This logs nothing."""

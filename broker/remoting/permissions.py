@@ -192,9 +192,13 @@ def _update_group(a: Attempt, group: str, topics: Iterable[str], *more: Right) -
 
 
 def _clone(a: Attempt) -> Failure | None:
-    source = a.field("srcGroup")
-    topics = a.given("topic") or a.broker.state.offsets.topics_of(source)
-    return _update_group(a, a.field("destGroup"), topics, (Action.GET, Kind.GROUP, source))
+    source, group, named = a.field("srcGroup"), a.field("destGroup"), a.given("topic")
+    failure = _update_group(a, group, named, (Action.GET, Kind.GROUP, source))
+    if failure is not None or named:
+        return failure
+    topics = a.broker.state.offsets.topics_of(source)
+    rights = (right for topic in topics for right in a.access.topic_rights(READ, topic, group))
+    return a.access.check_unnamed(a.principal, rights, "copy the offsets in all of this group's topics")
 
 
 def _set_mode(a: Attempt) -> Failure | None:

@@ -247,6 +247,14 @@ async def test_every_name_in_a_request_is_checked(tmp_path: Path) -> None:
         assert (response.code, rig.broker().state.timers.recalled_count) == (ResponseCode.ILLEGAL_OPERATION, 0)
 
 
+async def test_a_refused_clone_names_no_topic_that_the_request_did_not(tmp_path: Path) -> None:
+    async with secured(tmp_path) as rig:
+        await rig.ok("root", commit(U, f"{G}-source", 1))
+        code, groups = RequestCode.CLONE_GROUP_OFFSET, {"srcGroup": f"{G}-source", "destGroup": G}
+        assert U not in await rig.rejected("manager", Request(code, groups))
+        assert U in await rig.rejected("manager", Request(code, {**groups, "topic": U}))
+
+
 async def test_a_retry_topic_belongs_to_the_group_in_its_name(tmp_path: Path) -> None:
     async with secured(tmp_path) as rig:
         rig.set_users(user("all-topics", "All Topic:*", f"Sub Group:{H}"))
