@@ -87,6 +87,7 @@ PRIORITY_FACTOR: Final = Attribute(
     "The percentage of pops that follow priorities.",
     "--priority-factor",
     rejected=(),
+    since=4,
 )
 MAX_MESSAGE_BYTES: Final = Attribute(
     "max.message.bytes",
@@ -94,6 +95,7 @@ MAX_MESSAGE_BYTES: Final = Attribute(
     range(1 << 31),
     "The largest body of a message or batch. The Raft group's limit applies too, and alone with 0.",
     "--max-message-bytes",
+    since=5,
 )
 HOLD_UNREAD: Final = Attribute(
     "hold.unread",
@@ -144,6 +146,7 @@ TOPIC_ATTRIBUTES: Final = (
         "The messages that gRPC producers may send. Set it with `--type`.",
         limitation=LITE_UNSUPPORTED,
         rejected=(LITE,),
+        since=4,
     ),
     Attribute(
         "cleanup.policy",
