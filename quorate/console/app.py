@@ -305,7 +305,9 @@ class App:
             await exchange.respond(self._html(exchange, "error.html", visit, {"error": error}, error.status))
 
     def _html(self, exchange: _Exchange, template: str, visit: Visit, data: Data, status: int = 200) -> Response:
-        text = exchange.with_prefix(self._render(template, visit, data, self._results.pop(exchange.token, None)))
+        # A result is shown once, and the response to HEAD shows nothing.
+        take = self._results.get if exchange.request.method == "HEAD" else self._results.pop
+        text = exchange.with_prefix(self._render(template, visit, data, take(exchange.token, None)))
         return Response(text.encode(errors="replace"), status, media_type="text/html")
 
     def _render(self, template: str, visit: Visit, data: Data, result: Done | None = None) -> str:

@@ -22,7 +22,7 @@ from quorate.client import background_nursery
 from quorate.console.app import App, open_app
 from quorate.console.context import Settings
 from quorate.runtime.env import Env
-from quorate.runtime.http import checked_request, response_head
+from quorate.runtime.http import ServerConnection, checked_request, response_head
 from quorate.runtime.slots import Slot, Slots
 from quorate.runtime.system.listening import serve_connections
 
@@ -78,7 +78,7 @@ class _Connection:
         self._clock = server.app.console.env.clock
         self._stream = stream
         self._peer = peer
-        self._http = h11.Connection(h11.SERVER, max_incomplete_event_size=limits.CONSOLE_HEADER_BYTES)
+        self._http = ServerConnection(limits.CONSOLE_HEADER_BYTES)
         self._is_head = False
         self._is_intact = True
         self._body: bytes | None = None
@@ -91,7 +91,7 @@ class _Connection:
                 await self._server.app(self._scope_of(request), self._receive, self._send)
             if not self._is_intact or (self._http.our_state, self._http.their_state) != (h11.DONE, h11.DONE):
                 return
-            self._http.start_next_cycle()
+            self._http = self._http.for_next_request()
 
     async def _next_request(self) -> h11.Request | None:
         """Receive a request and its body. Return None if the connection should be closed instead."""

@@ -1,7 +1,7 @@
 """A minimal HTTP server for a node's Prometheus metrics (GET /metrics) and health checks (GET /health/...).
 
 Scrapers and probes need few connections and send small requests, so both are tightly bounded. The console's server
-shares `checked_request` and `response_head`.
+shares `ServerConnection`, `checked_request` and `response_head`.
 """
 
 from __future__ import annotations
@@ -35,6 +35,30 @@ Render = Callable[[], bytes | Awaitable[bytes]]
 
 _HEALTH_PATHS = {f"/health/{name}".encode(): name for name in CHECKS}
 _ABSOLUTE_TARGET = re.compile(rb"https?://([^/?]*)(.*)", re.IGNORECASE)
+_AUTHORITY = re.compile(rb"(\[[\w:.%~-]+\]|[\w.%~!$&'()*+,;=-]+)(:\d*)?")
+_LINE_END_BYTES_MAX = 8
+
+
+class ServerConnection(h11.Connection):
+    """The state of one request and its response. It skips a few empty lines before the request (RFC 9112, 2.2)."""
+
+    def __init__(self, head_bytes_max: int) -> None:
+        super().__init__(h11.SERVER, max_incomplete_event_size=head_bytes_max)
+        self._head_bytes_max = head_bytes_max
+        self._skippable = _LINE_END_BYTES_MAX
+
+    def receive_data(self, data: bytes) -> None:
+        rest = data[: self._skippable].lstrip(b"\r\n") + data[self._skippable :]
+        self._skippable = 0 if rest else self._skippable - len(data)
+        if rest or not data:
+            super().receive_data(rest)
+
+    def for_next_request(self) -> ServerConnection:
+        """Return the state for the next request. `start_next_cycle` would keep empty lines that have arrived."""
+        following = ServerConnection(self._head_bytes_max)
+        if pipelined := self.trailing_data[0]:
+            following.receive_data(pipelined)
+        return following
 
 
 def checked_request(request: h11.Request) -> h11.Request:
@@ -44,11 +68,13 @@ def checked_request(request: h11.Request) -> h11.Request:
     """
     if {b"content-length", b"transfer-encoding"} <= {name for name, _ in request.headers}:
         raise h11.RemoteProtocolError("both Content-Length and Transfer-Encoding")  # a proxy may have used the other
+    if any(name == b"host" and value and not _AUTHORITY.fullmatch(value) for name, value in request.headers):
+        raise h11.RemoteProtocolError("the Host header is invalid")
     if (match := _ABSOLUTE_TARGET.fullmatch(request.target)) is None:
         return request
     host, rest = match.groups()
-    if not host or b"@" in host:
-        raise h11.RemoteProtocolError("the target has no host, or has a user")
+    if not _AUTHORITY.fullmatch(host):
+        raise h11.RemoteProtocolError("the target has no valid host, or has a user")
     headers = [(b"host", host), *(pair for pair in request.headers if pair[0] != b"host")]
     target = rest if rest.startswith(b"/") else b"/" + rest
     return h11.Request(method=request.method, target=target, headers=headers, http_version=request.http_version)
@@ -111,7 +137,7 @@ async def _serve_one(env: Env, stream: Stream, pages: _Pages, log: Logger, slots
 
 
 async def _serve_requests(env: Env, stream: Stream, pages: _Pages, slot: Slot) -> None:
-    connection = h11.Connection(h11.SERVER, max_incomplete_event_size=REQUEST_BYTES_MAX)
+    connection = ServerConnection(REQUEST_BYTES_MAX)
     with env.clock.fail_after(IDLE_SECONDS_MAX):
         stream = await negotiate(stream)
     if channel_binding(stream):
@@ -133,7 +159,7 @@ async def _serve_requests(env: Env, stream: Stream, pages: _Pages, slot: Slot) -
             headers = [(b"allow", b"GET, HEAD")] if page[0] == HTTPStatus.METHOD_NOT_ALLOWED else []
             await stream.send_parts([_encode(env, connection, page, headers, is_head=request.method == b"HEAD")])
         if connection.our_state is h11.DONE and connection.their_state is h11.DONE:
-            connection.start_next_cycle()
+            connection = connection.for_next_request()
 
 
 async def _next_request(connection: h11.Connection, stream: Stream) -> h11.Request | None:

@@ -16,7 +16,7 @@ from quorate._admin.access import AccessAdmin, Identity
 from quorate.console import app, render
 from quorate.console.page import Area, Data, Done, Download, NotFound, Visit
 from quorate.errors import Unavailable
-from tests.support.console.web import Web, console_of
+from tests.support.console.web import Reply, Web, console_of
 from tests.support.env import test_env
 
 HOSTILE = "<script>alert(1)</script>\"'&"
@@ -103,6 +103,19 @@ async def test_an_action_shows_its_result_once_and_text_stays_text() -> None:
         assert "default-src 'none'" in shown.headers["content-security-policy"]
         assert "Added" not in (await web.get("/notes")).text
         assert sorted(await web.json("/notes")) == ["as_of_ms", "notes", "unavailable"]
+
+
+async def test_a_head_request_leaves_the_result_of_an_action(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with notes_console() as (web, _):
+        get = web.get
+
+        async def head_and_get(url: str) -> Reply:
+            assert (await web.request("HEAD", url)).status == 200
+            return await get(url)
+
+        await get("/notes")
+        monkeypatch.setattr(web, "get", head_and_get)
+        assert "Added note." in (await web.post("/add", {"text": "note", "copies": 1}, page="/notes")).text
 
 
 async def test_a_rejected_form_keeps_what_was_typed() -> None:

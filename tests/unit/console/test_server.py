@@ -90,6 +90,11 @@ async def test_a_target_in_absolute_form_names_the_host(target: bytes, host: byt
         assert response.startswith(b"HTTP/1.1 200" if is_served else b"HTTP/1.1 421")
 
 
+async def test_an_empty_line_before_a_request_is_ignored() -> None:
+    async with port() as connect:
+        assert (await exchange(connect(), (b"\r\n" + GET) * 3)).count(b"HTTP/1.1 200") == 3
+
+
 async def test_a_request_with_two_lengths_ends_its_connection() -> None:
     async with port() as connect:
         request = (POST % 5).replace(b"host", b"transfer-encoding: chunked\r\nhost") + b"0\r\n\r\n" + GET

@@ -52,6 +52,13 @@ async def test_two_scrapes_on_one_connection() -> None:
             assert got.endswith(b"\r\n\r\n" + PAGE)
 
 
+async def test_an_empty_line_between_requests_is_ignored_also_in_pieces() -> None:
+    request = b"GET /metrics HTTP/1.1\r\nHost: here\r\n\r\n"
+    async with scraper() as stream:
+        for piece in (request + b"\r", b"\n" + request + b"\r\n", request):
+            assert (await answer(stream, piece, PAGE)).startswith(b"HTTP/1.1 200")
+
+
 async def test_head_has_the_length_and_no_body() -> None:
     async with scraper() as stream:
         got = await answer(stream, b"HEAD /metrics HTTP/1.1\r\nHost: here\r\n\r\n", b"\r\n\r\n")
@@ -81,6 +88,12 @@ async def test_a_connection_that_does_not_speak_http_is_closed() -> None:
         (b"PUT /metrics HTTP/1.1\r\nHost: here", b"allow: GET, HEAD"),
         (b"GET /metrics HTTP/1.1\r\nHost: here\r\nContent-Length: 1\r\nExpect: 100-continue", b"HTTP/1.1 100"),
         (b"GET /metrics HTTP/1.1", b"400 Bad Request"),
+        (b"\r\nGET /metrics HTTP/1.1\r\nHost: [::1]:1", b"200 OK"),
+        (b"GET /metrics HTTP/1.1\r\nHost:", b"200 OK"),
+        (b"\r\n" * 100 + b"GET /metrics HTTP/1.0", b"400 Bad Request"),
+        (b"GET http://:80/metrics HTTP/1.1\r\nHost: here", b"400 Bad Request"),
+        (b"GET /metrics HTTP/1.1\r\nHost: a b/c", b"400 Bad Request"),
+        (b"GET http://here/metrics HTTP/1.1\r\nHost: here:port", b"400 Bad Request"),
         (b"GET http://user@here/metrics HTTP/1.1\r\nHost: here", b"400 Bad Request"),
         (b"GET /metrics HTTP/1.1\r\nHost: here\r\nContent-Length: 5\r\nTransfer-Encoding: chunked", b"400 Bad Request"),
     ],
