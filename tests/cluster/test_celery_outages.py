@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import signal
-import time
 
 import pytest
 from kombu import pools
@@ -12,7 +11,7 @@ from quorate import QuorateError
 from quorate.blocking import connect
 from quorate.remoting.bodies import TopicConfig, decode_body
 from quorate.remoting.codes import RequestCode
-from tests.support.celery_app import make_app, runs, url_of, worker
+from tests.support.celery_app import heartbeats, make_app, runs, url_of, worker
 from tests.support.cluster.harness import cluster, wait_for
 
 pytestmark = pytest.mark.cluster
@@ -102,7 +101,8 @@ def test_a_worker_that_sends_events_obeys_sigterm_without_a_quorum(tmp_path):
         wait_for(lambda: app.control.ping(timeout=0.5, limit=1), WAIT_S, "the worker")
         for name in running.brokers():
             running.stop(name)
-        time.sleep(3)  # a heartbeat must have failed, which nothing outside the worker shows
+        before = heartbeats(tmp_path)
+        wait_for(lambda: heartbeats(tmp_path) >= before + 2, WAIT_S, "the heartbeat after one that was not stored")
         process.terminate()
         assert process.wait(WAIT_S) == 0
 

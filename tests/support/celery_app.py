@@ -21,6 +21,7 @@ from pathlib import Path
 
 from celery import Celery
 from celery.exceptions import Reject
+from celery.signals import heartbeat_sent
 from kombu import Exchange, Queue
 from kombu.common import Broadcast
 
@@ -109,6 +110,17 @@ def runs(folder: Path) -> Counter[str]:
     return Counter(path.read_text().split() if path.exists() else ())
 
 
+def heartbeats(folder: Path) -> int:
+    """Return how many heartbeats the workers have begun to send."""
+    path = folder / "heartbeats"
+    return path.stat().st_size if path.exists() else 0
+
+
+def _count_heartbeat(**_details: object) -> None:
+    with Path(os.environ["TEST_FOLDER"], "heartbeats").open("ab") as file:
+        file.write(b".")
+
+
 def send_steadily(app: Celery, folder: Path) -> None:
     """Send the tasks 0, 1, ... until the file `stop` exists, and add a byte to the file `sent` for each.
 
@@ -157,5 +169,6 @@ def worker(
 
 if "TEST_FOLDER" in os.environ:
     app = make_app(os.environ["TEST_BROKER"], Path(os.environ["TEST_FOLDER"]))
+    heartbeat_sent.connect(_count_heartbeat)
     if __name__ == "__main__":
         send_steadily(app, Path(os.environ["TEST_FOLDER"]))
