@@ -29,8 +29,8 @@ class Closable(Protocol):
 
 
 _inherited: WeakSet[Closable] = WeakSet()
-_placeholders: list[socket.socket] = []
-"""A pair of sockets that stays open, so that the copies of its first never become readable."""
+_idle_socket_pair: list[socket.socket] = []
+"""Under gevent, copies of the first socket replace the inherited ones. Both stay open, so that none is readable."""
 _pid = os.getpid()
 _generation = 0
 _locks: dict[int, threading.RLock] = {}
@@ -64,7 +64,7 @@ def _clean_up() -> None:
             os.dup2(idle[0].fileno(), resource.fileno(), inheritable=False)
         else:
             resource.close()
-    _placeholders[:] = idle or ()
+    _idle_socket_pair[:] = idle or ()
     _inherited.clear()
     # trio would hand a DNS lookup to one of the parent's idle threads. It also forks while it is being imported.
     if (cache := getattr(sys.modules.get("trio._core._thread_cache"), "THREAD_CACHE", None)) is not None:

@@ -255,13 +255,7 @@ class _Directory:
 
     def before_write(self, path: str) -> None:
         """Stall or delay a write to `path`, or fail it with OSError, as the fault plan demands."""
-        faults = self.faults
-        if faults.stall_writes:
-            self._trigger("stall_writes")
-            faults = self._wait_while(lambda now: now.stall_writes)
-        if faults.write_delay_ms:
-            self._trigger("write_delay_ms")
-            time.sleep(faults.write_delay_ms / 1000)
+        faults = self._stall_and_delay("stall_writes", "write_delay_ms")
         if faults.write_fails is not None:
             self._trigger("write_fails")
             raise _os_error(faults.write_fails, path)
@@ -269,13 +263,7 @@ class _Directory:
     def before_sync(self) -> str | None:
         """Delay or stall a sync as the fault plan demands. Return the errno name with which the sync must fail, or
         None."""
-        faults = self.faults
-        if faults.stall_syncs:
-            self._trigger("stall_syncs")
-            faults = self._wait_while(lambda now: now.stall_syncs)
-        if faults.sync_delay_ms:
-            self._trigger("sync_delay_ms")
-            time.sleep(faults.sync_delay_ms / 1000)
+        faults = self._stall_and_delay("stall_syncs", "sync_delay_ms")
         if faults.sync_fails is not None:
             self._trigger("sync_fails")
         return faults.sync_fails
@@ -310,9 +298,14 @@ class _Directory:
             parts = [part for start, end in ranges for part in ((start, min(end, offset)), (max(start, stop), end))]
             ranges[:] = [(start, end) for start, end in parts if start < end]
 
-    def _wait_while(self, stalls: Callable[[Faults], bool]) -> Faults:
-        while stalls(faults := self.faults):
+    def _stall_and_delay(self, stall: str, delay: str) -> Faults:
+        """Wait as the fields of `Faults` with these names demand. Return the faults at the end of the stall."""
+        while getattr(faults := self.faults, stall):
+            self._trigger(stall)
             time.sleep(_POLL_INTERVAL_S)
+        if delay_ms := getattr(faults, delay):
+            self._trigger(delay)
+            time.sleep(delay_ms / 1000)
         return faults
 
     def grow(self, nbytes: int, path: str) -> None:
