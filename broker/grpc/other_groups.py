@@ -37,7 +37,7 @@ WATCH_INTERVAL_S: Final = 0.05
 IDLE_S: Final = 60.0
 """After this time without a call, the task for a Raft group ends."""
 UNSENT_BYTES_MAX: Final = 1024 * 1024
-"""Further calls are held while a connection has this many unsent bytes."""
+"""Further calls are queued while a connection has this many unsent bytes."""
 SILENT_S: Final = 1.5
 """A broker that has responded to nothing for this long may have lost power, so another member is tried."""
 STALLED_S: Final = 2.5
@@ -101,7 +101,7 @@ class _Link:
                     self.wake = trio.Event()
                 self._collect()
                 self._leave_if_silent()
-                self.backlog.expire(self._clock.monotonic(), self._why_held)
+                self.backlog.expire(self._clock.monotonic(), self._why_queued)
                 self._send()
                 self._loop.flush_responses()
                 idle_s = IDLE_S if self._addresses else 0.0
@@ -109,7 +109,7 @@ class _Link:
                     await self.wake.wait()
             nursery.cancel_scope.cancel()
 
-    def _why_held(self) -> str:
+    def _why_queued(self) -> str:
         return f"no broker of the Raft group {self._name} can be reached ({self._problem})"
 
     def _collect(self) -> None:

@@ -1,4 +1,4 @@
-"""Validates the delay properties of a sent message, and chooses the system topic that holds it until it is due.
+"""Validates the delay properties of a sent message, and chooses the system topic that stores it until it is due.
 
 A message with a delay level goes to SCHEDULE_TOPIC (`broker.timers`), unless the `messageDelayLevel` setting has
 changed that level's delay from RocketMQ's default. All other delayed messages go to TIMER_TOPIC, with

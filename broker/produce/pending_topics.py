@@ -1,4 +1,4 @@
-"""Holds sends while their topic is being created or changed."""
+"""Parks sends while their topic is being created or changed."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ RELEASED_BYTES: Final = 4 * 1024 * 1024
 
 
 class ParkedSends:
-    """Holds sends, in order of arrival, while their topic is being created or changed.
+    """Parks sends, in order of arrival, while their topic is being created or changed.
 
     Once the topic is ready, each parked send is passed to the `send` callback.
     """
@@ -41,7 +41,7 @@ class ParkedSends:
     def __contains__(self, topic: str) -> bool:
         return topic in self._parked
 
-    def hold(self, send: IncomingSend) -> bool:
+    def park(self, send: IncomingSend) -> bool:
         """Make the send wait if its topic is missing or being changed, or if earlier sends to the topic are waiting.
 
         Return False if the caller may process the send now. Return True if the send now waits or was rejected.

@@ -314,7 +314,7 @@ class ReplyRelay:
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Deliver replies in the background until cancelled. Cancel-safe.
 
-        This includes the replies that `keep` holds until their requester reconnects.
+        This includes the replies that `keep` queues until their requester reconnects.
         """
         try:
             await self._push_kept_replies(task_status)

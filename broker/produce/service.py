@@ -132,7 +132,7 @@ class SendService:
         if failure is not None:
             send.done(failure)
             return
-        if self._parked.hold(send):
+        if self._parked.park(send):
             return
         policy = self.policy_of(self._state.topics.committed[request.topic])
         failure = self._validator.validate_message(send, policy)

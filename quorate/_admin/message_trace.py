@@ -163,8 +163,8 @@ def _kind_of(copy: MessageExt) -> Kind:
         return "given_up"
     if copy.topic.startswith(DLQ_TOPIC_PREFIX):
         return "dead_letter"
-    if (held := DEFERRED_TOPICS.get(copy.topic)) is not None:
-        return "half_stored" if held == "transaction" else "retry_scheduled" if is_retry else "delayed"
+    if (reason := DEFERRED_TOPICS.get(copy.topic)) is not None:
+        return "half_stored" if reason == "transaction" else "retry_scheduled" if is_retry else "delayed"
     if is_retry:
         return "resent" if PROPERTY_RESENT in copy.properties and not copy.reconsume_times else "retry_stored"
     return "stored"

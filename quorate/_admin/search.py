@@ -275,7 +275,7 @@ class MessageSearch(ClusterReader):
         return stored_by(name, decode_stored(response.body)) if response.code == ResponseCode.SUCCESS else None
 
     async def as_delivered(self, message: MessageExt) -> MessageExt:
-        """Return the copy in its topic of a held message that has been delivered, and otherwise the message itself."""
+        """Return the copy in its topic of a deferred message that has been delivered, or else the message itself."""
         if message.topic not in DEFERRED_TOPICS or not message.unique_key:
             return message
         copies, _ = await self.with_key(message.unique_key, destination_of(message))

@@ -38,7 +38,7 @@ from quorate.remoting.names import is_system
 KEY_LENGTH_MAX: Final = 32_767
 """No key is longer than the properties of a message can be."""
 BODY_SHOWN: Final = 200
-_HELD: Final = {
+_DEFERRED: Final = {
     "delayed": "not in its topic: the message is not due yet, was recalled, or was finished in a work queue",
     "transaction": "not delivered: its transaction is open, or was rolled back",
 }
@@ -130,27 +130,27 @@ async def _examine(reader: TaskReader, raw: MessageExt, queue: str | None) -> _F
 
 
 def _document(found: _Found) -> dict[str, Any]:
-    raw, held = found.raw, DEFERRED_TOPICS.get(found.raw.topic)
+    raw, reason = found.raw, DEFERRED_TOPICS.get(found.raw.topic)
     status = attrs.asdict(found.status or TaskStatus("unknown"))
-    # The place of a held message is in a system topic, and says nothing about its own topic.
-    place = {} if held is None else {"topic": destination_of(raw), "queue_id": None, "queue_offset": None}
+    # The place of a deferred message is in a system topic, and says nothing about its own topic.
+    place = {} if reason is None else {"topic": destination_of(raw), "queue_id": None, "queue_offset": None}
     return {
         **message_document(raw),
         **place,
         "offset_message_id": raw.offset_message_id,
-        "held": held,
+        "held": reason,
         "groups": [attrs.asdict(each) for each in found.states],
         **({} if found.task is None else {"task": {**attrs.asdict(found.task), "queue": found.queue, **status}}),
     }
 
 
 def _text(found: _Found, now_ms: int) -> str:
-    raw, held, head = found.raw, DEFERRED_TOPICS.get(found.raw.topic), head_of(found.raw)
+    raw, reason, head = found.raw, DEFERRED_TOPICS.get(found.raw.topic), head_of(found.raw)
     try:
         body = codecs.getincrementaldecoder("utf-8")().decode(head.data, final=head.is_whole)
     except UnicodeDecodeError:
         body = head.data[:BODY_SHOWN].hex()
-    place = "" if held else f" queue {raw.queue_id} offset {raw.queue_offset}"
+    place = "" if reason else f" queue {raw.queue_id} offset {raw.queue_offset}"
     fields = {
         "message id": raw.message_id,
         "offset id": raw.offset_message_id,
@@ -161,8 +161,8 @@ def _text(found: _Found, now_ms: int) -> str:
         return _lines({**_task_fields(found, found.task, now_ms), **fields})
     shown = body if len(body) <= BODY_SHOWN else f"{body[:BODY_SHOWN]}... ({head.size_text} bytes)"
     lines = _lines({**fields, "tag": raw.tags, "keys": raw.keys, "body": shown})
-    if held is not None and not found.states:
-        return f"{lines}\n{_HELD[held]}"
+    if reason is not None and not found.states:
+        return f"{lines}\n{_DEFERRED[reason]}"
     rows = [(one.group, one.state.replace("_", " ") + _holder(one), one.reconsume_times) for one in found.states]
     listed = table(("group", "state", "failures"), rows) if rows else "no consumer group reads this topic"
     return f"{lines}\n\n{listed}"

@@ -147,10 +147,10 @@ def _holding(group: GroupProgress, stalled: dict[QueueProgress, int]) -> list[Fi
     waiting = max(0, (group.totals.lag or 0) - group.in_flight)
     evidence = (
         f"{held[0].client_id or 'A member'} has had a message for {duration(held[0].held_ms or 0)}. "
-        f"Members hold {plural(group.in_flight, 'message')}, and {plural(waiting, 'more is', 'more are')} waiting."
+        f"Members have {plural(group.in_flight, 'message')}, and {plural(waiting, 'more is', 'more are')} waiting."
     )
     advice = "Check whether its handler is blocked; ending its process frees its messages. If not, add members."
-    return [Finding("holding", "Members hold messages for long without acknowledging them.", evidence, advice)]
+    return [Finding("holding", "Members keep messages for long without acknowledging them.", evidence, advice)]
 
 
 def _stalls(group: GroupProgress, stalled: dict[QueueProgress, int]) -> Iterator[Finding]:

@@ -42,7 +42,7 @@ async def test_a_queues_page_lists_its_tasks_and_says_why_it_is_stuck(tmp_path: 
             assert sorted(states_of(page["held"])) == [(each, "in_flight") for each in ("p0", "p5", "p9")]
             assert (page["in_flight"], page["waiting"]) == (3, [])
             text = (await web.get(address)).text
-            assert "Members hold 3 messages, and 0 more are waiting." in text
+            assert "Members have 3 messages, and 0 more are waiting." in text
             assert f"Running or reserved with {mq.client_id} for 6" in text
             await mq.admin.pause_group(topic)
             assert "The group is paused." in (await web.get(address)).text
