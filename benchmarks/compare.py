@@ -23,7 +23,7 @@ from benchmarks.harness.java import ToolMissing
 from benchmarks.harness.report import print_comparison
 from benchmarks.harness.variants import OURS
 
-_ALIASES = {"ours": OURS}
+_ALIASES = {"ours": OURS, "ceiling": "cheap-4x256"}
 
 
 def _parser() -> argparse.ArgumentParser:
