@@ -17,7 +17,7 @@ from zlib import crc32
 from broker.grpc.incoming import InvalidMessage, read_send
 from broker.grpc.routes import NEW_TOPIC_QUEUES, Route, RouteCache, is_usable_topic
 from broker.grpc.transactions import transaction_id
-from broker.produce.native import DecodedSend, FastSends
+from broker.produce.native import DecodedSend, FastSends, Responses
 from broker.service import NOT_LEADER, ErrorCode, Failure
 from quorate._native import hot
 from quorate.grpc import messages as pb
@@ -143,17 +143,14 @@ class SendHandler:
         at = 0
         while at < len(gathered):
             if self._fast is not None:
-                at += self._fast.store(
-                    decoded, at, gathered[at][0], None, partial(self._respond_to_all, gathered)
-                ).sends
+                at += self._fast.store([(gathered[at][0], decoded, at)], partial(self._respond_to_all, gathered)).sends
             if at < len(gathered):
                 gathered[at][0].resume(self._store_alone, *gathered[at])
                 at += 1
 
-    def _respond_to_all(
-        self, gathered: list[_Gathered], offsets: bytes, indexes: bytes, failure: Failure | None
-    ) -> None:
+    def _respond_to_all(self, gathered: list[_Gathered], responses: Responses, failure: Failure | None) -> None:
         """Respond to the sends that the C extension has stored in one log entry. See `broker.produce.native`."""
+        [(_caller, offsets, indexes)] = responses
         for index, offset in zip(memoryview(indexes).cast("i"), memoryview(offsets).cast("q"), strict=True):
             rpc, _request, ids = gathered[index]
             if failure is None:

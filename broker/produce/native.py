@@ -11,7 +11,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from broker.service import Caller, Failure
+from broker.service import Failure
 from broker.state.table import PENDING_CHANGE
 from broker.storage.dedup import KeyTable
 from dledger.errors import NotLeader, Overloaded, TooLarge
@@ -31,12 +31,21 @@ DecodedSend = tuple[bytes, int, int, bytes, bytes]
 
 It is a plain tuple, because one is built for every message.
 """
-Respond = Callable[[bytes, bytes, Failure | None], None]
-"""Called as `respond(responses, ids, failure)` when a log entry commits or fails, for the sends that it holds.
+Read = tuple[Any, Any, int]
+"""The requests of one `Caller`: (caller, requests, where to start).
 
-`ids` holds their request ids as packed 32-bit integers. For remoting frames, `responses` holds the response frames. The
-id of a `DecodedSend` is its index, and its response is its queue offset as a packed 64-bit integer.
+The requests are the bytes of a socket read, with a byte offset, or a list of frames or `DecodedSend`s, with an index.
 """
+Responses = list[tuple[Any, bytes, bytes]]
+"""(caller, responses, request ids) for each read that has sends in a log entry. The ids are packed 32-bit integers.
+
+For remoting frames, the responses are frames too. The id of a `DecodedSend` is its index, and its response is its queue
+offset as a packed 64-bit integer.
+"""
+Respond = Callable[[Responses, Failure | None], None]
+"""Called when a log entry commits or fails."""
+GrantsOf = Callable[[Any], dict[tuple[bytes, bytes], Any]]
+"""Returns a caller's {(access key, topic): signing key}. A send needs a grant and a signature with that key."""
 
 
 class NodeTerms(NamedTuple):
@@ -47,6 +56,8 @@ class NodeTerms(NamedTuple):
     new_key: Callable[[], bytes]
     skip_keys: Callable[[int], None]
     deferred_terms: Callable[[int], Terms | None]
+    pack_host: Callable[[str, int], bytes]
+    grants_of: GrantsOf | None
     properties_max: int
     entry_bytes_max: int
     store_host: bytes
@@ -58,16 +69,24 @@ class StoredSends(NamedTuple):
     """How far the fast path got."""
 
     sends: int
-    wire_bytes: int
-    """The size of those sends if they were given as bytes, and otherwise 0."""
+    declined: list[Read]
+    """The reads that were not stored to their end. Each starts at its first request that needs the slow path."""
     reason: str
-    """Why the next send needs the slow path (see `broker.counters`)."""
+    """Why the last of them needs it (see `broker.counters`)."""
 
 
 class FastSends:
-    """Appends sends to the leader's open log entry. Needs the C extension. `response_end` ends a remoting response."""
+    """Appends sends to the leader's open log entry. Needs the C extension."""
 
-    def __init__(self, state: BrokerState, loop: NodeLoop, service: SendService, response_end: bytes = b"") -> None:
+    def __init__(
+        self,
+        state: BrokerState,
+        loop: NodeLoop,
+        service: SendService,
+        response_end: bytes = b"",
+        grants_of: GrantsOf | None = None,
+    ) -> None:
+        """`response_end` ends a remoting response. Without `grants_of`, access is not checked here."""
         self._state = state
         self._quotas = service.quotas
         self._boundary = loop.failures.request("fast path for sends")
@@ -77,6 +96,8 @@ class FastSends:
             new_key=service.completer.new_key,
             skip_keys=service.completer.skip_keys,
             deferred_terms=service.deferral.terms,
+            pack_host=host_to_bytes,
+            grants_of=grants_of,
             properties_max=service.max_properties,
             entry_bytes_max=state.config.batch_bytes_max,
             store_host=state.store_host,
@@ -84,39 +105,33 @@ class FastSends:
             response_end=response_end,
         )
 
-    def store(
-        self, sends: list[Any] | memoryview, first: int, caller: Caller, grants: Any, respond: Respond
-    ) -> StoredSends:
-        """Store consecutive sends, up to one that needs the slow path. `_hot.pyi` explains the arguments."""
+    def store(self, reads: list[Read], respond: Respond) -> StoredSends:
+        """Store the leading sends of each read, up to one that needs the slow path. Each read has another caller."""
         state, quotas = self._state, self._quotas
         raft, dedup = state.raft, state.dedup
-        born_host = host_to_bytes(*caller.peer)
-        needed_bytes = stored = wire_bytes = 0
-        while True:
+        needed_bytes, stored, reason = 0, 0, ""
+        declined: list[Read] = []
+        while reads:
             try:
                 capacity = raft.packed_capacity(needed_bytes)
             except (NotLeader, Overloaded, TooLarge):
-                return StoredSends(stored, wire_bytes, "overload")
+                return StoredSends(stored, declined + reads, "overload")
             store_ms = state.staging.peek_store_ms()  # read anew, because a delay level counts from it
             encoded = None
-            with self._boundary:  # keywords would cost more than encoding a send
+            with self._boundary:
                 encoded = hot.encode_sends(
                     self._terms,
-                    sends[wire_bytes:] if wire_bytes else sends,
-                    0 if wire_bytes else first + stored,
-                    born_host,
+                    reads,
                     capacity,
                     store_ms,
                     dedup.current if dedup.enabled else KeyTable(),
                     dedup.previous,
-                    grants,
-                    (quotas.client_allowance(caller), quotas.topic_allowance) if quotas.are_set else None,
+                    (quotas.client_allowance, quotas.topic_allowance) if quotas.are_set else None,
                 )
             if encoded is None:
-                return StoredSends(stored, wire_bytes, "special")  # the send service responds to the next send
+                return StoredSends(stored, declined + reads, "special")  # the send service responds to the next sends
             if encoded.sends:
                 stored += encoded.sends
-                wire_bytes += encoded.wire_bytes
                 with PENDING_CHANGE:
                     state.staging.last_store_ms = store_ms
                     staged = state.proposer.open_staged(capacity.position)
@@ -126,10 +141,11 @@ class FastSends:
                     staged.add_rows(encoded.units, encoded.hashes, encoded.positions)
                     if dedup.enabled:
                         staged.dedup_rows.frombytes(encoded.dedup_rows)
-                    if encoded.request_ids:
-                        staged.callbacks.append(partial(respond, encoded.responses, encoded.request_ids))
+                    if encoded.responses:
+                        staged.callbacks.append(partial(respond, encoded.responses))
                         staged.has_encoded_response = True
-                for topic, messages, nbytes in encoded.usage:
-                    quotas.count(caller, topic, messages, nbytes)
-            if not (needed_bytes := encoded.needed_bytes):
-                return StoredSends(stored, wire_bytes, encoded.reason)
+                for usage in encoded.usage:
+                    quotas.count(*usage)
+            declined += encoded.declined
+            reads, needed_bytes, reason = encoded.postponed, encoded.needed_bytes, encoded.reason or reason
+        return StoredSends(stored, declined, reason)

@@ -35,7 +35,7 @@ from quorate.remoting.fast_headers import decode_pull
 from quorate.remoting.fast_responses import PULL_RESPONSE_END
 from quorate.remoting.frames import Frame, decode_frame
 from quorate.remoting.outbox import read_all, without_sent
-from quorate.remoting.shared_reader import ShortCut
+from quorate.remoting.shared_reader import Gathered, ShortCut
 from quorate.remoting.signature import SIGNATURE
 from quorate.runtime.env import Buffer
 
@@ -46,6 +46,8 @@ if TYPE_CHECKING:
     from broker.storage.queue_state import QueueState
     from quorate.access.control import Principal
 
+READ_BYTES: Final = 1_048_576
+"""The most bytes that one call reads from all clients together. It is below the limit for one frame."""
 CACHED_MAX: Final = 256
 """Maximum number of cached pulls per connection. A client has one for each of its queues."""
 CACHE: Final = "cached pulls"
@@ -105,8 +107,9 @@ class NativePulls:
         self._access = NativeAccess(broker.access) if broker.access_control.is_on else None
         self._served = self._epoch
         self._now = broker.env.clock.monotonic
+        self._buffer = memoryview(b"" if hot is None else hot.unfilled(READ_BYTES))
         self.fast_path: ShortCut | None = None if hot is None else self._serve
-        """The function that the server calls first for incoming pulls, or None without the C extension.
+        """The function that the server calls first for incoming requests, or None without the C extension.
 
         Pulls that the function does not serve go to `PullProcessor.handle`.
         """
@@ -138,7 +141,7 @@ class NativePulls:
             self._epoch = object()
         return self._epoch
 
-    def _serve(self, epoll: int, clients: dict[int, Any]) -> tuple[list[int], tuple[int, bytes | None] | None] | None:
+    def _serve(self, epoll: int, clients: dict[int, Any]) -> Gathered | None:
         broker = self._broker
         epoch = self._current_epoch()
         if epoch is not self._served or not broker.raft.is_ready_leader:
@@ -146,21 +149,25 @@ class NativePulls:
             clients.clear()
             return None
         ahead, bytes_max = self._queues.ahead, broker.settings.pull_max_bytes
-        served, others, rest = hot.serve_pulls(epoll, clients, ahead, bytes_max, PULL_RESPONSE_END, self._view_around)
-        if rest is not None and rest[2] is not None:
-            conn, _cached, tls = clients[rest[0]]
+        served, unsent, sends, others = hot.read_clients(
+            epoll, clients, self._buffer, ahead, bytes_max, PULL_RESPONSE_END, self._view_around
+        )
+        if unsent is not None:
+            (conn, _cached, tls), left = unsent
             if tls is None:
-                self._queue_unsent(conn, *rest[2])
+                self._queue_unsent(conn, *left)
             else:
-                for part in without_sent(*rest[2]):
+                for part in without_sent(*left):
                     conn.write(part)
-        self._record(served)
-        return others, None if rest is None else rest[:2]
+            conn.flush()
+        if served:
+            self._record(served)
+        return sends, others
 
     def _record(self, served: list[tuple[tuple[Any, Any, Any], Any, int, int, int, int, int]]) -> None:
         """Update consumer offsets and statistics for the pulls that the C extension has read, and park the waiting.
 
-        `served` has the format that `hot.serve_pulls` returns.
+        `served` has the format that `hot.read_clients` returns.
         """
         broker = self._broker
         now = self._now()

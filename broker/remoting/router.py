@@ -43,6 +43,7 @@ from quorate.remoting.time_slices import SOFT_LIMIT_S
 if TYPE_CHECKING:
     from broker.context import BrokerContext
     from quorate.remoting.connection import Connection
+    from quorate.remoting.requests import Unparsed
 
 BAD_INPUT: Final = (HeaderError, BodyError)
 """The errors of a malformed request. The client gets SYSTEM_ERROR with the error's text."""
@@ -152,17 +153,14 @@ class Router:
             self._raft.iterate_now_if_idle()
             raise
 
-    def take_unparsed(self, conn: Client, data: memoryview) -> int:
-        """Store the sends at the start of a socket read on the fast path, and return their size in bytes.
-
-        The server parses the rest of `data`, and passes it to `on_frames`.
-        """
+    def take_unparsed(self, reads: list[Unparsed]) -> list[Unparsed]:
+        """Store the sends at the start of each socket read on the fast path. See `TakeUnparsed`."""
         if not self._raft.is_ready_leader or self._is_overloaded():
-            return 0
+            return reads
         self._raft.defer_iteration()
-        stored = self._send.store_fast(data, 0, conn)
+        stored = self._send.store_reads(reads)
         self._send_paths["immediate"] += stored.sends
-        return stored.wire_bytes
+        return stored.declined
 
     def on_read_done(self) -> None:
         """Propose the sends of this socket read as one log entry, and flush the queued responses."""
@@ -215,6 +213,8 @@ class Router:
             stored = self._send.store_fast(frames, at, conn)
             if stored.sends:
                 self._send_paths["immediate"] += stored.sends
+                if can_pause:  # the frames come from the client's socket
+                    cast(DirectClient, conn).enable_fast_path()
                 return stored.sends
             handler, reason = self._sends[code], stored.reason
         busy = self._counters.busy

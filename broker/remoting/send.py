@@ -2,9 +2,9 @@
 
 A send is "plain" if it only needs to be appended to an existing topic. Each send takes one of three paths:
 
-- The fast path (`store_fast`): the C extension stores consecutive plain sends, client batches, delayed messages and
-  half messages from one socket read. The Python work does not grow with the number of sends. With access control, it
-  also checks each signature (see `broker.remoting.native_access`).
+- The fast path (`store_reads`, `store_fast`): the C extension stores consecutive plain sends, client batches, delayed
+  messages and half messages. The Python work does not grow with the number of sends or of connections. With access
+  control, it also checks each signature (see `broker.remoting.native_access`).
 - Without the extension, or if it declines, `broker.produce.plain` appends a plain send.
 - The slow path (`broker.produce.service`): handles everything else, such as new topics, retries and invalid messages.
   It is the reference for the other two.
@@ -16,9 +16,9 @@ entry that the leader is currently filling. Callbacks write the responses when t
 from __future__ import annotations
 
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
-from broker.produce.native import FastSends, StoredSends
+from broker.produce.native import FastSends, Read, Responses, StoredSends
 from broker.produce.request import SendRequest, SendResult
 from broker.remoting.native_access import NativeAccess
 from broker.remoting.responses import RESPONSE_CODES, Client
@@ -37,7 +37,6 @@ if TYPE_CHECKING:
     from broker.loop import NodeLoop
     from broker.produce.service import SendService
     from broker.state.machine import BrokerState
-_NO_EXTENSION: Final = StoredSends(0, 0, "no_extension")
 
 
 def request_of(header: SendHeader, body: bytes) -> SendRequest:
@@ -67,6 +66,7 @@ class SendResponses:
     def __init__(self, state: BrokerState, loop: NodeLoop) -> None:
         config = state.config
         self._flush_later = loop.flush_later
+        self._unsent: Responses = []
         self.fields = {"MSG_REGION": config.region_id, "TRACE_ON": "true" if config.trace_on else "false"}
         self.end = send_response_end(config.region_id, config.trace_on)
         """The constant end of a success response's header."""
@@ -90,18 +90,30 @@ class SendResponses:
         """Encode the response to a failed send. It includes the `extFields` header, which the Java client requires."""
         return encode_response(opaque, RESPONSE_CODES[failure.code], self.fields, remark=failure.message)
 
-    def write_native(self, conn: Client, responses: bytes, opaques: bytes, failure: Failure | None) -> None:
-        """Respond to sends that the C extension stored.
+    def write_native(self, responses: Responses, failure: Failure | None) -> None:
+        """Respond to sends that the C extension stored: with the encoded responses, or else with the failure."""
+        for conn, data, opaques in responses:
+            self._flush_later(conn)
+            if failure is None:
+                conn.write(data)
+            else:
+                for opaque in memoryview(opaques).cast("i"):
+                    conn.write(self.failed(opaque, failure))
 
-        On success, write the already encoded `responses`. On failure, write an error response for each request id in
-        `opaques`, which holds packed 32-bit integers.
-        """
-        self._flush_later(conn)
+    def send_native(self, responses: Responses, failure: Failure | None) -> None:
+        """Like `write_native` for clients of this node, whose successful responses bypass their outboxes."""
         if failure is None:
-            conn.write(responses)
+            self._unsent += responses
+            self._flush_later(self)
         else:
-            for opaque in memoryview(opaques).cast("i"):
-                conn.write(self.failed(opaque, failure))
+            self.write_native(responses, failure)
+
+    def flush(self) -> None:
+        """Send the responses of `send_native`. What a socket cannot take now goes to the end of its outbox."""
+        unsent, self._unsent = self._unsent, []
+        for conn, rest in hot.send_responses(unsent):
+            conn.write(rest)
+            conn.flush()
 
 
 class SendProcessor:
@@ -120,17 +132,21 @@ class SendProcessor:
         self.responses = SendResponses(state, loop)
         is_checked = self._access is not None or state.config.access.mode is AccessMode.OFF
         end = self.responses.end.encode()
-        self._fast = FastSends(state, loop, service, end) if hot is not None and is_checked else None
+        grants_of = None if self._access is None else self._access.send_grants
+        self._fast = FastSends(state, loop, service, end, grants_of) if hot is not None and is_checked else None
 
-    def store_fast(self, frames: list[Frame] | memoryview, first: int, conn: Client) -> StoredSends:
-        """Store consecutive sends on the fast path, which checks access itself. The next one needs `handle_send`.
-
-        `frames` holds the bytes of a socket read, or is a list in which `first` is the index at which to start.
-        """
+    def store_reads(self, reads: list[Read]) -> StoredSends:
+        """Store the leading sends of this node's clients on the fast path, which checks access itself."""
         if self._fast is None:
-            return _NO_EXTENSION
-        grants = None if self._access is None else self._access.send_grants(conn)
-        return self._fast.store(frames, first, conn, grants, partial(self.responses.write_native, conn))
+            return StoredSends(0, reads, "no_extension")
+        return self._fast.store(reads, self.responses.send_native)
+
+    def store_fast(self, frames: list[Frame], first: int, conn: Client) -> StoredSends:
+        """Like `store_reads` for the frames of any client, from index `first`. The next send needs `handle_send`."""
+        reads = [(conn, frames, first)]
+        if self._fast is None:
+            return StoredSends(0, reads, "no_extension")
+        return self._fast.store(reads, self.responses.write_native)
 
     def handle_send(self, frame: Frame, conn: Client) -> None:
         """Handle one send request, which comes from a client or was forwarded by another node.

@@ -47,20 +47,22 @@ class EncodedSends(NamedTuple):
     """The result of `encode_sends`. One-way sends have no response, request id or dedup row."""
 
     sends: int
-    wire_bytes: int
-    """The size of those sends if they were given as bytes, and otherwise 0."""
     messages: int
     needed_bytes: int
     """The space that the next send needs, if it merely did not fit."""
+    postponed: list[tuple[Any, Any, int]]
+    """The reads that need another call, because the log entry or a table of this call is full."""
+    declined: list[tuple[Any, Any, int]]
+    """The reads that have reached a send for the slow path, or another request. Each starts there."""
     reason: str
-    """Why the next send needs the slow path, if it does (see `broker.counters`)."""
+    """Why the last of them was declined (see `broker.counters`)."""
+    responses: list[tuple[Any, bytes, bytes]]
+    """The (caller, responses, request ids) of each read that has any."""
     units: list[tuple[Any, bytes]]
     """The new ConsumeQueue entries, by queue."""
-    usage: list[tuple[str, int, int]]
-    """The (topic, messages, bytes) to count against the quotas."""
+    usage: list[tuple[Any, str, int, int]]
+    """The (caller, topic, messages, bytes) to count against the quotas."""
     records: bytes
-    responses: bytes
-    request_ids: bytes
     hashes: bytes
     positions: bytes
     """With `hashes`, the packed rows for the key index."""
@@ -68,27 +70,20 @@ class EncodedSends(NamedTuple):
 
 def encode_sends(
     node: tuple[Any, ...],
-    sends: list[Any] | memoryview,
-    /,
-    first: int,
-    born_host: bytes,
+    reads: list[tuple[Any, Any, int]],
     capacity: tuple[int, int, int],
     store_ms: int,
     recent_keys: KeyTable,
     older_keys: KeyTable,
-    grants: dict[tuple[bytes, bytes], SigningKey] | None,
-    quotas: tuple[tuple[int, int], Callable[[str], tuple[int, int]]] | None,
+    quotas: tuple[Callable[[Any], tuple[int, int]], Callable[[str], tuple[int, int]]] | None,
+    /,
 ) -> EncodedSends:
-    """Encode consecutive sends as records, until the log entry's `Capacity` is used or one needs the slow path.
+    """Encode the leading sends of each read as records, until the log entry's `Capacity` is used.
 
-    `node` is a `NodeTerms` (`broker.produce.native`). `sends` holds the bytes of a socket read, or is a list of frames
-    or `DecodedSend`s, in which case `first` is the index at which to start. A `DecodedSend` cannot have `grants`.
+    `broker.produce.native` describes `node`, a `NodeTerms`, and each `Read`. No two reads may have the same caller.
 
-    `grants` is None if access control is off. Otherwise it maps each allowed (access key, topic) to the user's key, and
-    any send without a grant or without a correct signature needs the slow path.
-
-    `quotas` is None if none are set. Otherwise it holds the (messages, bytes) that the client may send, and a function
-    that returns the same for a topic. A send beyond these amounts needs the slow path.
+    `quotas` is None if none are set. Otherwise it holds two functions, which return the (messages, bytes) that a caller
+    and that a topic may send. A send beyond these amounts needs the slow path.
     """
 
 def release_deferred(
@@ -203,33 +198,42 @@ def read_appends(data: bytes, append: type[Any], reply: type[Any], entry: type[A
     Returns None unless `data` consists only of such messages, complete and intact. The caller limits its size.
     """
 
-def serve_pulls(
+def read_clients(
     epoll: int,
     clients: dict[int, Any],
+    buffer: memoryview,
     ahead: dict[Any, tuple[int, bytes]],
     bytes_max: int,
     head_end: bytes,
     stretch_around: Callable[[int, int], tuple[memoryview, int, int, int] | None],
 ) -> tuple[
     list[tuple[tuple[Any, Any, Any], Any, int, int, int, int, int]],
-    list[int],
-    tuple[int, bytes | None, tuple[Any, ...] | None] | None,
+    tuple[tuple[Any, Any, Any], tuple[Any, ...]] | None,
+    list[tuple[Any, memoryview, int]],
+    list[tuple[int, memoryview | None]],
 ]:
-    """Serve the cached pulls of ready clients like `build_pull_response`, for a bounded time. Linux only.
+    """Read ready clients into `buffer`, and serve their leading cached pulls like `build_pull_response`. Linux only.
 
-    `clients` maps each descriptor that `epoll` watches to (connection, cached pulls, TLS record layer or None).
+    `clients` maps descriptors that `epoll` watches to (connection, cached pulls or None, TLS record layer or None).
     With a record layer, all I/O goes through its `receive` and `send`. Cached pulls are keyed by `pull_key`, and are
     tuples that begin with the queue, the maximum messages, the signature check (None if access control is off), the
     accepted tag hashes (None for all) and the time to wait for a message (None for no long polling).
     `ahead` has the read-ahead units. `stretch_around(start, end)` returns a view of the log, its start position, and
     the range that may be sent during this call.
 
-    Returns three things:
+    Returns four things. The last two name each client at most once, and their bytes are views of `buffer`.
     - For each pull: the `clients` value, the cached pull, the opaque, the queue offset, the commit offset, and the
       number and total size of the messages. The number is -1 if the pull got no response because it must wait.
-    - The readable descriptors left to Python: unknown clients, those with a non-empty outbox, and TLS clients while
-      the connection's `has_memory` is false.
-    - Where Python must continue, if anywhere: a descriptor, its unhandled bytes (b"" at end of stream, None if all were
-      handled), and what the socket did not accept. That is the last response as (header, consume queue entries, bytes
-      left), or with TLS the last responses as (list of copies, bytes sent).
+    - The `clients` value of a socket that did not accept a response, if any, and what is left of it. That is (header,
+      consume queue entries, bytes left), or with TLS the last responses as (list of copies, bytes sent).
+    - (connection, bytes, 0) for each client whose remaining bytes begin with a send.
+    - (descriptor, bytes) for the other clients that Python must serve. The bytes are empty at end of stream. They are
+      None if the client was not read: it is unknown, its outbox is not empty, `buffer` is full, or it pulls with TLS
+      while the connection's `has_memory` is false.
+    """
+
+def send_responses(responses: list[tuple[Any, bytes, bytes]], /) -> list[tuple[Any, bytes]]:
+    """Send the `responses` of `EncodedSends` in order, with one write to each connection's `direct` socket.
+
+    Returns what is left for each connection, which is everything if it has no such socket or its outbox is not empty.
     """

@@ -164,9 +164,10 @@ static PyMethodDef methods[] = {
     {"read_claims", read_claims, METH_O, "See _hot.pyi."},
     {"release_deferred", release_deferred, METH_VARARGS, "See _hot.pyi."},
 #ifdef __linux__
-    {"serve_pulls", serve_pulls, METH_VARARGS, "See _hot.pyi."},
+    {"read_clients", read_clients, METH_VARARGS, "See _hot.pyi."},
 #endif
-    {"encode_sends", (PyCFunction)(void (*)(void))encode_sends, METH_VARARGS | METH_KEYWORDS, "See _hot.pyi."},
+    {"send_responses", send_responses, METH_O, "See _hot.pyi."},
+    {"encode_sends", encode_sends, METH_VARARGS, "See _hot.pyi."},
     {"unfilled", unfilled, METH_O, "See _hot.pyi."},
     {NULL, NULL, 0, NULL},
 };
@@ -176,7 +177,7 @@ static struct PyModuleDef module = {.m_base = PyModuleDef_HEAD_INIT, .m_name = "
 PyMODINIT_FUNC PyInit__quorate_hot(void)
 {
     name_delay_ms = PyUnicode_InternFromString("delay_ms");
-    if (!name_delay_ms || prepare_records() || prepare_sends() || prepare_responses() || prepare_pulls())
+    if (!name_delay_ms || prepare_records() || prepare_sends() || prepare_responses() || prepare_clients())
         return NULL;
     if (prepare_messages())
         return NULL;

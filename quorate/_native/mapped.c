@@ -14,9 +14,6 @@
 #ifndef IOV_MAX
 #define IOV_MAX 1024
 #endif
-#ifndef MSG_NOSIGNAL
-#define MSG_NOSIGNAL 0 /* macOS; Python ignores the signal */
-#endif
 #define ITEMS_MAX 64 /* outbox items per call */
 #define PAGES_AT_ONCE 128
 

@@ -5,13 +5,8 @@
    such pull, it need not decode the others. With access control, Python also caches the signed text around the two
    offsets, from which each signature is checked here. */
 
+#include "clients.h"
 #include "responses.h"
-#include "requests.h"
-#ifdef __linux__
-#include <errno.h>
-#include <sys/epoll.h>
-#include <sys/socket.h>
-#endif
 
 #define KEY_MAX 1024
 #define NUMBERS 3 /* opaque, queue offset, commit offset */
@@ -20,16 +15,11 @@
 #define COMMIT_OFFSET 2
 #define DIGITS_MAX 18
 #define BINARY_HEAD_BYTES 13
-#define READ_BYTES 16384
-#define EVENTS_MAX 16 /* clients per epoll_wait */
-#define RESPONSES_MAX 32 /* responses per call */
+#define PULLS_MAX 512 /* per call; Python serves the rest, within its time slices */
 #define COPIED_BYTES 65536 /* a TLS client's responses are sent once they are larger */
-#define STRETCHES_MAX 8
 
 /* The first items of a `CachedPull`. */
 enum { CACHED_QUEUE, CACHED_MESSAGES_MAX, CACHED_SIGNATURE, CACHED_CODES, CACHED_WAIT, CACHED_ITEMS };
-
-static PyObject *name_outbox_bytes, *name_has_memory, *name_receive, *name_send;
 
 /* The cache key: a pull's header without its three varying numbers and its signature. */
 typedef struct {
@@ -286,35 +276,6 @@ static PyObject *find_cached(PyObject *cache, Key *key, long serialization, Text
     return check == Py_None || is_signed(key, check) ? known : NULL;
 }
 
-/* A range of the log that may be sent until this call returns. */
-typedef struct {
-    PyObject *view; /* NULL if there is none yet */
-    unsigned long long base, start, end;
-} Stretch;
-
-/* The arguments and results of `serve_pulls`. */
-typedef struct {
-    PyObject *clients, *ahead, *stretch_around;
-    long long bytes_max;
-    const char *head_end;
-    PyObject *served, *others; /* lists */
-    PyObject *rest;            /* NULL if there is none */
-    int has_memory;            /* 1 once a TLS client has reported that responses may be copied */
-    Stretch stretches[STRETCHES_MAX];
-    size_t stretches_found;
-} Service;
-
-/* A client whose socket is readable. */
-typedef struct {
-    int descriptor;
-    PyObject *number; /* the descriptor as a Python object */
-    PyObject *client, *known;
-    PyObject *tls;    /* the TLS record layer, or NULL if the socket carries plaintext */
-    PyObject *copies; /* with TLS, the list of the responses that are not encrypted yet */
-    Py_ssize_t copied_bytes;
-    PyObject *unsent; /* describes the responses that the socket did not accept, or NULL */
-} Client;
-
 /* Return the range of the log that contains the selected messages. Returns NULL if there is none, and on error. */
 static const Stretch *find_stretch(Service *service, const Choice *choice)
 {
@@ -358,8 +319,7 @@ static int respond(Service *service, Client *client, PyObject *note, const Pull 
     int is_noted = is_built && (!client->tls || copy_response(client, head, mapped)) && !PyList_Append(service->served, note);
     if (is_noted && !client->tls) {
         Py_ssize_t length = PyBytes_GET_SIZE(head) + choice->nbytes;
-        Py_ssize_t taken = mapped ? send_mapped(mapped, client->descriptor)
-            : send(client->descriptor, PyBytes_AS_STRING(head), length, MSG_DONTWAIT | MSG_NOSIGNAL);
+        Py_ssize_t taken = mapped ? send_mapped(mapped, client->descriptor) : send_plain(client->descriptor, head);
         if (taken < 0) {
             PyErr_Clear(); /* the error recurs when Python sends the rest */
             taken = 0;
@@ -402,27 +362,16 @@ static int serve_pull(Service *service, Client *client, Input *input)
     return is_served;
 }
 
-/* Clear an ordinary exception, which recurs when Python continues with this client. Returns 0 for any other. */
-static int clear_exception(void)
-{
-    if (PyErr_Occurred() && !PyErr_ExceptionMatches(PyExc_Exception))
-        return 0;
-    PyErr_Clear();
-    return 1;
-}
-
 /* Encrypt and send the responses in `client->copies`. Returns 0 on error. */
 static int send_copies(Client *client)
 {
     if (!client->copied_bytes)
         return 1;
-    PyObject *result = PyObject_CallMethodObjArgs(client->tls, name_send, client->number, client->copies, NULL);
-    Py_ssize_t taken = result ? PyLong_AsSsize_t(result) : -1;
-    Py_XDECREF(result);
-    if (!clear_exception())
+    Py_ssize_t taken = send_encrypted(client->tls, client->number, client->copies);
+    if (taken < 0)
         return 0;
     if (taken < client->copied_bytes) {
-        client->unsent = Py_BuildValue("(On)", client->copies, taken < 0 ? 0 : taken);
+        client->unsent = Py_BuildValue("(On)", client->copies, taken);
         client->copied_bytes = 0;
         return client->unsent != NULL;
     }
@@ -430,138 +379,16 @@ static int send_copies(Client *client)
     return !PyList_SetSlice(client->copies, 0, PY_SSIZE_T_MAX, NULL);
 }
 
-/* Serve the pulls in a client's input, which is empty at end of stream. Returns 0 if Python must continue with this
-   client, and on error. */
-static int serve_input(Service *service, Client *client, Input input)
+int serve_pulls(Service *service, Client *client, Input *input)
 {
-    int has_ended = input.at == input.end;
-    while (input.at < input.end && !client->unsent && serve_pull(service, client, &input))
-        if (client->copied_bytes > COPIED_BYTES && !send_copies(client))
-            return 0;
-    if (!clear_exception() || !send_copies(client))
+    if (client->tls && !(client->copies = PyList_New(0)))
         return 0;
-    int is_done = !has_ended && input.at == input.end;
-    if (is_done && !client->unsent)
-        return 1;
-    PyObject *left = is_done ? Py_NewRef(Py_None) : PyBytes_FromStringAndSize((const char *)input.at, input.end - input.at);
-    PyObject *unsent = client->unsent ? client->unsent : Py_NewRef(Py_None);
-    service->rest = Py_BuildValue("(iNN)", client->descriptor, left, unsent);
-    return 0;
-}
-
-/* Read once from a plaintext socket, and continue like `serve_input`. */
-static int serve_plain_client(Service *service, Client *client)
-{
-    uint8_t data[READ_BYTES];
-    ssize_t length = recv(client->descriptor, data, sizeof data, MSG_DONTWAIT);
-    if (length < 0 && would_block(errno))
-        return 1;
-    return serve_input(service, client, (Input){data, data + (length < 0 ? 0 : length)});
-}
-
-/* Read once from a TLS connection, and continue like `serve_input`. A failed read counts as the end of the stream. */
-static int serve_tls_client(Service *service, Client *client)
-{
-    uint8_t encrypted[READ_BYTES], data[READ_BYTES + TLS_RECORD_BYTES_MAX];
-    PyObject *source = PyMemoryView_FromMemory((char *)encrypted, sizeof encrypted, PyBUF_WRITE);
-    PyObject *target = source ? PyMemoryView_FromMemory((char *)data, sizeof data, PyBUF_WRITE) : NULL;
-    PyObject *size = target ? PyObject_CallMethodObjArgs(client->tls, name_receive, client->number, source, target, NULL) : NULL;
-    int is_idle = size == Py_None;
-    size_t length = size && !is_idle ? PyLong_AsSize_t(size) : 0;
-    Py_XDECREF(source);
-    Py_XDECREF(target);
-    Py_XDECREF(size);
-    if (is_idle || !clear_exception() || !(client->copies = PyList_New(0)))
-        return is_idle;
-    int go_on = serve_input(service, client, (Input){data, data + (length > sizeof data ? 0 : length)});
+    int go_on = 1;
+    while (go_on && PyList_GET_SIZE(service->served) < PULLS_MAX && !client->unsent && serve_pull(service, client, input))
+        go_on = client->copied_bytes <= COPIED_BYTES || send_copies(client);
+    go_on = go_on && clear_exception() && send_copies(client);
     Py_CLEAR(client->copies);
     return go_on;
 }
 
-/* Return the truth value of an attribute of a client's connection, or -1 on error. */
-static int is_true(const Client *client, PyObject *name)
-{
-    PyObject *value = PyObject_GetAttr(PyTuple_GET_ITEM(client->client, 0), name);
-    int truth = value ? PyObject_IsTrue(value) : -1;
-    Py_XDECREF(value);
-    return truth;
-}
-
-/* Return whether a client is left to Python: it has no cached pulls, it has unsent data, or it uses TLS and the server
-   has no memory for copies. Returns -1 on error. */
-static int is_for_python(Service *service, Client *client)
-{
-    client->client = PyDict_GetItemWithError(service->clients, client->number);
-    if (!client->client || !PyTuple_Check(client->client) || PyTuple_GET_SIZE(client->client) != 3)
-        return PyErr_Occurred() ? -1 : 1;
-    client->known = PyTuple_GET_ITEM(client->client, 1);
-    client->tls = PyTuple_GET_ITEM(client->client, 2) == Py_None ? NULL : PyTuple_GET_ITEM(client->client, 2);
-    /* One check per call is enough, because the call ends as soon as any response remains unsent. */
-    if (client->tls && !service->has_memory && (service->has_memory = is_true(client, name_has_memory)) <= 0)
-        return service->has_memory < 0 ? -1 : 1;
-    int is_waiting = is_true(client, name_outbox_bytes);
-    return is_waiting < 0 ? -1 : is_waiting || !PyDict_Check(client->known);
-}
-
-/* Serve the readable clients. Returns 0 if this call must end, and on error. */
-static int serve_ready(Service *service, int epoll)
-{
-    struct epoll_event events[EVENTS_MAX];
-    int count = epoll_wait(epoll, events, EVENTS_MAX, 0), is_any = 0;
-    int go_on = !PyList_SetSlice(service->others, 0, PY_SSIZE_T_MAX, NULL); /* clears the list */
-    for (int number = 0; go_on && number < count; number++) {
-        Client client = {.descriptor = events[number].data.fd};
-        client.number = PyLong_FromLong(client.descriptor);
-        int is_left = client.number ? is_for_python(service, &client) : -1;
-        if (is_left > 0)
-            go_on = !PyList_Append(service->others, client.number);
-        else if (is_left < 0)
-            go_on = 0;
-        else {
-            is_any = 1;
-            Py_INCREF(client.client);
-            go_on = client.tls ? serve_tls_client(service, &client) : serve_plain_client(service, &client);
-            Py_DECREF(client.client);
-        }
-        Py_XDECREF(client.number);
-    }
-    return go_on && is_any;
-}
-
-static void release_service(Service *service)
-{
-    Py_XDECREF(service->served);
-    Py_XDECREF(service->others);
-    Py_XDECREF(service->rest);
-    for (int number = 0; number < STRETCHES_MAX; number++)
-        Py_XDECREF(service->stretches[number].view);
-}
-
-PyObject *serve_pulls(PyObject *Py_UNUSED(module), PyObject *args)
-{
-    int epoll;
-    Service service = {0};
-    if (!PyArg_ParseTuple(args, "iO!O!LyO", &epoll, &PyDict_Type, &service.clients, &PyDict_Type, &service.ahead,
-                          &service.bytes_max, &service.head_end, &service.stretch_around))
-        return NULL;
-    service.served = PyList_New(0);
-    service.others = PyList_New(0);
-    if (service.served && service.others)
-        while (serve_ready(&service, epoll) && PyList_GET_SIZE(service.served) < RESPONSES_MAX)
-            ;
-    PyObject *rest = service.rest ? service.rest : Py_None;
-    PyObject *result = PyErr_Occurred() ? NULL : PyTuple_Pack(3, service.served, service.others, rest);
-    release_service(&service);
-    return result;
-}
-
 #endif
-
-int prepare_pulls(void)
-{
-    name_outbox_bytes = PyUnicode_InternFromString("outbox_bytes");
-    name_has_memory = PyUnicode_InternFromString("has_memory");
-    name_receive = PyUnicode_InternFromString("receive");
-    name_send = PyUnicode_InternFromString("send");
-    return name_outbox_bytes && name_has_memory && name_receive && name_send ? 0 : -1;
-}

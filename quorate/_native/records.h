@@ -8,6 +8,11 @@
 #include <errno.h>
 #include <stdint.h>
 #include <string.h>
+#include <sys/socket.h>
+
+#ifndef MSG_NOSIGNAL
+#define MSG_NOSIGNAL 0 /* macOS; Python ignores the signal */
+#endif
 
 #define HEAD_BYTES 88
 #define MAGIC_V1 0xDAA320A7u
@@ -53,6 +58,14 @@ static inline void write_u64(uint8_t *at, uint64_t value)
 {
     write_u32(at, value >> 32);
     write_u32(at + 4, (uint32_t)value);
+}
+
+/* Append a new reference to a list, and release it. Returns -1 on error, or if `item` is NULL. */
+static inline int append_new(PyObject *list, PyObject *item)
+{
+    int failed = item ? PyList_Append(list, item) : -1;
+    Py_XDECREF(item);
+    return failed;
 }
 
 /* Equivalent to zlib.crc32(data, seed). */
@@ -223,10 +236,11 @@ int prepare_responses(void);
 PyObject *pick_units(PyObject *module, PyObject *args);
 PyObject *pull_key(PyObject *module, PyObject *args);
 PyObject *read_appends(PyObject *module, PyObject *const *args, Py_ssize_t count);
-PyObject *serve_pulls(PyObject *module, PyObject *args);
-int prepare_pulls(void);
+PyObject *read_clients(PyObject *module, PyObject *args);
+PyObject *send_responses(PyObject *module, PyObject *responses);
+int prepare_clients(void);
 PyObject *count_signed(PyObject *module, PyObject *args);
-PyObject *encode_sends(PyObject *module, PyObject *args, PyObject *keywords);
+PyObject *encode_sends(PyObject *module, PyObject *args);
 PyObject *unfilled(PyObject *module, PyObject *length);
 int prepare_sends(void);
 

@@ -1,7 +1,7 @@
-/* The leader's fast path for sends: turns the frames of one read into records, index rows and responses.
+/* The leader's fast path for sends: turns the frames of many reads into records, index rows and responses.
 
    `encode_sends` is equivalent to the Python path that starts in broker/remoting/send.py, for plain sends, batches and
-   deferred messages (deferred.h). It stops at the first request that needs the slow path, and leaves that to Python. */
+   deferred messages (deferred.h). Each read is stored up to its first request that needs the slow path. */
 
 #include "deferred.h"
 #include "requests.h"
@@ -15,18 +15,19 @@
 #define NEW_KEY_MAX (2 * IPV6_HOST_BYTES + 16)
 #define OVERHEAD_BYTES 75 /* of a record, without its hosts, body, topic and properties */
 
-/* What became of a request. All but the first two are reasons for the slow path, and FAILED means an exception. */
+/* What became of a request. FULL means that it needs another call. All but the first two are reasons for the slow
+   path, and FAILED means an exception. */
 typedef enum { ENCODED, FULL, HEADER, ACCESS, TOPIC, MESSAGE, SPECIAL, DUPLICATE, QUOTA, FAILED } Outcome;
 static const char *const outcome_texts[FAILED] = {
     "", "", "header", "access", "topic", "message", "special", "duplicate", "quota",
 };
-static PyObject *outcome_names[FAILED], *name_queues, *name_seed, *name_sys_flag, *name_body_max;
+static PyObject *outcome_names[FAILED], *name_queues, *name_seed, *name_sys_flag, *name_body_max, *name_peer;
 static PyTypeObject *encoded_type;
 static uint8_t unusual_in_key[UINT8_MAX + 1];
 
 /* A copy of `NodeTerms` in broker/produce/native.py. */
 typedef struct {
-    PyObject *topics, *open_queue, *new_key, *skip_keys;
+    PyObject *topics, *open_queue, *new_key, *skip_keys, *pack_host, *grants_of;
     Py_ssize_t properties_max, entry_max;
     Text store_host, suffix, response_end;
 } Node;
@@ -41,7 +42,7 @@ typedef struct {
     Text name;
     uint8_t name_bytes[UINT8_MAX]; /* a copy, because the header's text may be in the scratch space */
     uint32_t queues, seed, sys_flag, body_max; /* from its `SendPolicy` */
-    Amount allowed, sent;
+    Amount allowed, sent; /* for the current read */
 } Topic;
 
 /* A validated message and the values for its index rows. */
@@ -63,19 +64,24 @@ typedef struct {
 /* The state of one call of `encode_sends`. */
 typedef struct {
     Node node;
+    PyObject *client_allowance, *topic_allowance; /* NULL if there are no quotas */
+    PyObject *responded, *declined, *usage; /* the lists of `EncodedSends` */
+    Outcome reason;
+    Py_ssize_t encoded; /* the number of requests */
+    /* The current read. */
     PyObject *frames; /* a list, or NULL if the frames are in `unparsed` */
     Py_buffer unparsed;
     Py_ssize_t next, end; /* the range that remains, as indexes into `frames` or as byte offsets into `unparsed` */
-    Py_ssize_t encoded; /* the number of requests */
     Text born_host;
     PyObject *grants; /* NULL if access control is off */
-    PyObject *topic_allowance; /* NULL if there are no quotas */
     Amount allowed, sent; /* for the client */
+    Buffer responses, opaques;
+    /* The log entry. */
     uint64_t base, store_ms;
     size_t room;
     Py_ssize_t count, count_max;
     KeyTable *current, *previous; /* dedup window */
-    Buffer records, responses, opaques, dedup_rows;
+    Buffer records, dedup_rows;
     Rows rows;
     Buffer validated; /* the messages of the current request */
     size_t needed; /* bytes needed by the next request, if it did not fit */
@@ -402,6 +408,15 @@ static int read_attribute(PyObject *object, PyObject *name, uint32_t *value)
     return !PyErr_Occurred();
 }
 
+/* Ask `allowance` what the quotas allow a client or a topic. Returns -1 on error. */
+static int ask_allowance(PyObject *allowance, PyObject *whose, Amount *allowed)
+{
+    PyObject *pair = PyObject_CallOneArg(allowance, whose);
+    int is_read = pair && PyArg_ParseTuple(pair, "LL", &allowed->messages, &allowed->nbytes);
+    Py_XDECREF(pair);
+    return is_read ? 0 : -1;
+}
+
 /* Set `send->topic`, if the topic is among those that accept plain sends. */
 static Outcome find_topic(Run *run, Send *send)
 {
@@ -410,18 +425,16 @@ static Outcome find_topic(Run *run, Send *send)
         if (is_text(wanted, send->topic->name.start, send->topic->name.length))
             return ENCODED;
     Topic *topic = send->topic;
-    if (run->topic_count == QUEUES_MAX || wanted.length > sizeof topic->name_bytes)
+    if (run->topic_count == QUEUES_MAX)
+        return FULL;
+    if (wanted.length > sizeof topic->name_bytes)
         return TOPIC;
     PyObject *name = PyUnicode_DecodeUTF8((const char *)wanted.start, wanted.length, NULL);
     PyObject *found = name ? PyDict_GetItemWithError(run->node.topics, name) : NULL;
     if (found && read_attribute(found, name_queues, &topic->queues) && read_attribute(found, name_seed, &topic->seed)
         && read_attribute(found, name_sys_flag, &topic->sys_flag) && read_attribute(found, name_body_max, &topic->body_max)
-        && run->topic_allowance) {
-        PyObject *allowed = PyObject_CallOneArg(run->topic_allowance, name);
-        if (allowed)
-            PyArg_ParseTuple(allowed, "LL", &topic->allowed.messages, &topic->allowed.nbytes);
-        Py_XDECREF(allowed);
-    }
+        && run->topic_allowance)
+        ask_allowance(run->topic_allowance, name, &topic->allowed);
     Py_XDECREF(name);
     if (!found || PyErr_Occurred())
         return PyErr_Occurred() ? FAILED : TOPIC;
@@ -440,7 +453,7 @@ static Outcome open_queue(Run *run, Send *send)
         if (send->queue->queue_id == queue_id && send->queue->topic == name.start)
             return ENCODED;
     if (run->queue_count == QUEUES_MAX)
-        return TOPIC;
+        return FULL;
     PyObject *state = PyObject_CallFunction(run->node.open_queue, "y#i", name.start, (Py_ssize_t)name.length, queue_id);
     int failed = !state || read_state(send->queue, state);
     Py_XDECREF(state); /* the table of pending queues keeps it */
@@ -500,20 +513,20 @@ static int add_keys(Run *run, const Send *send)
     return 0;
 }
 
-/* Return a list of (topic, messages, bytes) that must be counted against the quotas, or NULL on error. */
-static PyObject *list_usage(const Run *run)
+/* Report what the current read has sent to each topic, and leave the rest of the topic's quotas to the next reads.
+   Returns -1 on error. */
+static int report_usage(Run *run, PyObject *caller)
 {
-    PyObject *usage = PyList_New(run->topic_allowance ? run->topic_count : 0);
-    for (Py_ssize_t i = 0; usage && i < PyList_GET_SIZE(usage); i++) {
-        const Topic *topic = &run->topics[i];
-        PyObject *row = Py_BuildValue("(s#LL)", topic->name.start, (Py_ssize_t)topic->name.length, topic->sent.messages,
-                                      topic->sent.nbytes);
-        if (row)
-            PyList_SET_ITEM(usage, i, row);
-        else
-            Py_CLEAR(usage);
+    for (Topic *topic = run->topics; run->topic_allowance && topic < run->topics + run->topic_count; topic++) {
+        Amount sent = topic->sent;
+        if (sent.messages
+            && append_new(run->usage, Py_BuildValue("(Os#LL)", caller, topic->name.start, (Py_ssize_t)topic->name.length,
+                                                    sent.messages, sent.nbytes)))
+            return -1;
+        topic->allowed = (Amount){topic->allowed.messages - sent.messages, topic->allowed.nbytes - sent.nbytes};
+        topic->sent = (Amount){0};
     }
-    return usage;
+    return 0;
 }
 
 /* ------------------------------------------------------------------------------------------------------ requests */
@@ -731,92 +744,141 @@ static int is_host(Py_ssize_t length)
     return length == IPV4_HOST_BYTES || length == IPV6_HOST_BYTES;
 }
 
-/* Fill `run` from the arguments of `encode_sends`. Returns -1 on error. */
-static int read_arguments(Run *run, PyObject *args, PyObject *keywords)
+/* Store the leading sends of the current read. Returns the outcome of the last one that was attempted. */
+static Outcome encode_leading(Run *run, PyObject *sends)
 {
-    static char *names[] = {"", "", "first", "born_host", "capacity", "store_ms", "recent_keys", "older_keys", "grants",
-                            "quotas", NULL};
+    run->frames = PyList_Check(sends) ? sends : NULL;
+    if (!run->frames && PyObject_GetBuffer(sends, &run->unparsed, PyBUF_SIMPLE))
+        return FAILED;
+    run->end = run->frames ? PyList_GET_SIZE(sends) : run->unparsed.len;
+    Outcome outcome = ENCODED;
+    while (outcome == ENCODED && run->next < run->end)
+        outcome = encode_window(run);
+    if (!run->frames)
+        PyBuffer_Release(&run->unparsed);
+    return outcome;
+}
+
+/* Like `encode_leading`, with the address, the grants and the quotas of `caller`. */
+static Outcome encode_for(Run *run, PyObject *caller, PyObject *sends)
+{
+    PyObject *peer = PyObject_GetAttr(caller, name_peer);
+    PyObject *host = peer ? PyObject_CallObject(run->node.pack_host, peer) : NULL;
+    run->grants = host && run->node.grants_of != Py_None ? PyObject_CallOneArg(run->node.grants_of, caller) : NULL;
+    run->sent = (Amount){0};
+    if (!PyErr_Occurred() && run->client_allowance)
+        ask_allowance(run->client_allowance, caller, &run->allowed);
+    if (!PyErr_Occurred()
+        && (run->next < 0 || !PyBytes_Check(host) || !is_host(PyBytes_GET_SIZE(host))
+            || (run->grants && !PyDict_Check(run->grants))))
+        PyErr_SetString(PyExc_ValueError, "a read needs a start of 0 or more, a host of 8 or 20 bytes, and grants in a dict");
+    Outcome outcome = FAILED;
+    if (!PyErr_Occurred()) {
+        run->born_host = text_of_bytes(host);
+        outcome = encode_leading(run, sends);
+    }
+    Py_XDECREF(peer);
+    Py_XDECREF(host);
+    Py_CLEAR(run->grants);
+    return outcome;
+}
+
+/* Move the responses of the current read to the results. Returns -1 on error. */
+static int report_responses(Run *run, PyObject *caller)
+{
+    Py_ssize_t responses = run->responses.used, opaques = run->opaques.used;
+    run->responses.used = run->opaques.used = 0;
+    return opaques ? append_new(run->responded, Py_BuildValue("(Oy#y#)", caller, PyBytes_AS_STRING(run->responses.bytes),
+                                                              responses, PyBytes_AS_STRING(run->opaques.bytes), opaques)) : 0;
+}
+
+/* Store the leading sends of each read. Returns the list of the reads that need another call, or NULL on error. */
+static PyObject *encode_reads(Run *run, PyObject *reads)
+{
+    for (Py_ssize_t number = 0; number < PyList_GET_SIZE(reads); number++) {
+        PyObject *caller, *sends;
+        if (!PyArg_ParseTuple(PyList_GET_ITEM(reads, number), "OOn", &caller, &sends, &run->next))
+            return NULL;
+        Outcome outcome = encode_for(run, caller, sends);
+        if (outcome == FAILED || report_responses(run, caller) || report_usage(run, caller))
+            return NULL;
+        if (outcome == ENCODED)
+            continue;
+        PyObject *rest = Py_BuildValue("(OOn)", caller, sends, run->next);
+        if (outcome == FULL) {
+            PyObject *postponed = rest ? PyList_GetSlice(reads, number, PY_SSIZE_T_MAX) : NULL;
+            if (postponed)
+                PyList_SetItem(postponed, 0, Py_NewRef(rest));
+            Py_XDECREF(rest);
+            return postponed;
+        }
+        run->reason = outcome;
+        if (append_new(run->declined, rest))
+            return NULL;
+    }
+    return PyList_New(0);
+}
+
+/* Fill `run` from the arguments of `encode_sends`. Returns the borrowed list of reads, or NULL on error. */
+static PyObject *read_arguments(Run *run, PyObject *args)
+{
     Node *node = &run->node;
-    PyObject *sends, *grants, *quotas;
-    Py_ssize_t room, store_host, suffix, response_end, born_host;
+    PyObject *reads, *quotas;
+    Py_ssize_t room, store_host, suffix, response_end;
     unsigned long long base, store_ms;
-    if (!PyArg_ParseTupleAndKeywords(
-            args, keywords, "(O!OOOOnny#y#y#)Ony#(Knn)KO!O!OO", names, &PyDict_Type, &node->topics, &node->open_queue,
-            &node->new_key, &node->skip_keys, &run->deferrer->ask, &node->properties_max, &node->entry_max,
-            &node->store_host.start, &store_host, &node->suffix.start, &suffix, &node->response_end.start, &response_end,
-            &sends, &run->next, &run->born_host.start, &born_host, &base, &room, &run->count_max, &store_ms,
-            &key_table_type, &run->current, &key_table_type, &run->previous, &grants, &quotas))
-        return -1;
-    if (quotas != Py_None
-        && !PyArg_ParseTuple(quotas, "(LL)O", &run->allowed.messages, &run->allowed.nbytes, &run->topic_allowance))
-        return -1;
-    if (grants != Py_None && !PyDict_Check(grants)) {
-        PyErr_SetString(PyExc_TypeError, "the grants must be a dict or None");
-        return -1;
-    }
-    if (run->next < 0 || (run->next && !PyList_Check(sends)) || room < 0 || node->entry_max < 0 || !is_host(store_host)
-        || !is_host(born_host)) {
-        PyErr_SetString(PyExc_ValueError, "encode_sends needs hosts of 8 or 20 bytes, no negative numbers, and a list to skip sends");
-        return -1;
-    }
+    if (!PyArg_ParseTuple(args, "(O!OOOOOOnny#y#y#)O!(Knn)KO!O!O", &PyDict_Type, &node->topics, &node->open_queue,
+                          &node->new_key, &node->skip_keys, &run->deferrer->ask, &node->pack_host, &node->grants_of,
+                          &node->properties_max, &node->entry_max, &node->store_host.start, &store_host,
+                          &node->suffix.start, &suffix, &node->response_end.start, &response_end, &PyList_Type, &reads,
+                          &base, &room, &run->count_max, &store_ms, &key_table_type, &run->current, &key_table_type,
+                          &run->previous, &quotas)
+        || (quotas != Py_None && !PyArg_ParseTuple(quotas, "OO", &run->client_allowance, &run->topic_allowance)))
+        return NULL;
+    if (room < 0 || node->entry_max < 0 || !is_host(store_host))
+        return PyErr_Format(PyExc_ValueError, "encode_sends needs a host of 8 or 20 bytes, and no negative numbers");
     node->properties_max = Py_MAX(0, Py_MIN(node->properties_max, INT16_MAX - suffix));
     node->store_host.length = store_host;
     node->suffix.length = suffix;
     node->response_end.length = response_end;
-    run->born_host.length = born_host;
-    run->grants = grants == Py_None ? NULL : grants;
     run->base = base;
     run->store_ms = store_ms;
     run->room = room;
-    run->frames = PyList_Check(sends) ? sends : NULL;
-    if (!run->frames && PyObject_GetBuffer(sends, &run->unparsed, PyBUF_SIMPLE))
-        return -1;
-    run->end = run->frames ? PyList_GET_SIZE(sends) : run->unparsed.len;
-    return 0;
+    return reads;
 }
 
 /* The fields of `EncodedSends`, which _hot.pyi describes. */
 static PyStructSequence_Field encoded_fields[] = {
-    {"sends", NULL}, {"wire_bytes", NULL}, {"messages", NULL}, {"needed_bytes", NULL}, {"reason", NULL},
-    {"units", NULL}, {"usage", NULL}, {"records", NULL}, {"responses", NULL}, {"request_ids", NULL},
+    {"sends", NULL}, {"messages", NULL}, {"needed_bytes", NULL}, {"postponed", NULL}, {"declined", NULL},
+    {"reason", NULL}, {"responses", NULL}, {"units", NULL}, {"usage", NULL}, {"records", NULL},
     {"hashes", NULL}, {"positions", NULL}, {"dedup_rows", NULL}, {NULL, NULL},
 };
 #define ENCODED_FIELDS (sizeof encoded_fields / sizeof *encoded_fields - 1)
 
-PyObject *encode_sends(PyObject *Py_UNUSED(module), PyObject *args, PyObject *keywords)
+PyObject *encode_sends(PyObject *Py_UNUSED(module), PyObject *args)
 {
     Topic topics[QUEUES_MAX];
     Queue queues[QUEUES_MAX];
     Deferrer deferrer;
     deferrer.known = 0;
     Run run = {.topics = topics, .queues = queues, .deferrer = &deferrer};
-    if (read_arguments(&run, args, keywords))
-        return NULL;
-    Outcome outcome = ENCODED;
-    while (outcome == ENCODED && run.next < run.end)
-        outcome = encode_window(&run);
-    if (!run.frames)
-        PyBuffer_Release(&run.unparsed);
-    if (outcome != FAILED)
+    PyObject *reads = read_arguments(&run, args), *postponed = NULL;
+    if (reads && (run.responded = PyList_New(0)) && (run.declined = PyList_New(0)) && (run.usage = PyList_New(0))
+        && (postponed = encode_reads(&run, reads)))
         report_derived_keys(&run);
-    Py_CLEAR(run.validated.bytes);
     PyObject *by_queue = take_units(queues, run.queue_count);
     clear_deferrer(&deferrer);
-    PyObject *all = take_all(
-        (Buffer *[]){&run.records, &run.responses, &run.opaques, &run.rows.hashes, &run.rows.positions, &run.dedup_rows},
-        6);
-    PyObject *usage = by_queue && all ? list_usage(&run) : NULL;
-    PyObject *head = usage ? Py_BuildValue("(nnnnOOO)", run.encoded, run.frames ? 0 : run.next, run.count,
-                                           (Py_ssize_t)run.needed, outcome_names[outcome], by_queue, usage) : NULL;
+    PyObject *all = take_all((Buffer *[]){&run.records, &run.rows.hashes, &run.rows.positions, &run.dedup_rows}, 4);
+    PyObject *head = all ? Py_BuildValue("(nnnOOOOOO)", run.encoded, run.count, (Py_ssize_t)run.needed, postponed,
+                                         run.declined, outcome_names[run.reason], run.responded, by_queue, run.usage) : NULL;
     PyObject *result = head ? PyStructSequence_New(encoded_type) : NULL;
     for (Py_ssize_t i = 0; result && i < (Py_ssize_t)ENCODED_FIELDS; i++) {
         Py_ssize_t in_all = i - PyTuple_GET_SIZE(head);
         PyStructSequence_SetItem(result, i, Py_NewRef(in_all < 0 ? PyTuple_GET_ITEM(head, i) : PyTuple_GET_ITEM(all, in_all)));
     }
-    Py_XDECREF(head);
-    Py_XDECREF(usage);
-    Py_XDECREF(by_queue);
-    Py_XDECREF(all);
+    PyObject *owned[] = {head, all, by_queue, postponed, run.responded, run.declined, run.usage, run.validated.bytes,
+                         run.responses.bytes, run.opaques.bytes};
+    for (size_t number = 0; number < sizeof owned / sizeof *owned; number++)
+        Py_XDECREF(owned[number]);
     return result;
 }
 
@@ -831,7 +893,8 @@ int prepare_sends(void)
     name_seed = PyUnicode_InternFromString("index_seed");
     name_sys_flag = PyUnicode_InternFromString("sys_flag");
     name_body_max = PyUnicode_InternFromString("body_max");
+    name_peer = PyUnicode_InternFromString("peer");
     static PyStructSequence_Desc encoded = {"quorate._native._hot.EncodedSends", NULL, encoded_fields, ENCODED_FIELDS};
     encoded_type = PyStructSequence_NewType(&encoded);
-    return name_queues && name_seed && name_sys_flag && name_body_max && encoded_type ? 0 : -1;
+    return name_queues && name_seed && name_sys_flag && name_body_max && name_peer && encoded_type ? 0 : -1;
 }

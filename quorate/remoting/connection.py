@@ -129,6 +129,7 @@ class Connection:
         "attributes",
         "channel_binding",
         "closed_reason",
+        "direct",
         "has_sent_request",
         "heard_at",
         "is_authenticated",
@@ -198,6 +199,11 @@ class Connection:
         self.principal: Any = None
         """The authenticated sender of the request that a broker is handling, or None with access control off."""
         self.closed_reason: str | None = None
+        self.direct: tuple[int, Any] | None = None
+        """(descriptor, TLS record layer or None), to which the C extension may write while the outbox is empty.
+
+        It is None before `enable_fast_path`, and after `close`, because the kernel reuses descriptors.
+        """
         self.is_kept_open = False
         """Whether the server sends probes over this connection while it is idle, and so never closes it."""
         self.has_sent_request = False
@@ -446,16 +452,18 @@ class Connection:
 
     # -------------------------------------------------------------------------------------------------------- requests
 
-    def enable_fast_path(self, known: Any) -> None:
-        """Let the C extension serve this connection's repeated pull requests, bypassing the Python handler.
+    def enable_fast_path(self, pulls: Any = None) -> None:
+        """Let the C extension read this connection's requests, so that sends and repeated pulls bypass `on_frames`.
 
-        `known` caches the connection's earlier pull requests. The extension uses a plaintext socket directly, and any
-        other socket only through its record layer. This fast path ends when backpressure pauses the connection.
+        `pulls` replaces the cache of its earlier pulls. The extension uses a plaintext socket directly, and any other
+        socket only through its record layer. Backpressure or an incomplete frame ends this fast path.
         """
         stream = self._stream
         if isinstance(stream, SocketStream) and stream.watched_by is not None:
-            tls = None if isinstance(stream, TcpStream) else stream.records
-            stream.watched_by.known[stream.descriptor] = self, known, tls
+            known = stream.watched_by.known
+            descriptor, tls = self.direct = stream.descriptor, None if isinstance(stream, TcpStream) else stream.records
+            if pulls is not None or descriptor not in known:
+                known[descriptor] = self, pulls, tls
 
     def pause(self, seconds: float) -> None:
         """Apply backpressure: delay the retry of this connection's postponed requests by `seconds`.
@@ -570,6 +578,7 @@ class Connection:
         if self.closed_reason is not None:
             return
         self.closed_reason = reason
+        self.direct = None
         self._stream.abort()
         self._outbox = []
         self.outbox_bytes = 0

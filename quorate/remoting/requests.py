@@ -19,18 +19,18 @@ AT_ONCE: Final = 1024
 Frames that a `TakeUnparsed` function handles are not counted, because each takes only microseconds.
 """
 UNPARSED_FROM_BYTES: Final = 8192
-"""Reads of at least this size are always offered to the server's `TakeUnparsed` function."""
-UNOFFERED_READS: Final = 16
-"""After that function has handled nothing of a read, it is not offered the connection's next few smaller reads."""
+"""`Requests.take` offers reads of at least this size to the server's `TakeUnparsed` function."""
 UNCOUNTED_BYTES: Final = 8192
 """An authenticated connection may hold this much without the cost of being counted in the server's memory budget."""
 _FRAME_OVERHEAD_BYTES: Final = 160
 
-TakeUnparsed: TypeAlias = Callable[[Connection, memoryview], int]
-"""The type of a function that handles the requests at the start of a read without creating an object for each.
+Unparsed: TypeAlias = tuple[Connection, memoryview, int]
+"""A connection, bytes that it has received, and the position in them of the first frame that is not handled yet."""
+TakeUnparsed: TypeAlias = Callable[[list[Unparsed]], list[Unparsed]]
+"""The type of a function that handles the leading requests of several connections without an object for each request.
 
-It returns the size of the frames that it has handled, and keeps no reference to the bytes. Afterwards, the server
-passes the other frames to the handler's `on_frames`, and calls its `on_read_done`.
+It returns the reads that it has not handled to their end, and keeps no reference to the bytes. Afterwards, the server
+passes their other frames to the handler's `on_frames`, and calls its `on_read_done`.
 """
 
 
@@ -80,7 +80,6 @@ class Requests:
         "_slices",
         "_take_unparsed",
         "_unfinished",
-        "_unoffered",
         "connection",
     )
 
@@ -105,8 +104,7 @@ class Requests:
         self._reader = reader
         reader.header_limit = HEADER_BYTES if connection.is_authenticated else UNAUTHENTICATED_HEADER_BYTES
         self._handler = handler
-        self._take_unparsed = None if take_unparsed is None else lambda data: take_unparsed(connection, data)
-        self._unoffered = 0
+        self._take_unparsed = take_unparsed
         self._slices = slices
         self._clock = clock
         self._log = log
@@ -126,11 +124,8 @@ class Requests:
             self.connection.close("closed by peer")
             return False
         is_offered = False
-        if self._unoffered and len(data) < UNPARSED_FROM_BYTES:
-            self._unoffered -= 1
-        elif self._take_unparsed is not None and self._partial is None:
-            rest, is_offered = self._reader.offer(data, self._take_unparsed), True
-            self._unoffered = 0 if len(rest) < len(data) else UNOFFERED_READS
+        if len(data) >= UNPARSED_FROM_BYTES and self._take_unparsed is not None and self._partial is None:
+            rest, is_offered = self._reader.offer(data, self._take_leading), True
             if not rest and not self._is_counted:
                 return True
             data = rest
@@ -143,6 +138,15 @@ class Requests:
         if self._partial is not None or self._is_counted or self._reader.pending_bytes > UNCOUNTED_BYTES:
             self._count_memory(0, has_new_frame=bool(frames))
         return is_taken or is_offered
+
+    def _take_leading(self, data: memoryview) -> int:
+        """Offer `data` to the server's `TakeUnparsed` function, and return how many bytes that has handled."""
+        assert self._take_unparsed is not None
+        left = self._take_unparsed([(self.connection, data, 0)])
+        size = left[0][2] if left else len(data)
+        if size:
+            self.connection.enable_fast_path()
+        return size
 
     def _count_memory(self, postponed_bytes: int, *, has_new_frame: bool) -> None:
         """Report the size of the incomplete frame and of the postponed ones to the server's memory budget.

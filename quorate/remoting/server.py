@@ -89,8 +89,8 @@ async def serve(
     handler and the connection limit.
 
     Three optional functions from the C extension speed the server up. `cut_frames` parses frames (see `FrameReader`).
-    `fast_path` serves repeated requests without calling `handler` (see `shared_reader.ShortCut`).
-    `take_unparsed` handles requests before their frames are parsed (see `requests.TakeUnparsed`).
+    `fast_path` reads known clients, and serves their repeated requests (see `shared_reader.ShortCut`). It needs
+    `take_unparsed`, which handles requests before their frames are parsed (see `requests.TakeUnparsed`).
 
     With `grpc`, connections that begin as HTTP/2 are served as gRPC, under the same limits. The function is called
     once, for the first such connection, and returns their server. If the listener has no TLS of its own, gRPC clients
@@ -104,9 +104,9 @@ async def serve(
     """
     async with trio.open_nursery() as nursery:
         boundaries = boundaries or Boundaries(env.clock, log)
-        server = _Server(env, nursery, handler, log, boundaries, limits or Limits(), cut_frames, fast_path, grpc)
+        limits = limits or Limits()
+        server = _Server(env, nursery, handler, log, boundaries, limits, cut_frames, fast_path, take_unparsed, grpc)
         server.closes_with_reset = closes_with_reset
-        server.take_unparsed = take_unparsed
         boundaries.start_soon(nursery, server.close_idle)
         nursery.start_soon(server.slices.run)
         for each in further:
@@ -126,6 +126,7 @@ class _Server:
         limits: Limits,
         cut_frames: CutFrames | None,
         fast_path: ShortCut | None,
+        take_unparsed: TakeUnparsed | None,
         load_grpc: LoadGrpc | None,
     ) -> None:
         self._env = env
@@ -150,7 +151,7 @@ class _Server:
         self._partial = Backlog(limits.unauthenticated_bytes, PARTIAL_FRAMES_REASON)
         self._unfinished = Backlog(limits.unfinished_bytes, UNFINISHED_REASON)
         self.closes_with_reset = False
-        self.take_unparsed: TakeUnparsed | None = None
+        self._take_unparsed = take_unparsed
         self.slices = TimeSlices()
         self.reader = self._start_reader(handler.on_read_done, fast_path)
         self._evicted = _RejectionLog(env, log, "connections evicted: too many")
@@ -235,7 +236,7 @@ class _Server:
             self._log,
             self._partial,
             self._unfinished,
-            self.take_unparsed,
+            self._take_unparsed,
         )
         try:
             await self._exchange(stream, requests, first, self.reader, self._handler.on_read_done)
@@ -265,7 +266,9 @@ class _Server:
         if not CAN_WATCH:
             return None
         clock, read_done = self._env.clock, partial(self._end_read, on_read_done)
-        reader = SharedReader(self.slices, clock, self._limits.read_bytes, read_done, self._boundaries, fast_path)
+        reader = SharedReader(
+            self.slices, clock, self._limits.read_bytes, read_done, self._boundaries, fast_path, self._take_unparsed
+        )
         self._nursery.start_soon(reader.run)
         return reader
 

@@ -14,6 +14,7 @@ from typing import Any, Final, Protocol, TypeAlias
 import trio
 
 from quorate.remoting.connection import Connection
+from quorate.remoting.requests import TakeUnparsed, Unparsed
 from quorate.remoting.time_slices import HARD_LIMIT_S, TimeSlices
 from quorate.runtime.boundaries import Boundaries
 from quorate.runtime.env import Buffer, Clock
@@ -24,17 +25,16 @@ from quorate.runtime.readable import ReadableStreams
 AGAIN_S: Final = 0.001
 """How many seconds the reading task may keep polling for new requests, while several connections have some."""
 
-ShortCut: TypeAlias = Callable[[int, dict[int, Any]], tuple[list[int], tuple[int, Buffer | None] | None] | None]
-"""The type of the C function `f(epoll, known)` that reads repeated requests and serves them from a cache.
+Gathered: TypeAlias = tuple[list[Unparsed], list[tuple[int, memoryview | None]]]
+"""The reads for the server's `TakeUnparsed` function, and (descriptor, bytes) for the other readable connections.
+
+The bytes are empty at end of stream, and None if the socket has not been read. They are valid until the next call.
+"""
+ShortCut: TypeAlias = Callable[[int, dict[int, Any]], Gathered | None]
+"""The type of the C function `f(epoll, known)` that reads many connections, and serves repeated requests from a cache.
 
 `epoll` is the epoll descriptor that watches all client sockets. `known` maps a socket descriptor to its connection and
-its request cache (see `Connection.enable_fast_path`).
-
-The function returns None if it served nothing. Otherwise it returns `(readable, rest)`:
-
-- `readable` lists the socket descriptors that Python still has to read.
-- `rest` is None, or `(descriptor, data)` for a socket that was served only in part. `data` holds the bytes that were
-  read but not handled. It is b"" at end of stream, and None if the connection only needs a flush.
+its request cache (see `Connection.enable_fast_path`). The function returns what is left, or None if it has not polled.
 """
 
 
@@ -68,19 +68,26 @@ class SharedReader:
         read_bytes: int,
         on_read_done: Callable[[], None],
         boundaries: Boundaries,
-        fast_path: ShortCut | None = None,
+        fast_path: ShortCut | None,
+        take_unparsed: TakeUnparsed | None,
     ) -> None:
         self._slices = slices
         self._clock = clock
         self._read_bytes = read_bytes
         self._on_read_done = on_read_done
         self._fast_path = fast_path
+        self._take_unparsed = take_unparsed
+        self._is_taken = False
+        """Whether the handler has got requests since the last call of `on_read_done`."""
         self._boundaries = boundaries
         self._fast_path_boundary = boundaries.connection("-", self._close_cached)
         self._receive_boundary = boundaries.connection("-")
         self._streams = ReadableStreams[Receiver]()
-        self._ready: list[tuple[SocketStream, Receiver]] = []
-        """Readable connections, which are served next."""
+        self._ready: list[tuple[SocketStream, Receiver, Buffer | None]] = []
+        """The connections that are served next, with the bytes that the fast path has left, if it has read them.
+
+        Nothing is polled until this list is empty, so those bytes stay valid, and later ones cannot overtake them.
+        """
         self._blocked: list[tuple[SocketStream, Receiver]] = []
         """Connections paused by backpressure. Each is read again only after its `Receiver.catch_up` has finished."""
 
@@ -102,10 +109,11 @@ class SharedReader:
     def _read(self, nursery: trio.Nursery) -> bool:
         """Serve the readable connections. Return False if this stopped early to let other tasks run."""
         self._slices.reset()
-        self._ready = self._ready or self._poll()
-        while self._ready or self._blocked:
+        if not self._ready:
+            self._poll()
+        while self._ready or self._is_taken:
             is_busy = len(self._ready) > 1
-            self._serve(self._ready)
+            self._serve()
             for stream, requests in self._blocked:
                 self._streams.remove(stream)
                 nursery.start_soon(self._catch_up, stream, requests)
@@ -113,76 +121,77 @@ class SharedReader:
             if self._ready:
                 return False
             if is_busy and self._slices.spent < AGAIN_S:
-                self._ready = self._poll()
+                self._poll()
         return True
 
-    def _poll(self) -> list[tuple[SocketStream, Receiver]]:
-        """Return the readable connections that Python code must serve.
-
-        The fast path in the C extension, if enabled, first serves the requests that it can.
-        """
+    def _poll(self) -> None:
+        """Find the connections that Python code must serve, after the fast path has handled what it can."""
         streams, slices, monotonic = self._streams, self._slices, self._clock.monotonic
-        if self._fast_path is None or not streams.known or not slices.has_budget:
-            return streams.ready()
-        began = monotonic()
-        done = None
-        with self._fast_path_boundary:
-            done = self._fast_path(streams.descriptor, streams.known)
-        if done is None:
-            return streams.ready()
-        others, rest = done
-        ready = [streams[descriptor] for descriptor in others]
-        if rest is not None:
-            descriptor, data = rest
-            if self._take(*streams[descriptor], data):
-                self._on_read_done()
-        slices.spent += monotonic() - began
-        return ready
+        if self._fast_path is not None and streams.known and slices.has_budget:
+            began = monotonic()
+            with self._fast_path_boundary:
+                if (gathered := self._fast_path(streams.descriptor, streams.known)) is not None:
+                    self._take_gathered(*gathered)
+                    slices.spent += monotonic() - began
+                    return
+        self._ready = [(stream, requests, None) for stream, requests in streams.ready()]
+
+    def _take_gathered(self, reads: list[Unparsed], others: list[tuple[int, memoryview | None]]) -> None:
+        """Pass all `reads` to the handler at once. What it leaves is served later, like the `others`."""
+        if reads:
+            assert self._take_unparsed is not None
+            self._is_taken, now = True, self._clock.monotonic()
+            for connection, _data, _start in reads:
+                connection.last_activity = now
+            for connection, data, start in self._take_unparsed(reads):
+                if connection.direct is not None:
+                    others.append((connection.direct[0], data[start:]))
+        for descriptor, rest in others:
+            if (watched := self._streams.get(descriptor)) is not None:
+                self._ready.append((*watched, rest))
 
     def _close_cached(self, reason: str) -> None:
         """Close the connections of the fast path, which may have read a request from any of them before it failed."""
         for connection, *_cache in list(self._streams.known.values()):
             connection.close(reason)
 
-    def _serve(self, ready: list[tuple[SocketStream, Receiver]]) -> None:
-        """Remove connections from `ready` one by one, reading once from each and handling the requests received.
+    def _serve(self) -> None:
+        """Serve the ready connections one by one, with one read for each, and then call `on_read_done`.
 
         Stops early if the time budget for client requests runs out, so that other tasks are not starved.
         """
-        slices, monotonic = self._slices, self._clock.monotonic
-        is_taken = False
+        ready, slices, monotonic = self._ready, self._slices, self._clock.monotonic
         now = monotonic()
         while ready and slices.spent <= HARD_LIMIT_S:
-            stream, requests = ready.pop()
-            data: Buffer | None = b""
-            with self._receive_boundary:
-                try:
-                    data = stream.receive_nowait(self._read_bytes)
-                except trio.BrokenResourceError:
-                    pass
+            stream, requests, data = ready.pop()
+            if data is None or requests.connection.is_closed:
+                data = b""
+                with self._receive_boundary:
+                    try:
+                        data = stream.receive_nowait(self._read_bytes)
+                    except trio.BrokenResourceError:
+                        pass
             if data is not None:
                 requests.connection.last_activity = now
-                is_taken = self._take(stream, requests, data) or is_taken
+                self._take(stream, requests, data)
             began, now = now, monotonic()
             slices.spent += now - began
-        if is_taken:
+        if self._is_taken:
+            self._is_taken = False
             self._on_read_done()
             slices.spent += monotonic() - now
 
-    def _take(self, stream: SocketStream, requests: Receiver, data: Buffer | None) -> bool:
-        """Pass `data`, just read from a connection, to the request handler, and flush the responses.
-
-        Return True if the handler got any requests. The caller must then call `self._on_read_done`.
-        """
+    def _take(self, stream: SocketStream, requests: Receiver, data: Buffer) -> None:
+        """Pass `data`, which was read from a connection, to the request handler, and flush the responses."""
         connection, is_taken = requests.connection, True
         with self._boundaries.connection(connection.peer_text, connection.close):
-            is_taken = data is not None and requests.take(data)
+            is_taken = requests.take(data)
             connection.flush()
+        self._is_taken |= is_taken
         if requests.must_wait:
             self._blocked.append((stream, requests))
         elif requests.has_partial_frame:
             self._streams.known.pop(stream.descriptor, None)
-        return is_taken
 
     async def _catch_up(self, stream: SocketStream, requests: Receiver) -> None:
         connection = requests.connection

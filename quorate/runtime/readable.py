@@ -37,9 +37,9 @@ class ReadableStreams(Generic[T]):
         """The epoll descriptor. It is readable whenever `ready` would return a stream."""
         return self._epoll.fileno()
 
-    def __getitem__(self, descriptor: int) -> tuple[SocketStream, T]:
-        """Return (stream, owner) for the stream with this descriptor, as they were passed to `add`."""
-        return self._watched[descriptor]
+    def get(self, descriptor: int) -> tuple[SocketStream, T] | None:
+        """Return (stream, owner) as they were passed to `add`, or None if no such stream is watched any more."""
+        return self._watched.get(descriptor)
 
     def add(self, stream: SocketStream, owner: T) -> None:
         """Watch an open stream until it is removed or closed. The `ready` method reports it as (stream, owner)."""

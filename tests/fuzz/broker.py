@@ -27,7 +27,16 @@ from quorate.remoting.fast_headers import decode_pull, decode_send
 from quorate.remoting.frames import Frame, decode_frame, encode_frames
 from quorate.remoting.signature import is_signed_by
 from tests.support.apache_stores import sample_store
-from tests.support.broker.native_rig import ADMIN, RECORDER, Client, mapped_rig, serve_decrypted, signed, table_of
+from tests.support.broker.native_rig import (
+    ADMIN,
+    RECORDER,
+    Client,
+    gather,
+    mapped_rig,
+    serve_decrypted,
+    signed,
+    table_of,
+)
 from tests.support.broker.processor_rig import ProcessorRig, RigConnection
 from tests.support.env import seeded_env
 from tests.support.fuzzing import Target, frame_of, input_of, seed_frames
@@ -91,13 +100,24 @@ _fast_nodes = [Renewed(_node), Renewed(lambda folder: _node(folder, AccessMode.E
 
 
 def sends(data: bytes) -> None:
-    """Offer a request to `encode_sends`, with or without access control."""
-    rig, wire = _fast_nodes[b"Signature" in data].get(), encode_frames([frame_of(data)])
-    if not rig.router.take_unparsed(rig.conn, memoryview(wire)):
-        _serve(rig, [frame_of(data)], rig.conn)  # this also teaches the fast path the topic and the key
+    """Let `read_clients`, `encode_sends` and `send_responses` serve a request of two clients, with or without access
+    control. The second client's request is followed by a part of it."""
+    is_signed = b"Signature" in data
+    rig, wire = _fast_nodes[is_signed].get(), encode_frames([frame_of(data)])
+    clients = [_client(is_signed), _client(is_signed, 1)]
+    if len(wire) > 65_536:  # more than the sockets hold
+        return
+    for client, rest in zip(clients, (b"", wire[: data[-1] if data else 0]), strict=True):
+        client.direct = client.served.fileno(), None
+        client.socket.sendall(wire + rest)
+    for client, left in gather(rig, clients).items():
+        if left.startswith(wire):
+            _serve(rig, [frame_of(data)], client)  # this also teaches the fast path the topic and the key
     rig.router.on_read_done()
     rig.group.commit()
-    rig.conn.received()
+    for client in clients:
+        client.write(client.arrived())
+        client.received()
 
 
 def signed_runs(data: bytes) -> None:
@@ -113,12 +133,12 @@ def signed_runs(data: bytes) -> None:
 
 
 @cache
-def _client(_is_signed: bool) -> Client:
+def _client(_is_signed: bool, _number: int = 0) -> Client:
     return Client()
 
 
 def pulls(data: bytes) -> None:
-    """Offer a request twice to `serve_pulls`, followed by a part of it, on a plain and on a TLS connection."""
+    """Offer a request twice to `read_clients`, followed by a part of it, on a plain and on a TLS connection."""
     is_signed = b"Signature" in data
     rig, client, wire = _fast_nodes[is_signed].get(), _client(is_signed), encode_frames([frame_of(data)])
     if len(wire) > 16_384:  # more than the socket and a TLS record hold
@@ -134,9 +154,7 @@ def pulls(data: bytes) -> None:
     # Python has served this request above. It would postpone a second one if the machine is slow.
     with suppress(RemoteProtocolError), patch.object(rig.router, "on_frames", lambda *_: None):
         client.serve(rig)
-    with suppress(BlockingIOError):
-        while True:
-            client.socket.recv(1 << 20)
+    client.arrived()
     client.take()
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import itertools
 from pathlib import Path
-from typing import Any
 
 import pytest
 import trio
@@ -12,7 +11,6 @@ from attrs import evolve
 
 from broker.remoting.gate import Gate
 from broker.remoting.router import Router
-from quorate.access.config import AccessConfig, AccessMode
 from quorate.access.model import User
 from quorate.remoting.codes import RequestCode, ResponseCode
 from quorate.remoting.command import Command, encode_command
@@ -21,7 +19,7 @@ from quorate.remoting.message_codec import decode_stored_many
 from quorate.remoting.pool import open_client
 from quorate.remoting.signature import sign
 from quorate.runtime.tls.net import client_net
-from tests.support.broker.native_rig import ADMIN, ALICE, table_of
+from tests.support.broker.native_rig import ALICE, note_calls, secured, table_of
 from tests.support.broker.node_rig import LOG, cluster_of, send_ext
 from tests.support.certificates import Certificates
 from tests.support.env import HANG_S, needs_extension
@@ -29,25 +27,6 @@ from tests.support.env import HANG_S, needs_extension
 pytestmark = needs_extension
 PULL = {"consumerGroup": "CG", "topic": "T", "queueId": 0, "maxMsgNums": 1, "sysFlag": 4, "commitOffset": 0}
 SERVED, REJECTED = [ResponseCode.SUCCESS] * 2, [ResponseCode.NO_PERMISSION] * 2
-
-
-def note_calls(monkeypatch: pytest.MonkeyPatch, owner: type, name: str) -> list[Any]:
-    calls: list[Any] = []
-    method = getattr(owner, name)
-
-    def noted(*arguments: Any) -> Any:
-        calls.append(arguments)
-        return method(*arguments)
-
-    monkeypatch.setattr(owner, name, noted)
-    return calls
-
-
-def secured(folder: Path, certificates: Certificates | None) -> dict[str, Any]:
-    admin_file = folder / "admin.toml"
-    admin_file.touch(0o600)
-    admin_file.write_text(f'access_key = "{ADMIN.name}"\nsecret_key = "{ADMIN.secret}"\n')
-    return {"access": AccessConfig(AccessMode.ENFORCE, str(admin_file)), "tls": certificates and certificates.node()}
 
 
 @pytest.mark.parametrize("has_tls", [False, True])

@@ -17,7 +17,7 @@ from quorate.remoting.codes import RequestCode
 from quorate.remoting.command import Command, encode_command
 from quorate.remoting.connection import Connection
 from quorate.remoting.frames import Frame
-from quorate.remoting.requests import AT_ONCE, UNOFFERED_READS, TakeUnparsed
+from quorate.remoting.requests import AT_ONCE, UNPARSED_FROM_BYTES, TakeUnparsed, Unparsed
 from quorate.remoting.server import serve
 from quorate.remoting.time_slices import HARD_LIMIT_S
 from quorate.runtime.clock import RealClock
@@ -116,19 +116,17 @@ async def test_thousands_of_requests_in_one_read_are_handled_in_steps() -> None:
         assert (handler.reads, handler.most) == (3, AT_ONCE)
 
 
-@pytest.mark.parametrize("is_taken", [True, False])
-async def test_small_reads_are_offered_unparsed_while_they_are_taken(is_taken: bool) -> None:
-    handler, offered, reads = Busy(), [], 2 * (UNOFFERED_READS + 1)
+@pytest.mark.parametrize("is_large", [True, False])
+async def test_a_large_read_is_offered_unparsed_and_its_rest_is_parsed(is_large: bool) -> None:
+    handler, count = Busy(), UNPARSED_FROM_BYTES // len(REQUEST) + is_large
 
-    def take(_connection: Connection, data: memoryview) -> int:
-        offered.append(bytes(data))
-        return len(data) if is_taken else 0
+    def take_one(reads: list[Unparsed]) -> list[Unparsed]:
+        return [(connection, data, start + len(REQUEST)) for connection, data, start in reads]
 
-    async with clients_of(handler, 1, take) as [stream]:
-        for sent in range(1, reads + 1):
-            stream.send_nowait([REQUEST])
-            await wait_until(lambda sent=sent: handler.reads_done == sent, what="the end of the read")
-    assert (offered, handler.requests) == (([REQUEST] * reads, 0) if is_taken else ([REQUEST] * 2, reads))
+    async with clients_of(handler, 1, take_one) as [stream]:
+        stream.send_nowait([REQUEST * count])
+        await wait_until(lambda: handler.reads_done, what="the end of the read")
+    assert handler.requests == count - is_large
 
 
 async def test_a_connection_that_ends_in_the_same_pass_is_read_no_more() -> None:

@@ -334,6 +334,7 @@ class MemoryConnection:
     is_forwarded = False
     principal: Any = None
     closed_reason: str | None = None
+    direct: tuple[int, Any] | None = None
 
     def __init__(self, peer: tuple[str, int] = ("10.0.0.5", 50001)) -> None:
         self.peer = peer
@@ -343,8 +344,9 @@ class MemoryConnection:
         self.told: Any = None
         """The cache that was passed to `enable_fast_path`."""
 
-    def enable_fast_path(self, known: Any) -> None:
-        self.told = known
+    def enable_fast_path(self, pulls: Any = None) -> None:
+        if pulls is not None:
+            self.told = pulls
 
     @property
     def peer_text(self) -> str:

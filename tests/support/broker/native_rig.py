@@ -19,8 +19,10 @@ from quorate.access.table import AccessTable
 from quorate.remoting.codes import RequestCode, ResponseCode
 from quorate.remoting.frames import Frame, FrameReader, encode_frames
 from quorate.remoting.message import UniqKeyGenerator
+from quorate.remoting.shared_reader import Gathered
 from quorate.remoting.signature import signature_of
 from tests.support.broker.processor_rig import ProcessorRig, RigConnection
+from tests.support.certificates import Certificates
 
 ADMIN = User("admin", "admin-secret", is_super=True)
 
@@ -55,6 +57,25 @@ def secured_rig(folder: Path, mode: AccessMode = AccessMode.ENFORCE) -> Processo
         fields = rig.send_ext("TU"[number % 2]) | {"i": f"UNIQ_KEY\x01FIRST{number}\x02"}
         assert rig.ask(RequestCode.SEND_MESSAGE_V2, signed(fields, ADMIN, b"old"), b"old").code == ResponseCode.SUCCESS
     return rig
+
+
+def note_calls(monkeypatch: pytest.MonkeyPatch, owner: type, name: str) -> list[Any]:
+    calls: list[Any] = []
+    method = getattr(owner, name)
+
+    def noted(*arguments: Any) -> Any:
+        calls.append(arguments)
+        return method(*arguments)
+
+    monkeypatch.setattr(owner, name, noted)
+    return calls
+
+
+def secured(folder: Path, certificates: Certificates | None) -> dict[str, Any]:
+    admin_file = folder / "admin.toml"
+    admin_file.touch(0o600)
+    admin_file.write_text(f'access_key = "{ADMIN.name}"\nsecret_key = "{ADMIN.secret}"\n')
+    return {"access": AccessConfig(AccessMode.ENFORCE, str(admin_file)), "tls": certificates and certificates.node()}
 
 
 def popped(rig: ProcessorRig, topic: str) -> list[dict[str, Any]]:
@@ -108,6 +129,10 @@ class Client(RigConnection):
         self.epoll = select.epoll()
         self.epoll.register(self.served, select.EPOLLIN)
 
+    def disconnect(self) -> None:
+        for each in (self.socket, self.served, self.epoll):
+            each.close()
+
     def serve(self, rig: ProcessorRig) -> bytes:
         """Answer what has arrived. Returns what was left to Python."""
         assert rig.pull.fast_path is not None
@@ -116,12 +141,9 @@ class Client(RigConnection):
         done = rig.pull.fast_path(self.epoll.fileno(), known)
         if not known:
             self.told = None
-        if done is None or done[0]:
-            assert done in (None, ([descriptor], None))
+        data = left_of(done)
+        if data is None:
             data = self.served.recv(1 << 20)
-        else:
-            assert done[1] is None or done[1][0] == descriptor
-            data = bytes(done[1][1] or b"") if done[1] is not None else b""
         frames = FrameReader().parse(data)
         if frames:
             assert rig.router.on_frames(self, frames) is None
@@ -132,11 +154,34 @@ class Client(RigConnection):
         """All answers, as bytes."""
         self.socket.sendall(b"".join(map(written_out, frames)))
         self.serve(rig)
+        return self.arrived() + self.take()
+
+    def arrived(self) -> bytes:
+        """Return what the C extension has written to the socket."""
         sent = b""
         with suppress(BlockingIOError):
             while True:
                 sent += self.socket.recv(1 << 20)
-        return sent + self.take()
+        return sent
+
+
+def gather(rig: ProcessorRig, clients: list[Client]) -> dict[Client, bytes]:
+    """Read all clients and store their sends, like `SharedReader`. Return the bytes that are left to Python."""
+    assert rig.pull.fast_path is not None
+    by_descriptor = {client.served.fileno(): client for client in clients}
+    with select.epoll() as epoll:
+        for descriptor in by_descriptor:
+            epoll.register(descriptor, select.EPOLLIN)
+        done = None
+        for _ in range(2):  # the first call may only notice that the caches are outdated
+            known = {descriptor: (client, None, None) for descriptor, client in by_descriptor.items()}
+            done = done or rig.pull.fast_path(epoll.fileno(), known)
+    assert done is not None
+    left: dict[Any, bytes] = {conn: bytes(data[start:]) for conn, data, start in rig.router.take_unparsed(done[0])}
+    for descriptor, data in done[1]:
+        client = by_descriptor[descriptor]
+        left[client] = client.served.recv(1 << 20) if data is None else bytes(data)
+    return left
 
 
 class FakeRecordLayer:
@@ -176,9 +221,16 @@ def serve_decrypted(
         done = rig.pull.fast_path(epoll.fileno(), known)
     if not known:
         conn.told = None
-    if done is None or done[0]:
-        return data
-    return done[1] and done[1][1]
+    return data if (left := left_of(done)) is None else None if done == ([], []) else left
+
+
+def left_of(done: Gathered | None) -> bytes | None:
+    """Return the bytes that the fast path has read from its only client and not served, or None if it has not read."""
+    if done is None:
+        return None
+    left = [each[1] for each in (*done[0], *done[1])]
+    assert len(left) <= 1
+    return None if left == [None] else b"".join(map(bytes, left))
 
 
 def written_out(frame: Frame) -> bytes:
@@ -189,8 +241,8 @@ def written_out(frame: Frame) -> bytes:
 def take_read(rig: ProcessorRig, conn: RigConnection, frames: list[Frame], *, is_unparsed: bool) -> None:
     """Pass the frames of one read to a node, like `Requests.take` for a read that it offers unparsed or not."""
     if is_unparsed:
-        data = encode_frames(frames)
-        frames = FrameReader().parse(data[rig.router.take_unparsed(conn, memoryview(data)) :])
+        left = rig.router.take_unparsed([(conn, memoryview(encode_frames(frames)), 0)])
+        frames = [frame for _conn, data, start in left for frame in FrameReader().parse(data[start:])]
     assert rig.router.on_frames(conn, frames) is None
     rig.router.on_read_done()
 

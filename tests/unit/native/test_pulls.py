@@ -311,7 +311,7 @@ async def test_the_end_of_a_known_client_is_reported(tmp_path: Path, client: Cli
     client.socket.close()
     descriptor = client.served.fileno()
     done = rig.pull.fast_path(client.epoll.fileno(), {descriptor: (client, client.told, None)})
-    assert done == ([], (descriptor, b""))
+    assert done == ([], [(descriptor, b"")])
 
 
 @pytest.mark.parametrize("seed", range(20))

@@ -18,6 +18,7 @@ from quorate.remoting.command import Command, encode_command, encode_request
 from quorate.remoting.errors import RemoteProtocolError
 from quorate.remoting.frames import Frame, FrameReader, encode_frames
 from quorate.remoting.message_codec import encode_batch_item
+from tests.support.broker.memory import MemoryConnection
 from tests.support.broker.processor_rig import ProcessorRig
 from tests.support.broker.state_kit import LONG_NAMES, Node, frame_of, make_node, send_fields, tables_of
 from tests.support.env import needs_extension
@@ -193,9 +194,11 @@ def handle(node: Node, frames: list[Frame], path: str) -> int:
     data, starts = memoryview(b"".join(encoded)), [0, *itertools.accumulate(map(len, encoded))]
     while at < len(frames):
         if path != "python":
-            sends, first = (data[starts[at] :], 0) if path == "unparsed" else (frames, at)
-            stored, wire_bytes, _reason = node.send.store_fast(sends, first, node.conn)
-            assert wire_bytes == (starts[at + stored] - starts[at] if path == "unparsed" else 0)
+            if path == "unparsed":
+                stored, declined, _reason = node.send.store_reads([(node.conn, data, starts[at])])
+                assert declined == ([(node.conn, data, starts[at + stored])] if at + stored < len(frames) else [])
+            else:
+                stored = node.send.store_fast(frames, at, node.conn).sends
             at += stored
             together += stored
             if stored:
@@ -251,6 +254,68 @@ def test_both_store_and_answer_the_same(seed: int, tmp_path: Path) -> None:
     assert compare(tmp_path, reads, outcomes, list(SETTINGS)[seed % len(SETTINGS)]) > 40
 
 
+@pytest.mark.parametrize("seed", range(14))
+def test_the_reads_of_many_clients_are_stored_and_answered_as_in_python(seed: int, tmp_path: Path) -> None:
+    rng, setting = random.Random(seed), list(SETTINGS)[seed % len(SETTINGS)]
+    peers = [("::1" if number % 3 else "10.0.0.5", 50_000 + number) for number in range(12)]
+    nodes = together, alone = new_node(tmp_path / "together", setting), new_node(tmp_path / "alone", setting)
+    conns = {node is alone: {peer: MemoryConnection(peer) for peer in peers} for node in nodes}
+    if setting == "client quota":
+        for node in nodes:
+            node.send._service.quotas.change(40, 4_000, 0, 0)
+    numbers, stored = itertools.count(), 0
+
+    def in_python(node: Node, peer: tuple[str, int], data: bytes) -> None:
+        for frame in FrameReader().parse(data):
+            node.send.handle_send(frame, conns[node is alone][peer])
+
+    for _round in range(6):
+        sent = {
+            peer: b"".join(random_send(rng, next(numbers)) for _ in range(rng.choice([1, 1, 2, 8])))
+            for peer in rng.sample(peers, rng.randrange(1, len(peers)))
+        }
+        reads = [(conns[False][peer], memoryview(data), 0) for peer, data in sent.items()]
+        result = together.send.store_reads(reads)
+        stored += result.sends
+        stops = {conn.peer: start for conn, _data, start in result.declined}
+        for peer, data in sent.items():
+            in_python(alone, peer, data[: stops.get(peer)])
+        is_cut = rng.random() < 0.2
+        for node in nodes:
+            for peer, start in stops.items():
+                in_python(node, peer, sent[peer][start:])
+            node.group.seal()
+            if is_cut:
+                node.group.cut()
+            node.settle()
+    found = [
+        (
+            [(entry.position, bytes(entry.body)) for entry in node.group.entries],
+            [sorted(FrameReader().parse(conn.take())) for conn in conns[node is alone].values()],
+            tables_of(node.state),
+            node.send._service.quotas.rejected,
+        )
+        for node in nodes
+    ]
+    assert found[0] == found[1]
+    assert stored > 15
+    assert any(together.send._service.quotas.rejected.values()) is (setting in QUOTAS)
+
+
+def test_sends_to_more_queues_than_one_call_tracks_stay_on_the_fast_path(tmp_path: Path) -> None:
+    node, topics = new_node(tmp_path), [f"T{number}" for number in range(70)]
+    for topic in topics * 2:
+        node.send_now(topic, b"first")
+    for queues in (1, 4):
+        reads = []
+        for topic in topics:
+            sends = [encode(n, send_fields(topic, queue_id=n), "usual", b"body") for n in range(queues)]
+            reads.append((MemoryConnection(), memoryview(b"".join(sends)), 0))
+        assert node.send.store_reads(reads) == (70 * queues, [], "")
+        node.settle()
+        assert {len(FrameReader().parse(conn.take())) for conn, _, _ in reads} == {queues}
+
+
 @pytest.mark.parametrize("path", ["parsed", "unparsed"])
 @pytest.mark.usefixtures("contained")
 def test_an_error_after_a_full_entry_does_not_store_that_entry_again(
@@ -280,7 +345,8 @@ def test_an_incomplete_or_malformed_frame_ends_the_unparsed_sends(tmp_path: Path
     whole = encode_frames([frame_of(RequestCode.SEND_MESSAGE_V2, 7, send_fields("T", ""), b"body")])
     long_header = whole[:4] + (len(whole) - 7).to_bytes(4) + whole[8:]
     for rest in (*(whole[:size] for size in range(len(whole))), long_header, bytes(8), b"\xff" * 8):
-        assert node.send.store_fast(memoryview(whole + rest), 0, node.conn)[:2] == (1, len(whole))
+        stored = node.send.store_reads([(node.conn, memoryview(whole + rest), 0)])
+        assert (stored.sends, stored.declined) == (1, [(node.conn, whole + rest, len(whole))] if rest else [])
 
 
 @pytest.mark.parametrize("seed", range(40))
@@ -302,7 +368,7 @@ def test_a_special_property_is_found_at_any_position(tmp_path: Path) -> None:
     node = new_node(tmp_path)
     for text in texts:
         frame = frame_of(RequestCode.SEND_BATCH_MESSAGE, 1, send_fields("T", text), batch_frame(1, 1)[2])
-        assert node.send.store_fast([frame], 0, node.conn) == (0, 0, "special"), text
+        assert node.send.store_fast([frame], 0, node.conn) == (0, [(node.conn, [frame], 0)], "special"), text
 
 
 def test_oversized_sends_are_left_to_python(tmp_path: Path) -> None:
@@ -388,7 +454,7 @@ def test_a_read_without_sends_does_not_advance_the_time_of_the_newest_message(tm
     node = new_node(tmp_path)
     node.state.staging.last_store_ms = 1
     heartbeat = encode_command(Command(RequestCode.HEART_BEAT, 7))
-    assert node.send.store_fast(memoryview(heartbeat), 0, node.conn).sends == 0
+    assert node.send.store_reads([(node.conn, memoryview(heartbeat), 0)]).sends == 0
     assert node.state.staging.last_store_ms == 1
 
 
@@ -411,7 +477,7 @@ def test_a_lone_send_is_acknowledged_after_its_commit_and_before_its_dispatch(
 def test_lengths_in_a_binary_header_are_not_believed(tmp_path: Path) -> None:
     node = new_node(tmp_path)
     (frame,) = FrameReader().parse(encode(1, send_fields("T", "UNIQ_KEY\x01K\x02"), "binary", b"body"))
-    assert node.send.store_fast([frame], 0, node.conn) == (1, 0, "")
+    assert node.send.store_fast([frame], 0, node.conn) == (1, [], "")
     header = frame[1]
     for at in range(len(header)):
         for damaged in (
