@@ -304,6 +304,8 @@ class FetchServer:
     def submit(self, link: Link, fetch: Fetch) -> None:
         """Queue a peer's request. Closes the connection if the peer has too many queued."""
         peer = link.peer
+        if fetch.kind is FetchKind.CHUNK and not fetch.number:
+            self._leases.pop(peer, None)  # at once, because the peer closes the connection next
         waiting = self._waiting.get(peer)
         if waiting is None:
             waiting = self._waiting[peer] = deque()
@@ -343,17 +345,14 @@ class FetchServer:
     def _lease_for(self, link: Link, fetch: Fetch, response: FetchResponse) -> None:
         """Update the lease that keeps segments from being deleted while a peer copies them.
 
-        The peer's request `fetch` starts the lease if it asks for the list of segments, renews the lease if it asks for
-        segment data, and ends the lease if it asks for zero bytes.
+        The peer's request `fetch` starts the lease if it asks for the list of segments, and renews the lease if it asks
+        for segment data.
         """
         peer = link.peer
         if response.leased_position is not None:
             self.lease(peer, response.leased_position, LEASE_SECONDS, link)
         elif fetch.kind is FetchKind.CHUNK and peer in self._leases:
-            if fetch.number:
-                self.lease(peer, fetch.first, LEASE_SECONDS, link)
-            else:
-                del self._leases[peer]
+            self.lease(peer, fetch.first, LEASE_SECONDS, link)
 
     async def _serve(self, peer: str) -> None:
         waiting = self._waiting[peer]
