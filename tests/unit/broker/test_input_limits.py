@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import struct
+from contextlib import suppress
 from functools import partial
 
 import pytest
@@ -54,7 +55,8 @@ async def test_a_bad_header_closes_only_its_connection_on_every_kind_of_node(tmp
             for name, data in BAD_FRAMES.items():
                 stream = await rig.env.net.dial(*address)
                 await stream.send_parts([data])
-                with rig.env.clock.fail_after(1):
+                # Closing resets the connection if the limit was exceeded before the node had read all bytes.
+                with rig.env.clock.fail_after(1), suppress(trio.BrokenResourceError):
                     assert await stream.receive_some() == b"", name
             stream = await rig.env.net.dial(*address)
             await stream.send_parts([frame_of(b"{{1:2,a:3}:4}")])
