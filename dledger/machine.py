@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any, Protocol
+from typing import Any, Protocol, runtime_checkable
 
 from attrs import field, frozen
 
@@ -120,6 +120,18 @@ class StateMachine(Protocol):
     def checkpoint_soon(self) -> None:
         """Ask the state machine to save a snapshot soon. Retention needs one before it can delete old segments. May be
         called often."""
+
+
+@runtime_checkable
+class Merging(Protocol):
+    """The optional method with which a `StateMachine` takes many small entries at the cost of one."""
+
+    def stage_committed(self, entries: list[Entry]) -> tuple[int, Any]:
+        """Stage any number of the leading `entries`, and return that number and one value for `apply`.
+
+        The entries are consecutive and committed, so they are never discarded. Only DATA entries may be taken. `apply`
+        is called once, with the index of the last. If the number is 0, the first entry goes to `stage`.
+        """
 
 
 @frozen(kw_only=True)

@@ -47,6 +47,7 @@ from quorate.runtime.logs import Logger
 if TYPE_CHECKING:
     from broker.config import BrokerConfig
     from broker.loop import NodeLoop
+    from dledger.core.types import Entry
 
 DispatchListener = Callable[[str, int, int, bytes], None]
 RoleListener = Callable[[Role, int, str | None, bool], None]
@@ -187,6 +188,18 @@ class BrokerState:
         if end < len(data):
             self.tables.stage_logged(staged, entry, bytes(data[end:]))
         return staged
+
+    def stage_committed(self, entries: list[Entry]) -> tuple[int, Staged]:
+        """Stage the leading `entries` that hold only messages as if they were one. See `dledger.machine.Merging`."""
+        first = EntryView(entries[0])
+        staged = Staged(first.body_position)
+        # The deduplication window must learn the exact index at which it starts.
+        if first.index <= self.checkpoints.covered_index or (self.dedup.enabled and not self.dedup.current_start_index):
+            return 0, staged
+        taken = self.staging.stage_entries(staged, entries)
+        if taken:
+            self.in_flight.append(staged)
+        return taken, staged
 
     # -------------------------------------------------------------------------------- StateMachine: apply and discard
 

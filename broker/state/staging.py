@@ -42,6 +42,7 @@ from quorate.remoting.message_codec import encode_record
 if TYPE_CHECKING:
     from broker.storage.consume_queue import QueueTable
     from broker.storage.queue_state import QueueState
+    from dledger.core.types import Entry
 
 _unpack_head = struct.Struct(">IIIi4xqqi16xq8xi8xi").unpack_from
 """Reads a record's size, magic, body CRC, queue id, queue offset, position, sysFlag, store time, reconsume times and
@@ -322,6 +323,28 @@ class Staging:
         if self._dedup.enabled and at == len(data):
             staged.dedup_rows = self._dedup.enter(dedup_rows)
         return at
+
+    def stage_entries(self, staged: Staged, entries: list[Entry]) -> int:
+        """Like `stage_records` for the leading `entries` that can be applied as one, and return their number.
+
+        Only the C extension does this (see `_hot.pyi`).
+        """
+        if hot is None:
+            return 0
+        (taken, count, left), at, store_ms, by_queue, (hashes, positions, rows) = hot.stage_entries(
+            entries, self.last_store_ms, self._queues.pending
+        )
+        if taken:
+            staged.add_rows(by_queue, hashes, positions)
+            dedup_rows = array("Q", rows)
+            staged.count, staged.store_ms = count, store_ms
+            if left:
+                last = entries[taken - 1]
+                self._stage_each(staged, left, bytes(last.frame), at, last.position, dedup_rows)
+            self.last_store_ms = staged.store_ms
+            if self._dedup.enabled:
+                staged.dedup_rows = self._dedup.enter(dedup_rows)
+        return taken
 
     def _stage_all(
         self, staged: Staged, count: int, data: bytes | memoryview, base: int, dedup_rows: array[int]

@@ -17,7 +17,7 @@ from typing import Any
 
 from dledger.core.types import Entry, EntryType
 from dledger.driver.batch import Proposal
-from dledger.machine import EntryView, StateMachine
+from dledger.machine import EntryView, Merging, StateMachine
 from dledger.metrics import GroupMetrics
 from dledger.store.log_store import LogStore
 
@@ -26,6 +26,7 @@ APPLY_BYTES_MAX = 2 * 1024 * 1024
 loop."""
 APPLY_SECONDS_MAX = 0.020
 APPLY_CHECK_EVERY = 16
+MERGED_ENTRIES_MAX = 256
 QUICK_COMMIT_SECONDS = 0.0005
 """A commit that takes less than this proves that the network and the disks add little to a round trip."""
 
@@ -34,13 +35,15 @@ class InFlight:
     """A log entry that has been handed to the state machine but not yet applied. It is applied when it commits, or
     discarded if the log is truncated."""
 
-    __slots__ = ("count", "has_no_waiters", "index", "is_own", "nbytes", "since", "staged", "term")
+    __slots__ = ("count", "entries", "has_no_waiters", "index", "is_own", "nbytes", "since", "staged", "term")
 
     def __init__(self, entry: Entry, staged: Any, is_own: bool, since: float) -> None:
         self.index = entry.index
         self.term = entry.term
         self.nbytes = len(entry.frame)
         self.count = entry.count
+        self.entries = 1
+        """The number of entries that the state machine has staged as one. `index` is that of the last."""
         self.staged = staged
         self.is_own = is_own
         self.has_no_waiters = not is_own
@@ -72,6 +75,7 @@ class Applier:
         is malformed.
         """
         self._machine = machine
+        self._stage_committed = machine.stage_committed if isinstance(machine, Merging) else None
         self._store = store
         self._metrics = metrics
         self._counters = metrics.counters
@@ -93,14 +97,25 @@ class Applier:
         """The monotonic time at which the oldest unapplied entry was appended; infinity if all entries are applied."""
         return self._staged[0].since if self._staged else math.inf
 
-    def stage(self, entries: Sequence[Entry]) -> None:
+    def stage(self, entries: list[Entry]) -> None:
         """Pass entries received from the leader to the state machine, which keeps them pending until they commit."""
         now = self._monotonic()
-        for entry in entries:
-            if entry.type == EntryType.DATA:
+        at = 0
+        while at < len(entries):
+            entry = entries[at]
+            taken = 0
+            if entry.count and entry.index < self.commit_index and self._stage_committed is not None:
+                committed = min(self.commit_index - entry.index + 1, MERGED_ENTRIES_MAX)
+                taken, staged = self._stage_committed(entries[at : at + committed])
+            if taken:
+                merged = InFlight(entries[at + taken - 1], staged, False, now)
+                merged.entries, merged.nbytes = taken, entries[at + taken - 1].end - entry.position
+                self._staged.append(merged)
+            elif entry.type == EntryType.DATA:
                 self._staged.append(InFlight(entry, self._machine.stage(EntryView(entry)), False, now))
             else:
                 self.note(entry)
+            at += taken or 1
 
     def note(self, entry: Entry) -> None:
         """If `entry` is a TRIM entry (a deletion of old log segments), queue it to be applied once it commits."""
@@ -156,7 +171,7 @@ class Applier:
         """
         staged = self._staged
         apply = self._machine.apply
-        applied = 0
+        applied = entries = 0
         nbytes = 0
         while staged and staged[0].index <= target:
             each = staged.popleft()
@@ -165,13 +180,14 @@ class Applier:
             if not each.has_no_waiters:
                 self.waiting_records -= each.count
             applied += 1
+            entries += each.entries
             nbytes += each.nbytes
             if nbytes > APPLY_BYTES_MAX or (
                 not applied % APPLY_CHECK_EVERY and self._monotonic() - started > APPLY_SECONDS_MAX
             ):
                 target = each.index
         assert self.waiting_records >= 0, "each record stops waiting once"
-        self._counters["entries_applied"] += applied
+        self._counters["entries_applied"] += entries
         return target
 
     def _apply_trim(self, entry: Entry) -> None:

@@ -21,6 +21,16 @@ def stage(
     queue, and three packed arrays: hashes and positions for the key index, and rows for the dedup window.
     """
 
+def stage_entries(
+    entries: list[Any], since_ms: int, pending: dict[bytes, dict[int, Any]], /
+) -> tuple[tuple[int, int, int], int, int, list[tuple[Any, bytes]], tuple[bytes, bytes, bytes]]:
+    """Like `stage`, for the leading log entries that can be applied as one.
+
+    Those hold up to 64 records and no operations. Their store times ascend from `since_ms` within one second, which is
+    the resolution of the key index. The result begins with the number of these entries, the number of their records,
+    and how many records of the last entry need the slow path. The position is that of the first such record.
+    """
+
 def crc32(data: bytes | bytearray | memoryview, value: int = 0, /) -> int:
     """Equivalent to `zlib.crc32`."""
 

@@ -5,7 +5,6 @@
 
 #define FRAME_MAGIC 0x51524C47
 #define FRAME_VERSION 1
-#define HEADER_BYTES 64
 #define HEAD_CRC_AT 4
 #define BODY_CRC_AT 8 /* the header's own checksum covers the bytes from here on */
 #define STEP_BYTES 16384 /* small enough to be still in the cache when it is checksummed */
@@ -52,14 +51,14 @@ PyObject *join_frame(PyObject *Py_UNUSED(module), PyObject *args)
     PyObject *parts;
     if (!PyArg_ParseTuple(args, "y#O!n", &header, &header_length, &PyList_Type, &parts, &body_length))
         return NULL;
-    if (header_length != HEADER_BYTES || body_length < 0 || body_length > PY_SSIZE_T_MAX - 1024) {
+    if (header_length != FRAME_HEADER_BYTES || body_length < 0 || body_length > PY_SSIZE_T_MAX - 1024) {
         PyErr_SetString(PyExc_ValueError, "join_frame needs a header of 64 bytes, and the length of the body");
         return NULL;
     }
-    PyObject *frame = PyBytes_FromStringAndSize(NULL, HEADER_BYTES + body_length);
+    PyObject *frame = PyBytes_FromStringAndSize(NULL, FRAME_HEADER_BYTES + body_length);
     if (!frame)
         return NULL;
-    uint8_t *start = (uint8_t *)PyBytes_AS_STRING(frame), *to = start + HEADER_BYTES, *end = to + body_length;
+    uint8_t *start = (uint8_t *)PyBytes_AS_STRING(frame), *to = start + FRAME_HEADER_BYTES, *end = to + body_length;
     uint32_t crc = 0;
     int failed = 0;
     for (Py_ssize_t i = 0; !failed && i < PyList_GET_SIZE(parts); i++)
@@ -72,9 +71,9 @@ PyObject *join_frame(PyObject *Py_UNUSED(module), PyObject *args)
         Py_DECREF(frame);
         return NULL;
     }
-    memcpy(start, header, HEADER_BYTES);
+    memcpy(start, header, FRAME_HEADER_BYTES);
     write_crc(start + BODY_CRC_AT, crc);
-    crc = crc32_of(start + BODY_CRC_AT, HEADER_BYTES - BODY_CRC_AT, 0);
+    crc = crc32_of(start + BODY_CRC_AT, FRAME_HEADER_BYTES - BODY_CRC_AT, 0);
     write_crc(start + HEAD_CRC_AT, crc);
     return Py_BuildValue("(NI)", frame, (unsigned int)crc);
 }
@@ -82,16 +81,16 @@ PyObject *join_frame(PyObject *Py_UNUSED(module), PyObject *args)
 PyObject *read_entry(const uint8_t **at, const uint8_t *end, PyObject *type)
 {
     const uint8_t *frame = *at;
-    if (end - frame < HEADER_BYTES)
+    if (end - frame < FRAME_HEADER_BYTES)
         return NULL;
     unsigned long long magic = read_little(frame, 4), head_crc = read_little(frame + HEAD_CRC_AT, 4),
         body_crc = read_little(frame + BODY_CRC_AT, 4), prev_crc = read_little(frame + 12, 4), index = read_little(frame + 16, 8),
         term = read_little(frame + 24, 8), position = read_little(frame + 32, 8), body_length = read_little(frame + 40, 4),
         count = read_little(frame + 44, 2), kind = frame[46], commit_hint = read_little(frame + 48, 8),
-        version = read_little(frame + 56, 2), length = HEADER_BYTES + body_length;
+        version = read_little(frame + 56, 2), length = FRAME_HEADER_BYTES + body_length;
     if (magic != FRAME_MAGIC || version != FRAME_VERSION || length > (uint64_t)(end - frame) || position > INT64_MAX
-        || crc32_of(frame + BODY_CRC_AT, HEADER_BYTES - BODY_CRC_AT, 0) != head_crc
-        || crc32_of(frame + HEADER_BYTES, body_length, 0) != body_crc)
+        || crc32_of(frame + BODY_CRC_AT, FRAME_HEADER_BYTES - BODY_CRC_AT, 0) != head_crc
+        || crc32_of(frame + FRAME_HEADER_BYTES, body_length, 0) != body_crc)
         return NULL;
     *at += length;
     return PyObject_CallFunction(type, "KKKKKKy#KKK", index, term, position, position + length, kind, count, frame,

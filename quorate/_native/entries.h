@@ -5,6 +5,8 @@
 
 #include "records.h"
 
+#define FRAME_HEADER_BYTES 64
+
 #pragma GCC visibility push(hidden)
 
 static inline uint64_t read_little(const uint8_t *at, int nbytes)

@@ -5,12 +5,15 @@
    every length is checked against the available bytes before it is used. */
 
 #include "deferred.h"
+#include "entries.h"
 
 #define RECORDS_AHEAD 4
 #define END_BYTES 128
 #define CACHE_LINE_BYTES 64
+#define ENTRY_DATA 1
+#define MERGED_RECORDS_MAX 64 /* larger entries gain little */
 
-static PyObject *name_delay_ms;
+static PyObject *name_delay_ms, *name_frame;
 
 /* Find a queue in the pending table. Returns 1 if found, 0 if Python must handle it, and -1 on error. */
 static int look_up(Queue *queue, PyObject *pending, const uint8_t *topic, uint8_t topic_length, int32_t queue_id)
@@ -63,30 +66,21 @@ static int64_t due_ms_of(const Queue *queue, const Properties *properties, uint6
     return due_ms < 0 ? 0 : due_ms;
 }
 
-static PyObject *stage(PyObject *Py_UNUSED(self), PyObject *const *args, Py_ssize_t nargs)
+/* The index entries of the records that have been staged so far. */
+typedef struct {
+    PyObject *pending;
+    Rows rows;
+    Buffer dedup_rows;
+    Queue *queues;
+    int queue_count;
+    uint64_t store_ms;
+} Stager;
+
+/* Stage up to `count` records from `*next`, and advance it past them. Returns their number. */
+static size_t stage_records(Stager *stager, const uint8_t *data, size_t length, size_t *next, size_t count, uint64_t base)
 {
-    if (nargs != 5 || !PyDict_Check(args[4])) {
-        PyErr_SetString(PyExc_TypeError, "stage takes bytes, three numbers and a dict");
-        return NULL;
-    }
-    size_t at = PyLong_AsSize_t(args[1]);
-    size_t count = PyErr_Occurred() ? 0 : PyLong_AsSize_t(args[2]);
-    uint64_t base = PyErr_Occurred() ? 0 : PyLong_AsUnsignedLongLong(args[3]);
-    PyObject *pending = args[4];
-    Py_buffer buffer;
-    if (PyErr_Occurred() || PyObject_GetBuffer(args[0], &buffer, PyBUF_SIMPLE))
-        return NULL;
-    const uint8_t *data = buffer.buf;
-    size_t length = buffer.len;
-
-    Rows rows = {0};
-    Buffer dedup_rows = {0};
-    Queue queues[QUEUES_MAX];
-    int queue_count = 0;
-    Queue *queue = NULL;
-    size_t done = 0;
-    uint64_t store_ms = 0;
-
+    Queue *queues = stager->queues, *queue = NULL;
+    size_t at = *next, done = 0;
     while (done < count && at <= length && length - at > HEAD_BYTES) {
         const uint8_t *record = data + at;
         /* All lengths are 32 bits wide, so that the sum of a few cannot overflow. */
@@ -106,10 +100,10 @@ static PyObject *stage(PyObject *Py_UNUSED(self), PyObject *const *args, Py_ssiz
             break;
         int32_t queue_id = (int32_t)read_u32(record + 12);
         if (!queue || !is_queue(queue, topic, topic_length, queue_id)) {
-            queue = find_queue(queues, queue_count, topic, topic_length, queue_id);
-            if (!queue && queue_count < QUEUES_MAX) {
-                if (look_up(&queues[queue_count], pending, topic, topic_length, queue_id) > 0)
-                    queue = &queues[queue_count++];
+            queue = find_queue(queues, stager->queue_count, topic, topic_length, queue_id);
+            if (!queue && stager->queue_count < QUEUES_MAX) {
+                if (look_up(&queues[stager->queue_count], stager->pending, topic, topic_length, queue_id) > 0)
+                    queue = &queues[stager->queue_count++];
             }
             if (!queue)
                 break;
@@ -127,30 +121,109 @@ static PyObject *stage(PyObject *Py_UNUSED(self), PyObject *const *args, Py_ssiz
         int failed = 0;
         if (properties.unique.length) {
             uint32_t hash = crc32_of(properties.unique.start, properties.unique.length, queue->seed);
-            failed = append_row(&rows, hash, position);
+            failed = append_row(&stager->rows, hash, position);
             if (!failed && !read_u32(record + 72 + extra)) /* a producer's message rather than a redelivery */
-                failed = append_key_row(&dedup_rows, (KeyRow){(uint64_t)hash << 31 | read_u32(record + 8), position});
+                failed = append_key_row(&stager->dedup_rows, (KeyRow){(uint64_t)hash << 31 | read_u32(record + 8), position});
         }
-        if (failed || append_words(&rows, properties.keys, queue->seed, position)
+        if (failed || append_words(&stager->rows, properties.keys, queue->seed, position)
             || append_unit(queue, position, (uint32_t)size, tags_code))
             break;
-        store_ms = read_u64(record + 56 + born_extra);
+        stager->store_ms = read_u64(record + 56 + born_extra);
         at += size;
         done++;
     }
+    *next = at;
+    return done;
+}
 
-    PyBuffer_Release(&buffer);
-    PyObject *by_queue = take_units(queues, queue_count);
-    PyObject *all = take_all((Buffer *[]){&rows.hashes, &rows.positions, &dedup_rows}, 3);
-    if (by_queue && all)
-        return Py_BuildValue("(nnLNN)", (Py_ssize_t)done, (Py_ssize_t)at, (long long)store_ms, by_queue, all);
+/* Build the result of `stage` or `stage_entries`, and release the buffers. */
+static PyObject *take_staged(Stager *stager, PyObject *done, size_t at)
+{
+    PyObject *by_queue = take_units(stager->queues, stager->queue_count);
+    PyObject *all = take_all((Buffer *[]){&stager->rows.hashes, &stager->rows.positions, &stager->dedup_rows}, 3);
+    PyObject *result = done && by_queue && all
+        ? Py_BuildValue("(OnLOO)", done, (Py_ssize_t)at, (long long)stager->store_ms, by_queue, all) : NULL;
+    Py_XDECREF(done);
     Py_XDECREF(by_queue);
     Py_XDECREF(all);
-    return NULL;
+    return result;
+}
+
+static PyObject *stage(PyObject *Py_UNUSED(self), PyObject *const *args, Py_ssize_t nargs)
+{
+    if (nargs != 5 || !PyDict_Check(args[4])) {
+        PyErr_SetString(PyExc_TypeError, "stage takes bytes, three numbers and a dict");
+        return NULL;
+    }
+    size_t at = PyLong_AsSize_t(args[1]);
+    size_t count = PyErr_Occurred() ? 0 : PyLong_AsSize_t(args[2]);
+    uint64_t base = PyErr_Occurred() ? 0 : PyLong_AsUnsignedLongLong(args[3]);
+    Py_buffer buffer;
+    if (PyErr_Occurred() || PyObject_GetBuffer(args[0], &buffer, PyBUF_SIMPLE))
+        return NULL;
+    Queue queues[QUEUES_MAX];
+    Stager stager = {.pending = args[4], .queues = queues};
+    size_t done = stage_records(&stager, buffer.buf, buffer.len, &at, count, base);
+    PyObject *result = take_staged(&stager, PyLong_FromSize_t(done), at);
+    PyBuffer_Release(&buffer);
+    return result;
+}
+
+/* Return the number of records of a data entry that holds nothing else, or 0. Their store times must not be before
+   `*store_ms`, and must lie in the second `*second`, which is set if it is 0. */
+static size_t count_mergeable(const uint8_t *frame, size_t length, uint64_t *store_ms, uint64_t *second)
+{
+    size_t at = FRAME_HEADER_BYTES, count = length > at ? read_little(frame + 44, 2) : 0;
+    if (!count || count > MERGED_RECORDS_MAX || frame[46] != ENTRY_DATA)
+        return 0;
+    for (size_t left = count; left; left--) {
+        if (length - at < HEAD_BYTES || read_u32(frame + at) < HEAD_BYTES || read_u32(frame + at) > length - at)
+            return 0;
+        uint64_t ms = read_u64(frame + at + 56 + (frame[at + 39] & BORN_IPV6 ? IPV6_EXTRA_BYTES : 0));
+        *second = *second ? *second : ms / 1000;
+        if (ms < *store_ms || ms / 1000 != *second)
+            return 0;
+        *store_ms = ms;
+        at += read_u32(frame + at);
+    }
+    return at == length ? count : 0;
+}
+
+static PyObject *stage_entries(PyObject *Py_UNUSED(self), PyObject *args)
+{
+    PyObject *entries;
+    Queue queues[QUEUES_MAX];
+    Stager stager = {.queues = queues};
+    unsigned long long since_ms;
+    if (!PyArg_ParseTuple(args, "O!KO!", &PyList_Type, &entries, &since_ms, &PyDict_Type, &stager.pending))
+        return NULL;
+    uint64_t store_ms = since_ms, second = 0;
+    Py_ssize_t taken = 0;
+    size_t total = 0, left = 0, at = 0;
+    PyObject *views = PyList_New(0); /* they keep alive the topic names that `queues` points to */
+    while (views && !left && taken < PyList_GET_SIZE(entries) && !PyErr_Occurred()) {
+        PyObject *frame = PyObject_GetAttr(PyList_GET_ITEM(entries, taken), name_frame);
+        PyObject *view = frame ? PyMemoryView_GetContiguous(frame, PyBUF_READ, 'C') : NULL;
+        int failed = !view || PyList_Append(views, view);
+        Py_XDECREF(frame);
+        Py_XDECREF(view);
+        const Py_buffer *bytes = failed ? NULL : PyMemoryView_GET_BUFFER(view);
+        size_t count = failed ? 0 : count_mergeable(bytes->buf, bytes->len, &store_ms, &second);
+        if (!count)
+            break;
+        at = FRAME_HEADER_BYTES;
+        left = count - stage_records(&stager, bytes->buf, bytes->len, &at, count, read_little((uint8_t *)bytes->buf + 32, 8));
+        total += count;
+        taken++;
+    }
+    PyObject *result = take_staged(&stager, Py_BuildValue("(nnn)", taken, (Py_ssize_t)total, (Py_ssize_t)left), at);
+    Py_XDECREF(views);
+    return result;
 }
 
 static PyMethodDef methods[] = {
     {"stage", (PyCFunction)(void (*)(void))stage, METH_FASTCALL, "See _hot.pyi."},
+    {"stage_entries", stage_entries, METH_VARARGS, "See _hot.pyi."},
     {"count_signed", count_signed, METH_VARARGS, "See _hot.pyi."},
     {"crc32", crc32_of_buffer, METH_VARARGS, "See _hot.pyi."},
     {"build_pull_response", build_pull_response, METH_VARARGS, "See _hot.pyi."},
@@ -177,7 +250,8 @@ static struct PyModuleDef module = {.m_base = PyModuleDef_HEAD_INIT, .m_name = "
 PyMODINIT_FUNC PyInit__quorate_hot(void)
 {
     name_delay_ms = PyUnicode_InternFromString("delay_ms");
-    if (!name_delay_ms || prepare_records() || prepare_sends() || prepare_responses() || prepare_clients())
+    name_frame = PyUnicode_InternFromString("frame");
+    if (!name_delay_ms || !name_frame || prepare_records() || prepare_sends() || prepare_responses() || prepare_clients())
         return NULL;
     if (prepare_messages())
         return NULL;
