@@ -13,7 +13,7 @@ from quorate.runtime.group_settings import LogSettings
 from quorate.runtime.settings import Range, broken_rules
 
 NODE_ID_BYTES_MAX = 16
-SPARE_PAUSE_SECONDS = 0.005
+SPARE_PAUSE_SECONDS = 0.020
 """How long the leader may delay sending entries to followers that it does not need for a quorum.
 
 Applies only with flush = "async". With "sync", every follower gets entries at once, because the leader cannot know

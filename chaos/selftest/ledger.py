@@ -12,6 +12,8 @@ from dledger import lifecycle
 from dledger.core.raft import Raft
 from dledger.core.replication import Replication
 from dledger.disk_health import DiskMonitor
+from dledger.driver.driver import Driver
+from dledger.driver.steady import SteadyFollower
 from dledger.recovery import install, replay
 from dledger.recovery.catch_up_lease import CatchUpLease
 from dledger.recovery.install import Installer
@@ -141,7 +143,30 @@ def connections_kept(patch: Any) -> None:
     reword(patch, Link, "close", ("self.stream.abort()", "pass"))
 
 
+def reply_before_write(patch: Any) -> None:
+    """Injected bug: A follower's fast path acknowledges an entry first, and writes it afterwards."""
+    write, send = "self._flusher.write(is_sampled=not self.kept)", "self._peers.send(peer, self._reply)"
+    changes = (write, "pass"), ("if store.unwritten:", "if False:"), (send, f"{send}; {write}")
+    reword(patch, SteadyFollower, "acknowledge", *changes)
+
+
+def older_term_accepted(patch: Any) -> None:
+    """Injected bug: A follower's fast path stays on after a new term has begun, and accepts the old leader's
+    entries."""
+    reword(patch, Driver, "iterate", ("self._steady.leader = None", "pass"))
+
+
+def vote_before_catching_up(patch: Any) -> None:
+    """Injected bug: The Raft core gets the entries of a follower's fast path only when the leader sends more, so it may
+    vote without them."""
+    is_due = "not self._inbox or type(getattr(self._inbox[0], 'message', None)) is Append"
+    is_kept = "if self._steady.kept:"
+    reword(patch, Driver, "iterate", (is_kept, f"if self._steady.kept and self.leader_id and ({is_due}):"))
+
+
 SEGMENTS = {"record_bytes_max": 3000, "segment_bytes": 65_536}
+BUSY = {"flush": "async", "rate": 400.0}
+LATE_APPENDS = {"flush": "async", "rate": 150.0, "latency": 0.005, "fault_interval": 0.1}
 TRIMMED = {**SEGMENTS, "retention_bytes": 4 * 65_536, "retention_seconds": 1.0, "fault_seconds": 8.0}
 
 
@@ -160,6 +185,9 @@ def _bug(inject: Patch, first: int, expected: str, *kinds: str, **changes: Any) 
 
 INJECTED = (
     _bug(vote_not_synced, 0, "on its disk"),
+    _bug(reply_before_write, 0, "before it has written it", "kill", flush="async"),
+    _bug(older_term_accepted, 9, "accepts an Append of term", "one-way", "transfer", "reset", **LATE_APPENDS),
+    _bug(vote_before_catching_up, 0, "which it acknowledged", "kill", **BUSY),
     _bug(second_sync_trusted, 1, "which only", "failing sync", flush="sync"),
     _bug(page_cache_trusted, 9, "which only", "failing sync", "kill", "power", flush="sync", fault_interval=0.2),
     _bug(damage_cut, 0, "does not know that it had applied", "bit flip", flush="sync"),

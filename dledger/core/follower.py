@@ -73,6 +73,12 @@ class FollowerState:
         self._hint = hint
         self._is_due = True
 
+    def steady_reply(self, term: int, log: RaftLog, is_fit: bool) -> AppendReply | None:
+        """Return the reply for the whole log, if all of it is written and known to match the leader's. Else None."""
+        if not (self._is_match and self.verified_index == log.last_index == log.written_index):
+            return None
+        return AppendReply(term, self._seq, True, log.last_index, log.durable_index, 0, 0, is_fit)
+
     def reply(self, term: int, log: RaftLog, sync: bool, is_fit: bool) -> AppendReply | None:
         """Return one reply to the leader that covers all AppendEntries messages so far, or None if there is nothing new
         to report.

@@ -266,6 +266,18 @@ class Raft:
         caught_up = sum(map(self._replication.has_caught_up, membership.voting_peers)) + membership.is_voter
         return caught_up < majority(len(membership.voters))
 
+    def steady_reply(self) -> msg.AppendReply | None:
+        """Return this follower's current reply if it is in a steady state, and otherwise None.
+
+        In that state, and until the next step, the reply to an Append that only adds data of this term to the log
+        differs from the result only in `seq` and `written`. So the driver may send it, once it has written the entries.
+        """
+        is_unsettled = self.recovering or self.is_new or self.failed is not None or self._outbox.is_unsaved
+        is_following = self.role is Role.FOLLOWER and self.leader is not None and self.log.last_term == self.term
+        if is_unsettled or not is_following or self.config.sync:
+            return None
+        return self._following.steady_reply(self.term, self.log, self.is_disk_ok and self.has_space)
+
     @property
     def members(self) -> Members:
         return self.membership.members

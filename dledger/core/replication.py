@@ -40,6 +40,8 @@ from dledger.core.types import Entry
 PROBE_BYTES_MAX = 64 * 1024
 """The size limit of a probe, an Append that tests whether a peer's log matches. It is small because the peer may reject
 it."""
+SPARED_ENTRIES_MAX = 32
+"""A spared peer gets its batch once it has this many entries. A larger one would delay the next commits."""
 
 
 class Replication:
@@ -255,7 +257,8 @@ class Replication:
         recent = now - self._config.spare_pause
         for progress in others:
             since = progress.last_sent_at if progress.spared_since is None else progress.spared_since
-            if since > recent and progress.state is PeerState.REPLICATE and progress.next_index <= log.last_index:
+            is_small = 0 <= log.last_index - progress.next_index < SPARED_ENTRIES_MAX - 1
+            if since > recent and progress.state is PeerState.REPLICATE and is_small:
                 progress.spared_since = since
             else:
                 served.append(progress)

@@ -11,7 +11,7 @@ task. Only a log truncation has to wait for the disk; the background task then f
     commit index -> machine.apply -> machine.iteration_done
 
 Parts of an iteration are in `leader.py` and `batch.py` (proposals), `applier.py` (the state machine) and `reads.py`
-(linearizable reads).
+(linearizable reads). Between iterations, a follower acknowledges ordinary entries on a fast path (`steady.py`).
 
 Disk I/O that can block runs in background tasks, which report back as events: `flusher.py` syncs the log and prepares
 segments, `hard_state.py` saves term and vote, and `log_feed.py` reads old entries for a peer. `dledger.disk_health`
@@ -59,6 +59,7 @@ from dledger.driver.log_feed import LogFeed
 from dledger.driver.reads import Done, Reads
 from dledger.driver.role_log import RoleLog
 from dledger.driver.roster import Roster
+from dledger.driver.steady import SteadyFollower
 from dledger.errors import CoreStopped, LedgerError, LogDamaged, NotLeader, Reopen
 from dledger.machine import StateMachine
 from dledger.metrics import GroupMetrics, LagHistory, Saturation
@@ -148,12 +149,12 @@ class Driver:
             self.retention.checkpoint_saved(covered)
         self.applier = self._new_applier(replay)
         self._flusher = self._new_flusher()
+        self._steady = SteadyFollower(self.core, store, self._flusher, self.peers, self._monotonic, note_last)
         self._hard_state = self._new_hard_state_keeper(meta)
         self.batch = batch
         self.leadership = self._new_leadership(segment_bytes)
         self._reads = Reads()
         self._role_log = RoleLog(log, self._monotonic)
-
         self.role = self.core.role
         self.term = self.core.term
         self.leader_id: str | None = None
@@ -262,23 +263,25 @@ class Driver:
             end_iteration=self._end_iteration,
         )
 
-    # Incoming events. These methods only enqueue; call `iterate_now` or `schedule_iteration` afterwards.
+    # Incoming events. Call `iterate_now` or `schedule_iteration` afterwards.
 
-    def on_message(self, peer: str, message: Message) -> None:
-        if (
-            type(message) is Append
-            and message.entries
-            and self.store.unwritten
-            and self.store.unwritten_bytes > self._config.uncommitted_bytes_max
-        ):
-            # Backpressure for a full or stalled disk: drop the entries instead of buffering them. The next heartbeat
-            # finds the gap, and the leader probes until there is space.
-            self.counters["entries_dropped"] += len(message.entries)
-            return
+    def on_message(self, peer: str, message: Message) -> bool:
+        """Queue a Raft message, or acknowledge it on the fast path. Returns True if it needs no iteration."""
+        steady, store = self._steady, self.store
+        if type(message) is Append:
+            if peer == steady.leader and not self._inbox and steady.accept(message):
+                if steady.acknowledge(peer, message):
+                    return not steady.is_full
+            elif message.entries and store.unwritten and store.unwritten_bytes > self._config.uncommitted_bytes_max:
+                # Backpressure for a full or stalled disk: drop the entries instead of buffering them. The next
+                # heartbeat finds the gap, and the leader probes until there is space.
+                self.counters["entries_dropped"] += len(message.entries)
+                return False
         if self._truncation is not None and len(self._inbox) >= INBOX_MAX:
             self.counters["messages_dropped"] += 1
-            return
-        self._inbox.append(Receive(self._monotonic(), peer, message))
+        else:
+            self._inbox.append(Receive(self._monotonic(), peer, message))
+        return False
 
     def on_app_message(self, peer: str, payload: bytes) -> None:
         """Queue a peer's application-level (non-Raft) message for delivery to the state machine.
@@ -412,6 +415,8 @@ class Driver:
 
         Afterwards, make the proposals and call `iterate_now_if_idle`, with no await in between.
         """
+        if self._steady.kept:
+            self.iterate_now()  # a request must see all that this follower knows to be committed
         self._is_deferring = True
 
     def iterate_now_if_idle(self) -> None:
@@ -440,7 +445,10 @@ class Driver:
         started = self._monotonic()
         self._in_iteration = True
         self._is_iteration_due = False
+        self._steady.leader = None
         try:
+            if self._steady.kept:
+                self._marked_index = self._steady.catch_up(self._perform)
             if started >= self._housekeeping_from:
                 self._do_housekeeping(started)
             self._iterate(started)
@@ -519,6 +527,8 @@ class Driver:
             self.schedule_iteration()
         elif not self.batch.is_empty:
             self._schedule_proposal()
+        elif not is_leader:
+            self._steady.begin(now)
 
     def _report_marks(self, now: float) -> bool:
         """Tell the Raft core how far the log has been written and synced.
@@ -622,7 +632,8 @@ class Driver:
                 raise CoreStopped(f"unknown effect {effect!r}")
 
     def _append(self, entries: Sequence[Entry]) -> None:
-        self.store.accept(entries)
+        if entries[0].index > self.store.last_index:  # otherwise the follower's fast path has added them
+            self.store.accept(entries)
         if self.role is not Role.LEADER:
             self._unstaged.extend(entries)
 
@@ -718,6 +729,7 @@ class Driver:
             nursery.cancel_scope.cancel()
         # The tasks of peers and clients outlive this one, and must not trigger further iterations.
         self._is_broken = self._has_ended = True
+        self._steady.leader = None
         self._dismiss()
         await trio.lowlevel.checkpoint_if_cancelled()  # cancellation takes precedence over the error below
         if self._leaving is not None and not self._is_stopping:

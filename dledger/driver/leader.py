@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Sequence
 
-from dledger.config import GroupConfig
+from dledger.config import SPARE_PAUSE_SECONDS, GroupConfig
 from dledger.core import effects as fx
 from dledger.core.errors import LocalError
 from dledger.core.events import IterationEnd, Propose, Transfer
@@ -36,7 +36,7 @@ from dledger.wake_up import WakeUp
 from quorate.runtime.env import Env
 from quorate.runtime.logs import Logger
 
-COMMIT_UPDATE_SECONDS = 0.010
+COMMIT_UPDATE_SECONDS = SPARE_PAUSE_SECONDS
 """How long the leader waits for a new entry to carry the commit index, before it sends that in a message of its own.
 
 Such a message and its reply cost as much as an entry, so a shorter wait would double the cost of a moderate load.
@@ -289,19 +289,22 @@ class Leadership:
         """
         while True:
             await self._commit_update_wake_up.wait()
-            while self._is_commit_update_due:
-                await self._clock.sleep(COMMIT_UPDATE_SECONDS)
-                recent = self._clock.monotonic() - COMMIT_UPDATE_SECONDS
-                # Heartbeats keep `last_sent_at` recent, but bring a spared follower no entries.
-                waiting_since = [
-                    progress.last_sent_at if progress.spared_since is None else progress.spared_since
-                    for progress in self._core.progress.values()
-                    if self._needs_commit_update(progress)
-                ]
-                is_late = any(since <= recent for since in waiting_since)
-                if is_late:
+            while (since := self._waiting_since()) is not None:
+                await self._clock.sleep_until(since + COMMIT_UPDATE_SECONDS)
+                if self._waiting_since() == since:
                     self._end_iteration()
-                self._is_commit_update_due = bool(waiting_since) and not is_late
+                    break
+            self._is_commit_update_due = False
+
+    def _waiting_since(self) -> float | None:
+        """Return the time from which a follower has waited longest for entries or the commit index, if any does."""
+        # Heartbeats keep `last_sent_at` recent, but bring a spared follower no entries.
+        times = [
+            progress.last_sent_at if progress.spared_since is None else progress.spared_since
+            for progress in self._core.progress.values()
+            if self._needs_commit_update(progress)
+        ]
+        return min(times, default=None)
 
     def _needs_commit_update(self, progress: Progress) -> bool:
         return progress.state is PeerState.REPLICATE and (

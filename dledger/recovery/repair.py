@@ -549,8 +549,8 @@ def _why(fault: FaultyRange, found: _Found) -> str:
 class NullPeerEvents:
     """Ignores all Raft messages and connection events, so that a node under repair appears to be down."""
 
-    def on_message(self, peer: str, message: object) -> None:
-        return
+    def on_message(self, peer: str, message: object) -> bool:
+        return True
 
     def on_app_message(self, peer: str, payload: bytes) -> None:
         return

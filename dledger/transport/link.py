@@ -256,10 +256,11 @@ class Link:
 class PeerEvents(Protocol):
     """Receives peer messages and connection events. Normally implemented by the Raft driver.
 
-    The `on_` methods only queue an event. Call `iterate_now` afterwards to process the queue.
+    The `on_` methods queue an event. Call `iterate_now` afterwards to process the queue, unless the only events were
+    messages for which `on_message` returned True.
     """
 
-    def on_message(self, peer: str, message: Message) -> None: ...
+    def on_message(self, peer: str, message: Message) -> bool: ...
 
     def on_app_message(self, peer: str, payload: bytes) -> None: ...
 
@@ -326,9 +327,12 @@ class LinkReader:
             self._deliver(link.reader.feed(data))
             return len(data) < LARGE_BYTES <= link.reader.read_bytes and link.reader.large_buffer is None
         link.last_received = self._monotonic()
+        is_handled = True
         for message in appends:
-            self._events.on_message(link.peer, message)
-        self._run_iteration()
+            if not self._events.on_message(link.peer, message):
+                is_handled = False
+        if not is_handled:
+            self._run_iteration()
         return True
 
     def _deliver(self, messages: Sequence[Received]) -> None:
@@ -338,10 +342,11 @@ class LinkReader:
         if not messages:
             return
         peer, events = link.peer, self._events
+        handled = 0
         for received, decoded in [(received, _decode(link, received)) for received in messages]:
             kind = received.kind
             if kind < KIND_APP:
-                events.on_message(peer, decoded)
+                handled += bool(events.on_message(peer, decoded))
             elif kind == KIND_APP:
                 events.on_app_message(peer, bytes(received.raw))
             elif kind == KIND_PING:
@@ -354,7 +359,8 @@ class LinkReader:
                 self._fetching.on_fetch(link, decoded)
             elif self._fetching is not None and kind == KIND_FETCHED:
                 self._fetching.on_fetched(peer, decoded, bytes(received.raw))
-        self._run_iteration()
+        if handled < len(messages):
+            self._run_iteration()
 
     def _run_iteration(self) -> None:
         try:

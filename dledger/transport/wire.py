@@ -376,7 +376,7 @@ class MessageReader:
         This is a fast path for `feed` followed by `decode_raft`. It returns None for any other input, or if the C
         extension is missing. The caller must then pass `data` to `feed`.
         """
-        if hot is None or self._remaining or not len(data) < HEAD_BYTES <= self.limit:
+        if hot is None or self._remaining or not len(data) < LARGE_BYTES <= self.limit:
             return None
         self.read_bytes = READ_BYTES
         return hot.read_appends(data, Append, AppendReply, Entry)

@@ -14,6 +14,7 @@ from typing import Any, Final
 
 import trio
 
+from chaos.sim.full.acknowledgement_check import AcknowledgementChecker
 from chaos.sim.full.catch_up import fall_behind
 from chaos.sim.full.mistakes import make_mistake
 from chaos.sim.full.plan import INITIAL_MEMBERS
@@ -55,7 +56,8 @@ class RaftSystem(ABC):
         self._has_fallen_behind = False
         self._is_busy = False
         self._members: tuple[str, ...] = INITIAL_MEMBERS
-        votes = VoteChecker(world.machines, self.folder, world.fail)
+        acknowledgements = AcknowledgementChecker(world, self.log_folder)
+        votes = VoteChecker(world.machines, self.folder, world.fail, acknowledgements.sent)
         world.network.taps[self.port] = votes.sent
         self._recovery = RecoveryChecker(world, votes)
 

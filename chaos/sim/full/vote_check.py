@@ -10,9 +10,9 @@ from collections.abc import Callable
 from weakref import WeakKeyDictionary
 
 from chaos.sim.machines.disk import Disk
-from chaos.sim.machines.machine import Machine
+from chaos.sim.machines.machine import BaseProcess, Machine
 from chaos.sim.machines.network import SimStream
-from dledger.core.messages import PreVoteReply, Vote, VoteReply
+from dledger.core.messages import Message, PreVoteReply, Vote, VoteReply
 from dledger.store.format import META_FILE
 from dledger.store.meta import SLOT_BYTES, SLOT_DISTANCE, SLOTS, Meta, unpack_slot
 from dledger.transport.wire import KIND_APP, MESSAGE_BYTES_MAX, MessageReader, decode_raft
@@ -21,14 +21,22 @@ from dledger.transport.wire import KIND_APP, MESSAGE_BYTES_MAX, MessageReader, d
 class VoteChecker:
     """Checks all votes of one Raft group."""
 
-    def __init__(self, machines: dict[str, Machine], folder: Callable[[str], str], fail: Callable[[str], None]) -> None:
+    def __init__(
+        self,
+        machines: dict[str, Machine],
+        folder: Callable[[str], str],
+        fail: Callable[[str], None],
+        on_message: Callable[[BaseProcess, BaseProcess, Message], None] = lambda *_: None,
+    ) -> None:
         """Create a checker for the votes of the nodes on `machines`.
 
-        `folder(name)` returns a node's Raft directory, and `fail(message)` reports a violation.
+        `folder(name)` returns a node's Raft directory, and `fail(message)` reports a violation. `on_message` gets
+        each decoded Raft message, after its sender and its receiver.
         """
         self._machines = machines
         self._folder = folder
         self._fail = fail
+        self._on_message = on_message
         self._given: dict[tuple[int, str], str] = {}
         """The candidate that got each vote, by (term, voter)."""
         self._terms: dict[str, int] = {}
@@ -44,9 +52,11 @@ class VoteChecker:
         if reader is None:
             reader = self._readers[stream] = MessageReader(MESSAGE_BYTES_MAX)
         for received in reader.feed(data):
-            if received.kind >= KIND_APP or received.raw:
+            if received.kind >= KIND_APP:
                 continue
             message = decode_raft(received)
+            assert stream.other is not None
+            self._on_message(stream.process, stream.other.process, message)
             voter = stream.process.machine.name
             if type(message) is Vote:
                 self._gives(voter, message.term, voter)
@@ -54,7 +64,6 @@ class VoteChecker:
                 if voter in self.unsure and not message.recovering:
                     self._fail(f"{voter} votes as if it had lost nothing, and no leader has confirmed its log")
                 if type(message) is VoteReply:
-                    assert stream.other is not None
                     self._gives(voter, message.term, stream.other.process.machine.name)
 
     def _gives(self, voter: str, term: int, candidate: str) -> None:

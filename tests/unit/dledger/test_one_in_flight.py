@@ -11,9 +11,11 @@ import pytest
 import trio
 
 from dledger.core.messages import Append, AppendReply, Message
+from dledger.core.replication import SPARED_ENTRIES_MAX
+from dledger.driver.leader import COMMIT_UPDATE_SECONDS
 from dledger.group import EntryView
 from dledger.wake_up import WakeUp
-from tests.support.dledger.toy import Node, ToyCluster, driver_of, toy_cluster
+from tests.support.dledger.toy import RECORD_BYTES, Node, ToyCluster, driver_of, toy_cluster
 from tests.support.env import wait_until
 
 
@@ -87,39 +89,87 @@ async def test_requests_that_are_read_together_need_no_wakeup_for_their_iteratio
 async def test_a_commit_update_is_only_sent_if_no_entry_brings_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr("dledger.config.SPARE_PAUSE_SECONDS", 0.0)
     async with level_cluster(tmp_path) as (toy, leader):
-        driver = driver_of(leader)
-        leadership = driver.leadership
-        ends: list[int] = []
+        updates: list[float] = []
+        leadership = driver_of(leader).leadership
         end_iteration = leadership._end_iteration
-        sleeps: list[int] = []
-
-        class Moments:
-            """In each of the first three moments another entry is committed."""
-
-            async def sleep(self, seconds: float) -> None:
-                sleeps.append(len(sleeps))
-                if len(sleeps) <= 3:
-                    done = trio.Event()
-                    leader.machine.put(leader.running, b"next", lambda _: done.set())
-                    leader.running.iterate_now_if_idle()
-                    await done.wait()
-                else:
-                    await trio.sleep(seconds)
-
-            def monotonic(self) -> float:
-                last_sent_at = max(progress.last_sent_at for progress in driver.core.progress.values())
-                return last_sent_at + (0.0 if len(sleeps) <= 3 else 1.0)
-
-        def counted() -> None:
-            ends.append(len(sleeps))
-            end_iteration()
-
-        monkeypatch.setattr(leadership, "_clock", Moments())
-        monkeypatch.setattr(leadership, "_end_iteration", counted)
-        await toy.put(b"two")
+        monkeypatch.setattr(
+            leadership, "_end_iteration", lambda: (updates.append(trio.current_time()), end_iteration())
+        )
+        for _ in range(4):
+            await trio.sleep(COMMIT_UPDATE_SECONDS * 0.9)
+            sent_at = trio.current_time()
+            await toy.put(b"next")
         await toy.level()
-        assert len(sleeps) == 4 and ends == [4]
+        assert updates == [pytest.approx(sent_at + COMMIT_UPDATE_SECONDS, abs=0.001)]
+
+
+@pytest.fixture
+def quick_network(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("tests.support.virtual.LATENCY_S", 0.0001)
+
+
+async def entries_for_a_burst(leader: Node, records: int) -> int:
+    """Propose three reads' worth of `records` each with no time in between, and return how many entries they take."""
+    driver, group = driver_of(leader), leader.running
+    before, outcomes = driver.store.last_index, []
+    for _ in range(3):
+        for _ in range(records):
+            leader.machine.put(group, b"next", outcomes.append)
+        driver.iterate()
+    await wait_until(lambda: len(outcomes) == 3 * records, limit=0.01, what="the commits")
+    assert set(outcomes) == {"applied"}
+    return driver.store.last_index - before
+
+
+@pytest.mark.usefixtures("quick_network")
+async def test_proposals_wait_for_the_entry_in_flight_while_commits_are_quick(tmp_path: Path) -> None:
+    async with level_cluster(tmp_path) as (toy, leader):
+        await toy.put(b"quick")
+        assert await entries_for_a_burst(leader, 1) == 2
+
+
+async def test_entries_are_pipelined_while_a_round_trip_takes_a_millisecond(tmp_path: Path) -> None:
+    async with level_cluster(tmp_path) as (toy, leader):
+        await toy.put(b"slow")
+        assert await entries_for_a_burst(leader, 1) == 3
+
+
+@pytest.mark.usefixtures("quick_network")
+async def test_large_batches_are_pipelined(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("dledger.driver.leader.COLLECTED_BYTES_MAX", 100 * RECORD_BYTES)
+    async with level_cluster(tmp_path) as (toy, leader):
+        await toy.put(b"quick")
+        assert await entries_for_a_burst(leader, 100) == 3
+
+
+@pytest.mark.usefixtures("quick_network")
+async def test_proposals_do_not_wait_long_for_an_entry_that_does_not_commit(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with level_cluster(tmp_path) as (toy, leader):
+        await toy.put(b"quick")
+        driver, group = driver_of(leader), leader.running
+        monkeypatch.setattr(driver.peers, "send", lambda *_: None)
+        before = driver.store.last_index
+        for _ in range(2):
+            leader.machine.put(group, b"next", lambda _: None)
+            group.iterate_now_if_idle()
+        assert driver.store.last_index == before + 1
+        await wait_until(lambda: driver.store.last_index == before + 2, limit=0.2, what="the second entry")
+
+
+@pytest.mark.usefixtures("quick_network")
+async def test_a_spared_follower_gets_small_batches(tmp_path: Path) -> None:
+    async with level_cluster(tmp_path) as (toy, leader):
+        await toy.put(b"two")
+        progress, store = driver_of(leader).core.progress.values(), driver_of(leader).store
+        behind = []
+        for _ in range(3 * SPARED_ENTRIES_MAX):
+            await toy.put(b"next")
+            behind.append(store.last_index + 1 - min(each.next_index for each in progress))
+        assert max(behind) == SPARED_ENTRIES_MAX - 1
 
 
 async def test_a_follower_that_was_spared_gets_the_last_entries_in_a_moment(

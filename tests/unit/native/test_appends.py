@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from dledger.core.messages import Append, AppendReply, Vote
 from dledger.core.types import HEADER_BYTES, frame_entry
-from dledger.transport.wire import HEAD_BYTES, MESSAGE_BYTES_MAX, MessageReader, decode_raft, encode_raft
+from dledger.transport.wire import LARGE_BYTES, MESSAGE_BYTES_MAX, MessageReader, decode_raft, encode_raft
 from tests.support.env import needs_extension
 
 pytestmark = needs_extension
@@ -92,7 +92,7 @@ def test_a_body_that_looks_like_a_message_is_not_taken_for_one():
 
 def test_unusual_input_is_left_to_python():
     reply = AppendReply(1, 1, True, 1, 1)
-    large = Append(1, 0, 0, 0, 0, 1, [frame_entry(1, 1, 0, 1, 1, [bytes(HEAD_BYTES)], 0, 0)])
+    large = Append(1, 0, 0, 0, 0, 1, [frame_entry(1, 1, 0, 1, 1, [bytes(LARGE_BYTES)], 0, 0)])
     for data in (written(reply, Vote(1, 2, 3, 4)), written(large), b"".join(encode_raft(reply, version=2))):
         assert read_both_ways(data) is None
     assert MessageReader().read_appends(written(reply)) is None, "the handshake has not ended"
