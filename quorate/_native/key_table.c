@@ -1,5 +1,5 @@
 /* The dedup window's `KeyDict` (broker/storage/dedup.py) as an open-addressing hash table, without a Python object per
-   number. */
+   number. It grows in small steps and is cleared without touching its slots, so neither stalls the event loop. */
 
 #include "records.h"
 
@@ -9,15 +9,23 @@
 #define BITS_MAPPED 17 /* 2 MiB, which is one huge page */
 #define PROBES 4
 #define AHEAD 16 /* a key's slot is prefetched this many rows ahead */
+#define MOVED_PER_PUT 16 /* slots; a growing table is then at most 9/16 full */
+#define BASE_MAX ((uint64_t)1 << 62)
 
 typedef struct {
-    uint64_t key, place; /* `place` is the log position + 1, or 0 if the slot is free */
+    uint64_t key, place; /* `place` is the table's base + the log position + 1. Up to the base, the slot is free. */
 } Slot;
+
+typedef struct {
+    Slot *slots; /* 2^bits slots, or NULL */
+    int bits;
+} Array;
 
 struct KeyTable {
     PyObject_HEAD
-    Slot *slots; /* 2^bits slots, at least half of them free; initially NULL */
-    int bits;
+    Array array, larger; /* `larger` has slots only while the table grows */
+    size_t moved;        /* the keys whose home in `array` is below this are in `larger`, and stale in `array` */
+    uint64_t base, highest; /* no slot has a place above `highest` */
     Py_ssize_t used;
 };
 
@@ -34,80 +42,105 @@ static size_t next_to(int bits, size_t at)
     return (at + 1) & (((size_t)1 << bits) - 1);
 }
 
-/* Return the key's slot, or the free slot where it belongs. */
-static Slot *slot_of(Slot *slots, int bits, uint64_t key)
+static const Array *array_of(const KeyTable *table, uint64_t key)
 {
-    size_t at = home_of(bits, key);
-    while (slots[at].place && slots[at].key != key)
-        at = next_to(bits, at);
-    return &slots[at];
+    return table->moved && home_of(table->array.bits, key) < table->moved ? &table->larger : &table->array;
+}
+
+/* Return the key's slot, or the free slot where it belongs. */
+static Slot *slot_of(const KeyTable *table, uint64_t key)
+{
+    const Array *array = array_of(table, key);
+    size_t at = home_of(array->bits, key);
+    while (array->slots[at].place > table->base && array->slots[at].key != key)
+        at = next_to(array->bits, at);
+    return &array->slots[at];
 }
 
 /* Return the key's slot, or NULL if the key is absent. */
 static Slot *find(const KeyTable *table, uint64_t key)
 {
-    Slot *slot = table->slots ? slot_of(table->slots, table->bits, key) : NULL;
-    return slot && slot->place ? slot : NULL;
+    Slot *slot = table->array.slots ? slot_of(table, key) : NULL;
+    return slot && slot->place > table->base ? slot : NULL;
 }
 
-/* Allocate free slots, or return NULL. Large tables use mmap, because they are short-lived and would fragment the
-   heap. */
-static Slot *new_slots(int bits)
+static void free_array(Array *array)
 {
-    if (bits < BITS_MAPPED)
-        return PyMem_Calloc((size_t)1 << bits, sizeof(Slot));
-    Slot *slots = mmap(NULL, sizeof(Slot) << bits, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANON, -1, 0);
-    if (slots == MAP_FAILED)
-        return NULL;
-#ifdef MADV_HUGEPAGE
-    madvise(slots, sizeof(Slot) << bits, MADV_HUGEPAGE); /* avoids a TLB miss for nearly every key */
-#endif
-    return slots;
-}
-
-static void free_slots(KeyTable *table)
-{
-    if (table->bits < BITS_MAPPED)
-        PyMem_Free(table->slots);
+    if (array->bits < BITS_MAPPED)
+        PyMem_Free(array->slots);
     else
-        munmap(table->slots, sizeof(Slot) << table->bits);
+        munmap(array->slots, sizeof(Slot) << array->bits);
+    *array = (Array){NULL, 0};
 }
 
-static int grow(KeyTable *table)
+/* Allocate free slots. Large arrays use mmap, because they are short-lived and would fragment the heap. */
+static int allocate(Array *array, int bits)
 {
-    int bits = table->slots ? table->bits + 1 : BITS_MIN;
-    Slot *slots = new_slots(bits);
-    if (!slots) {
+    Slot *slots = bits < BITS_MAPPED
+                      ? PyMem_Calloc((size_t)1 << bits, sizeof(Slot))
+                      : mmap(NULL, sizeof(Slot) << bits, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANON, -1, 0);
+    if (!slots || slots == MAP_FAILED) {
         PyErr_NoMemory();
         return -1;
     }
-    const Slot *end = table->slots ? table->slots + ((size_t)1 << table->bits) : NULL;
-    for (const Slot *slot = table->slots; slot < end; slot++)
-        if (slot->place)
-            *slot_of(slots, bits, slot->key) = *slot;
-    free_slots(table);
-    table->slots = slots;
-    table->bits = bits;
+    *array = (Array){slots, bits};
     return 0;
+}
+
+static void end_growth(KeyTable *table)
+{
+    free_array(&table->array);
+    table->array = table->larger;
+    table->larger = (Array){NULL, 0};
+    table->moved = 0;
+#ifdef MADV_HUGEPAGE
+    /* Huge pages avoid a TLB miss for nearly every key. Now the kernel makes them in the background, whereas the first
+       write to one can wait for many milliseconds. */
+    if (table->array.bits >= BITS_MAPPED)
+        madvise(table->array.slots, sizeof(Slot) << table->array.bits, MADV_HUGEPAGE);
+#endif
+}
+
+/* Copy the keys of the next `count` homes to the larger array. Homes keep their order there, so its pages are touched
+   one after the other. */
+static void move_keys(KeyTable *table, size_t count)
+{
+    const Array old = table->array;
+    size_t first = table->moved, size = (size_t)1 << old.bits;
+    table->moved += count;
+    for (size_t at = first; at < table->moved || old.slots[at & (size - 1)].place > table->base; at++) {
+        Slot slot = old.slots[at & (size - 1)];
+        if (slot.place > table->base && home_of(old.bits, slot.key) - first < count)
+            *slot_of(table, slot.key) = slot;
+    }
+    if (table->moved == size)
+        end_growth(table);
 }
 
 static int put_key(KeyTable *table, uint64_t key, uint64_t position)
 {
-    if ((!table->slots || (size_t)table->used >= (size_t)1 << (table->bits - 1)) && grow(table))
+    if (!table->array.slots && allocate(&table->array, BITS_MIN))
         return -1;
-    Slot *slot = slot_of(table->slots, table->bits, key);
-    table->used += !slot->place;
-    *slot = (Slot){key, position + 1};
+    int bits = table->array.bits;
+    if (!table->larger.slots && (size_t)table->used >= (size_t)1 << (bits - 1) && allocate(&table->larger, bits + 1))
+        return -1;
+    if (table->larger.slots)
+        move_keys(table, MOVED_PER_PUT);
+    Slot *slot = slot_of(table, key);
+    table->used += slot->place <= table->base;
+    *slot = (Slot){key, table->base + position + 1};
+    table->highest = Py_MAX(table->highest, slot->place);
     return 0;
 }
 
 /* Free a slot, shifting back later keys of the same probe sequence so that they are still found. */
 static void free_slot(KeyTable *table, Slot *slot)
 {
-    Slot *slots = table->slots;
-    size_t last = ((size_t)1 << table->bits) - 1, hole = slot - slots;
-    for (size_t at = next_to(table->bits, hole); slots[at].place; at = next_to(table->bits, at)) {
-        size_t home = home_of(table->bits, slots[at].key);
+    const Array *array = array_of(table, slot->key);
+    Slot *slots = array->slots;
+    size_t last = ((size_t)1 << array->bits) - 1, hole = slot - slots;
+    for (size_t at = next_to(array->bits, hole); slots[at].place > table->base; at = next_to(array->bits, at)) {
+        size_t home = home_of(array->bits, slots[at].key);
         if (((at - home) & last) >= ((at - hole) & last)) {
             slots[hole] = slots[at];
             hole = at;
@@ -119,8 +152,9 @@ static void free_slot(KeyTable *table, Slot *slot)
 
 void expect_key(const KeyTable *table, uint64_t key)
 {
-    if (table->slots)
-        prefetch(&table->slots[home_of(table->bits, key)]);
+    const Array *array = array_of(table, key);
+    if (array->slots)
+        prefetch(&array->slots[home_of(array->bits, key)]);
 }
 
 int has_key(const KeyTable *table, uint64_t key)
@@ -149,7 +183,7 @@ static PyObject *get(KeyTable *table, PyObject *number)
     const Slot *slot = find(table, key);
     if (!slot)
         Py_RETURN_NONE;
-    return PyLong_FromUnsignedLongLong(slot->place - 1);
+    return PyLong_FromUnsignedLongLong(slot->place - table->base - 1);
 }
 
 static PyObject *take(KeyTable *table, PyObject *number)
@@ -190,11 +224,15 @@ static PyObject *rows(KeyTable *table, PyObject *args)
     if (!PyArg_ParseTuple(args, "|K", &since))
         return NULL;
     PyObject *found = PyList_New(0);
-    const Slot *end = table->slots ? table->slots + ((size_t)1 << table->bits) : NULL;
-    for (const Slot *slot = table->slots; found && slot < end; slot++) {
-        if (slot->place <= since)
+    if (since >= table->highest - table->base)
+        return found;
+    if (table->larger.slots)
+        move_keys(table, ((size_t)1 << table->array.bits) - table->moved);
+    const Slot *end = table->array.slots + ((size_t)1 << table->array.bits);
+    for (const Slot *slot = table->array.slots; found && slot < end; slot++) {
+        if (slot->place <= table->base + since)
             continue;
-        PyObject *row = Py_BuildValue("(KK)", slot->key, slot->place - 1);
+        PyObject *row = Py_BuildValue("(KK)", slot->key, slot->place - table->base - 1);
         if (!row || PyList_Append(found, row))
             Py_CLEAR(found);
         Py_XDECREF(row);
@@ -202,16 +240,16 @@ static PyObject *rows(KeyTable *table, PyObject *args)
     return found;
 }
 
-/* Remove all keys. A table that was well used keeps its slots, because growing again would block the event loop. */
+/* Remove all keys. A table that was well used keeps its slots, because it will probably need them again. */
 static PyObject *clear(KeyTable *table, PyObject *Py_UNUSED(ignored))
 {
-    if (table->slots && (size_t)table->used >= (size_t)1 << (table->bits - 3)) {
-        memset(table->slots, 0, sizeof(Slot) << table->bits);
-    } else {
-        free_slots(table);
-        table->slots = NULL;
-        table->bits = 0;
+    if (table->larger.slots)
+        end_growth(table);
+    if (!table->used || (size_t)table->used < (size_t)1 << (table->array.bits - 3) || table->highest > BASE_MAX) {
+        free_array(&table->array);
+        table->highest = 0;
     }
+    table->base = table->highest;
     table->used = 0;
     Py_RETURN_NONE;
 }
@@ -239,7 +277,8 @@ static int set_item(KeyTable *table, PyObject *number, PyObject *place)
 
 static void free_table(KeyTable *table)
 {
-    free_slots(table);
+    free_array(&table->array);
+    free_array(&table->larger);
     Py_TYPE(table)->tp_free(table);
 }
 

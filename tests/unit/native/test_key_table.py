@@ -65,6 +65,32 @@ def test_a_cleared_table_is_empty_whether_it_keeps_its_memory_or_not() -> None:
         assert (len(table), table.rows(), table.get(first)) == (0, [], None)
 
 
+@pytest.mark.parametrize("count", range(510, 580, 3))
+def test_a_growing_table_lists_and_clears_its_keys(count: int) -> None:
+    """It grows from its 513th key to its 576th."""
+    rng = random.Random(count)
+    wanted = {rng.getrandbits(63): position for position in range(count)}
+    listed, cleared = native.hot.KeyTable(), native.hot.KeyTable()
+    for key, position in wanted.items():
+        listed[key] = cleared[key] = position
+    for key in list(wanted)[::3]:
+        assert listed.take(key) == wanted.pop(key)
+    assert sorted(listed.rows()) == sorted(wanted.items())
+    cleared.clear()
+    cleared[7] = 0
+    assert cleared.rows() == [(7, 0)]
+    assert not any(key in cleared for key in wanted)
+
+
+def test_a_table_with_high_positions_can_be_cleared_any_number_of_times() -> None:
+    table = native.hot.KeyTable()
+    for first in range(0, 4_000, 200):
+        wanted = [(key, (1 << 61) + key) for key in range(first, first + 200)]
+        table.enter(array("Q", [number for row in wanted for number in row]))
+        assert sorted(table.rows()) == wanted
+        table.clear()
+
+
 def test_an_invalid_key_is_rejected() -> None:
     table = native.hot.KeyTable()
     assert (table.get(1), table.take(1), len(table), table.rows(), 1 in table) == (None, None, 0, [], False)
