@@ -63,7 +63,7 @@ class Maintenance:
     async def _flush(self) -> None:
         state = self._state
         self._note_time()
-        state.queues.flush()
+        await state.queues.flush_in_steps()
         if not state.in_flight:
             clock = state.env.clock
             state.dedup.forget_old(clock.wall_ms(), clock.monotonic(), state.staging.last_store_ms)

@@ -286,11 +286,22 @@ class QueueTable:
         Other errors raise OSError.
         """
         self.is_full = False
-        if len(self._dirty) > FLUSHED_AT_ONCE:
-            self._write_tails(list(islice(self._long, LONG_AT_ONCE)))
-        else:
-            self._write_tails(list(self._dirty))
+        self._write_tails(self._to_flush())
         self.is_full = self.is_full or bool(self.files.lost)
+
+    def _to_flush(self) -> list[QueueState]:
+        return list(islice(self._long, LONG_AT_ONCE) if len(self._dirty) > FLUSHED_AT_ONCE else self._dirty)
+
+    async def flush_in_steps(self) -> None:
+        """Like `flush`, but other tasks run after the first write of each queue, which creates its directory and file.
+
+        That takes ten times as long as a later write.
+        """
+        for queue in self._to_flush():
+            if queue in self._dirty and not queue.tail_offset and not self.is_full:
+                self._write_tails([queue])
+                await trio.lowlevel.checkpoint()
+        self.flush()
 
     def _write_tails(self, queues: list[QueueState]) -> None:
         for queue in queues:
