@@ -3,19 +3,42 @@
 from __future__ import annotations
 
 import math
+from typing import TYPE_CHECKING, Final
 
 import trio
 
+from quorate.remoting.codes import SCHEDULE_TOPIC, TIMER_TOPIC
 from quorate.runtime.env import Clock
+
+if TYPE_CHECKING:
+    from broker.state.staging import Staged
+
+_POLLED_TOPICS: Final = frozenset({SCHEDULE_TOPIC, TIMER_TOPIC})
 
 
 class Changes:
     """Announces that a node has applied a log entry, changed its Raft role, or reloaded its tables."""
 
-    __slots__ = ("_next",)
+    __slots__ = ("_next", "_second")
 
     def __init__(self) -> None:
         self._next: trio.Event | None = None
+        self._second = 0
+
+    def entry_applied(self, staged: Staged) -> None:
+        """Announce a log entry, unless it has only ordinary messages and consumer offsets, which give no task work.
+
+        One entry per second of store time is announced anyway, so that `DelayTimes` notices when the node catches up.
+        """
+        if staged.count and staged.store_ms // 1000 != self._second:
+            self._second = staged.store_ms // 1000
+            self.announce()
+        for queue in staged.by_queue:
+            if queue.topic in _POLLED_TOPICS:
+                self.announce()
+        for operation in staged.ops:
+            if operation[0] != "offsets":
+                self.announce()
 
     def announce(self) -> None:
         """Wake the tasks that wait for a change. Also call this after giving such a task work outside the tables."""

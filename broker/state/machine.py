@@ -213,7 +213,7 @@ class BrokerState:
             self._loop.flush_responses()
         tables = self.tables
         tables.applied_index = index
-        self.changes.announce()
+        self.changes.entry_applied(staged)
         if staged.count:
             self.dedup.entry_applied(index, staged.store_ms, staged.dedup_rows, staged.start, staged.begun_s)
         if staged.covered:

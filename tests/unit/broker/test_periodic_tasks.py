@@ -106,6 +106,25 @@ async def test_the_services_of_an_idle_group_do_not_poll(tmp_path: Path) -> None
     assert ran["TimerService.run"] == 4, "only the leader wakes, to broadcast its time"
 
 
+async def test_ordinary_messages_and_offsets_seldom_wake_the_services(tmp_path: Path) -> None:
+    async with cluster_of(1, tmp_path) as (cluster, client):
+        address, steps = cluster.address("n0"), _Steps()
+        await client.call(address, RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, None, b'{"groupName": "CG"}')
+        await client.call(address, RequestCode.SEND_MESSAGE_V2, send_ext(), b"x")
+        await trio.sleep(3)
+        trio.lowlevel.add_instrument(steps)
+        for offset in range(80):
+            await client.call(address, RequestCode.SEND_MESSAGE_V2, send_ext(), b"x")
+            commit = {"consumerGroup": "CG", "topic": "T", "queueId": 0, "commitOffset": offset}
+            await client.call(address, RequestCode.UPDATE_CONSUMER_OFFSET, commit)
+            await trio.sleep(0.05)
+        trio.lowlevel.remove_instrument(steps)
+    ran = {name.split(".", 3)[-1]: count for name, count in steps.by_task.items()}
+    assert ran["Maintenance._log_offsets"] >= 20
+    for service in ("DelayService.run", "TimerService.run", "PopReviver.run"):
+        assert 4 <= ran[service] <= 16, "a poll every 100 ms would make 40"
+
+
 async def test_an_idle_wait_misses_no_change() -> None:
     changes, clock = Changes(), RealClock()
     idle = IdleWait(changes, clock)
