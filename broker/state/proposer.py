@@ -65,12 +65,11 @@ class Proposer:
         staged: Staged | None = self._raft.staged_of_open_batch()
         if staged is None:
             staged = Staged(physical_offset)
-            # Read the clocks once per batch, which is sealed within the driver iteration.
+            # Read the clocks once per batch.
             staged.begun_s = self._clock.monotonic()
             staged.store_ms = self._staging.next_store_ms()
             self._raft.set_open_staged(staged)
             self._in_flight.open(staged)
-            self._raft.schedule_iteration()
         return staged
 
     def append(
@@ -181,7 +180,6 @@ class Proposer:
             mark_fail_stop(error)  # the entry is staged, and the log may or may not have it
             raise
         self._tables.operation_bytes += len(tail)
-        self._raft.schedule_iteration()
 
     def ensure_topic(self, config: TopicConfig, done: Done) -> None:
         """Create a topic if necessary, and call `done` once the topic exists.
