@@ -5,7 +5,7 @@ UNIQ_KEY, body CRC) to the message's log position. Only hashes are stored, so ea
 message and checking its age. Collisions are resolved by probing.
 
 The window consists of two hash tables ("generations"), and the older one is dropped periodically. The store timestamps
-in the log decide when, so every replica drops it at the same entry.
+in the log decide when, so the replicas drop it within the same second of the log.
 
 A key is added before its message commits, and the response to a duplicate waits until the original commits. Only
 messages from clients are tracked, because redeliveries, delayed deliveries and dead letters reuse their key on purpose.

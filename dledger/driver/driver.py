@@ -269,10 +269,16 @@ class Driver:
         """Queue a Raft message, or acknowledge it on the fast path. Returns True if it needs no iteration."""
         steady, store = self._steady, self.store
         if type(message) is Append:
-            if peer == steady.leader and not self._inbox and steady.accept(message):
-                if steady.acknowledge(peer, message):
-                    return not steady.is_full
-            elif message.entries and store.unwritten and store.unwritten_bytes > self._config.uncommitted_bytes_max:
+            try:
+                if peer == steady.leader and not self._inbox and steady.accept(message):
+                    if steady.acknowledge(peer, message):
+                        return not steady.is_full
+                    self._inbox.append(Receive(self._monotonic(), peer, message))
+                    return False
+            except Exception as error:
+                mark_fail_stop(error)  # the store may have entries that the core would never get
+                raise
+            if message.entries and store.unwritten and store.unwritten_bytes > self._config.uncommitted_bytes_max:
                 # Backpressure for a full or stalled disk: drop the entries instead of buffering them. The next
                 # heartbeat finds the gap, and the leader probes until there is space.
                 self.counters["entries_dropped"] += len(message.entries)
@@ -632,8 +638,11 @@ class Driver:
                 raise CoreStopped(f"unknown effect {effect!r}")
 
     def _append(self, entries: Sequence[Entry]) -> None:
-        if entries[0].index > self.store.last_index:  # otherwise the follower's fast path has added them
-            self.store.accept(entries)
+        store, last = self.store, entries[-1]
+        if entries[0].index > store.last_index:
+            store.accept(entries)
+        elif store.head_crc_at(last.index) != last.head_crc:  # the follower's fast path must have added all of them
+            raise CoreStopped(f"the log store has entry {entries[0].index}, but not the core's entry {last.index}")
         if self.role is not Role.LEADER:
             self._unstaged.extend(entries)
 

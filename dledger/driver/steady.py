@@ -23,7 +23,6 @@ from dledger.driver.flusher import LogFlusher
 from dledger.errors import CoreStopped
 from dledger.store.log_store import LogStore
 from dledger.transport.peers import Peers
-from quorate.runtime.boundaries import mark_fail_stop
 
 KEPT_SECONDS_MAX = 0.020
 """An Append that arrives this long after an iteration starts the next one. No timer is needed: when entries cease, the
@@ -106,14 +105,10 @@ class SteadyFollower:
         Returns False, without a reply, if the disk is full or slow. The core must then get `message` next.
         """
         store, last = self._store, self._reply
-        try:
-            self._flusher.write(is_sampled=not self.kept)
-            if store.unwritten:
-                return False
-            self._note_last(store, store.last_index)  # before anything is acknowledged
-        except Exception as error:
-            mark_fail_stop(error)  # this runs inside the failure boundary of the leader's connection
-            raise
+        self._flusher.write(is_sampled=not self.kept)
+        if store.unwritten:
+            return False
+        self._note_last(store, store.last_index)  # before anything is acknowledged
         self._reply = AppendReply(last.term, message.seq, True, store.last_index, last.durable, 0, 0, last.disk_ok)
         self._peers.send(peer, self._reply)
         self.kept += message.entries

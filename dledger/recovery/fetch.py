@@ -345,14 +345,17 @@ class FetchServer:
     def _lease_for(self, link: Link, fetch: Fetch, response: FetchResponse) -> None:
         """Update the lease that keeps segments from being deleted while a peer copies them.
 
-        The peer's request `fetch` starts the lease if it asks for the list of segments, and renews the lease if it asks
-        for segment data.
+        The peer's request `fetch` starts the lease if it asks for the list of segments, renews the lease if it asks for
+        segment data, and ends the lease if it asks for zero bytes.
         """
         peer = link.peer
         if response.leased_position is not None:
             self.lease(peer, response.leased_position, LEASE_SECONDS, link)
         elif fetch.kind is FetchKind.CHUNK and peer in self._leases:
-            self.lease(peer, fetch.first, LEASE_SECONDS, link)
+            if fetch.number:
+                self.lease(peer, fetch.first, LEASE_SECONDS, link)
+            else:
+                del self._leases[peer]
 
     async def _serve(self, peer: str) -> None:
         waiting = self._waiting[peer]

@@ -326,7 +326,7 @@ def draw_wide(seed: int) -> FullPlan:
         kind=kind,
         spares=rng.choice((0, 1, 2)),
         flush="sync" if rng.random() < 0.5 else "async",
-        latency=rng.choice((0.0002, 0.0005, 0.001, 0.005)),
+        latency=rng.choice((0.0001, 0.0005, 0.001, 0.005)),
         jitter=rng.choice((0.0, 0.0, 0.001, 0.01)),
         drift=rng.choice((0.0, 0.001, 0.05)),
         sync_seconds=rng.choice((0.0002, 0.001, 0.005, 0.02)),

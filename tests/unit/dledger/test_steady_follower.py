@@ -180,9 +180,12 @@ async def test_an_entry_that_cannot_be_written_is_acknowledged_only_later(tmp_pa
         assert len(follower.node.machine.pending) == 1
 
 
-async def test_a_failure_on_the_fast_path_ends_the_node_and_not_only_the_connection(tmp_path: Path) -> None:
+@pytest.mark.parametrize(("part", "method"), [("store", "accept"), ("store", "write"), ("peers", "send")])
+async def test_a_failure_on_the_fast_path_ends_the_node_and_not_only_the_connection(
+    tmp_path: Path, part: str, method: str
+) -> None:
     async with isolated(tmp_path) as follower:
-        follower.driver._steady._note_last = lambda *_: 1 / 0
+        setattr(getattr(follower.driver, part), method, lambda *_: 1 / 0)
         boundaries = Boundaries(follower.node.cluster.env.clock, get_logger("test"))
         with pytest.raises(ZeroDivisionError), boundaries.connection(follower.leader):
             follower.is_fast(follower.next_append())
@@ -194,6 +197,17 @@ async def test_the_node_stops_if_the_core_would_have_replied_otherwise(tmp_path:
         assert follower.is_fast(follower.next_append())
         follower.driver.core.has_space = False
         with pytest.raises(CoreStopped, match="this follower has sent AppendReply"):
+            follower.driver.iterate()
+        follower.driver._is_broken = True
+
+
+async def test_the_node_stops_if_the_store_has_only_some_of_the_entries_that_the_core_appends(tmp_path: Path) -> None:
+    async with isolated(tmp_path) as follower:
+        first = follower.next_append()
+        follower.store.accept(first.entries)
+        follower.driver._steady.leader = None
+        follower.is_fast(replace(first, entries=[*first.entries, *follower.next_append().entries]))
+        with pytest.raises(CoreStopped, match="the log store has entry"):
             follower.driver.iterate()
         follower.driver._is_broken = True
 
