@@ -134,7 +134,7 @@ class FastSends:
                 stored += encoded.sends
                 with PENDING_CHANGE:
                     state.staging.last_store_ms = store_ms
-                    staged = state.proposer.open_staged(capacity.position)
+                    staged = state.proposer.open_staged(capacity.position, store_ms)
                     staged.store_ms = store_ms
                     raft.add_packed(encoded.records, encoded.messages)
                     staged.count += encoded.messages

@@ -56,18 +56,18 @@ class Proposer:
         self._when_registered = when_registered
         self._topic_waiters: dict[str, list[Done]] = {}
 
-    def open_staged(self, physical_offset: int) -> Staged:
+    def open_staged(self, physical_offset: int, store_ms: int = 0) -> Staged:
         """Return the `Staged` of the log entry that the leader is filling. It collects the changes to apply at commit.
 
         For the entry's first message, this creates a `Staged` that starts at log position `physical_offset`. Call this
-        after `RaftGroup.reserve`.
+        after `RaftGroup.reserve`, which schedules the entry. Pass its store time if you have already chosen one.
         """
         staged: Staged | None = self._raft.staged_of_open_batch()
         if staged is None:
             staged = Staged(physical_offset)
             # Read the clocks once per batch.
             staged.begun_s = self._clock.monotonic()
-            staged.store_ms = self._staging.next_store_ms()
+            staged.store_ms = store_ms or self._staging.next_store_ms()
             self._raft.set_open_staged(staged)
             self._in_flight.open(staged)
         return staged

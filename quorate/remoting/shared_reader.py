@@ -131,16 +131,16 @@ class SharedReader:
             began = monotonic()
             with self._fast_path_boundary:
                 if (gathered := self._fast_path(streams.descriptor, streams.known)) is not None:
-                    self._take_gathered(*gathered)
+                    self._take_gathered(*gathered, began)
                     slices.spent += monotonic() - began
                     return
         self._ready = [(stream, requests, None) for stream, requests in streams.ready()]
 
-    def _take_gathered(self, reads: list[Unparsed], others: list[tuple[int, memoryview | None]]) -> None:
+    def _take_gathered(self, reads: list[Unparsed], others: list[tuple[int, memoryview | None]], now: float) -> None:
         """Pass all `reads` to the handler at once. What it leaves is served later, like the `others`."""
         if reads:
             assert self._take_unparsed is not None
-            self._is_taken, now = True, self._clock.monotonic()
+            self._is_taken = True
             for connection, _data, _start in reads:
                 connection.last_activity = now
             for connection, data, start in self._take_unparsed(reads):
