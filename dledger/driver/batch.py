@@ -239,6 +239,15 @@ class OpenBatch:
         """The position at which the log will end, once everything proposed so far is appended."""
         return self._end if self._parts else self.log_end
 
+    @property
+    def has_several_parts(self) -> bool:
+        """Whether records were added to the open batch more than once."""
+        return len(self._parts) > 1
+
+    def is_below(self, records: int, nbytes: int) -> bool:
+        """Return whether nothing is proposed but an open batch with fewer than `records` and `nbytes`."""
+        return not self.sealed and self._count < records and self.end_position - self.log_end < nbytes
+
     def seal(self) -> None:
         parts = self._parts
         if parts:

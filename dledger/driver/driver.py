@@ -726,6 +726,7 @@ class Driver:
                 *self._hard_state.services,
                 *self._flusher.services,
                 self.leadership.send_commit_updates,
+                self.leadership.pacer.run,
                 self._run_ticker,
                 self.feed.run,
                 self.retention.run,

@@ -23,6 +23,7 @@ from dledger.core.types import HEADER_BYTES, Entry, EntryType, frame_entry, next
 from dledger.disk_health import DiskMonitor
 from dledger.driver.applier import Applier
 from dledger.driver.batch import OpenBatch, Proposal
+from dledger.driver.pacing import Pacer
 from dledger.driver.reads import Done
 from dledger.driver.roster import Roster
 from dledger.driver.throttle import Throttle
@@ -113,6 +114,7 @@ class Leadership:
         self._control = ControlEntries(store, core, segment_bytes)
         self._transfers = Transfers()
         self._round_trips = RoundTrips(metrics.replicate)
+        self.pacer = Pacer(env, schedule_iteration)
         self._throttle = Throttle()
         self._is_throttling = False
         self._commits = 0
@@ -178,11 +180,14 @@ class Leadership:
 
         A round of replication costs three nodes about the same for one message as for a hundred. The wait adds up to a
         round trip, so it applies only while commits are quick. Otherwise, and for large batches, entries are pipelined.
+        While the CPU is short, the `Pacer` may hold a batch of records a little longer.
         """
-        store, applier = self._store, self._applier
+        store, applier, batch, pacer = self._store, self._applier, self._batch, self.pacer
+        if pacer.wanted and batch.is_below(pacer.wanted, COLLECTED_BYTES_MAX) and pacer.holds():
+            return True
         return (
             store.last_index > applier.commit_index
-            and self._batch.end_position - store.position_end < COLLECTED_BYTES_MAX
+            and batch.end_position - store.position_end < COLLECTED_BYTES_MAX
             and self._clock.monotonic() - applier.quick_commit_at < QUICK_COMMIT_VALID_SECONDS
         )
 
@@ -195,8 +200,12 @@ class Leadership:
         batch = self._batch
         if batch.leading:
             if not batch.is_empty and (self._control.asked or self._transfers.wanted or not self.is_collecting()):
+                before = self._applier.waiting_records
+                is_concurrent = before > 0 or batch.has_several_parts
                 proposals = batch.take_sealed()
                 self._propose_batch(proposals, now)
+                after = self._applier.waiting_records
+                self.pacer.proposed(now, after - before, after if is_concurrent else 0)
                 for proposal in proposals:
                     if len(proposal.entry.frame) >= FROM_FILE_BYTES:
                         self._write(is_sampled=is_sampled)  # first, so that large entries can be sent from the file

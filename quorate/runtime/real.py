@@ -74,6 +74,14 @@ def _read_boot_id() -> str:
         return uuid.uuid4().hex
 
 
+def _cpu_wait() -> float:
+    try:
+        with open("/proc/thread-self/schedstat", "rb", buffering=0) as file:
+            return int(file.read().split()[1]) / 1e9
+    except OSError:
+        return 0.0
+
+
 class _Workers:
     """A bounded pool of worker threads, separate from the threads that sync files."""
 
@@ -130,5 +138,6 @@ def real_env(
         run_in_thread=_Workers(_WORKERS).run,
         wait_in_thread=_Workers(_WAITERS).run,
         write_marker=MemoryWriteMarker if IS_POSIX else None,
+        cpu_wait=_cpu_wait,
         resolve_host=numeric_host,
     )

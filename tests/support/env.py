@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 import trio
+from attrs import evolve
 
 from quorate._native import hot
 from quorate.runtime import write_marker
@@ -33,7 +34,8 @@ virtual_machine: VirtualMachine | None = None
 
 def seeded_env(seed: int) -> Env:
     """Return the real environment with random numbers that follow from the seed and the name of the stream."""
-    return real_env(lambda name: random.Random(f"{seed}/{name}"))
+    env = real_env(lambda name: random.Random(f"{seed}/{name}"))
+    return evolve(env, cpu_wait=lambda: 0.0)  # the load of the machine must not change what a test does
 
 
 def test_env(folder: object = None, *, seed: int = 0) -> Env:
