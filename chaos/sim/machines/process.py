@@ -50,6 +50,7 @@ class Process(BaseProcess):
             net=SimNet(self, network),
             run_in_thread=self.run_in_thread,
             write_marker=partial(SimWriteMarker, self),
+            cpu_wait=lambda: machine.clock.monotonic() * (machine.seed % 2),  # short of CPU in every other simulation
         )
 
     def _stream(self, name: str) -> Random:

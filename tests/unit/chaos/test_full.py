@@ -15,6 +15,7 @@ from click.testing import CliRunner
 from broker.remoting.consumer import ConsumerProcessor
 from broker.state.machine import BrokerState
 from broker.state.offsets import FormerOffsets
+from broker.state.staging import Staging
 from chaos import commands
 from chaos.commands import chaos_group
 from chaos.selftest import brokers, deliveries, ledger, pops, transactions
@@ -33,7 +34,11 @@ from chaos.sim.machines.process import Process
 from chaos.sim.scenario import Scenario, draw_schedule
 from chaos.sim.scenario_file import BadScenario, read_scenario, write_scenario
 from dledger import lifecycle
+from dledger.driver.leader import Leadership
+from dledger.driver.pacing import Pacer
+from dledger.driver.steady import SteadyFollower
 from dledger.group import RaftGroup
+from quorate._native import IS_COMPILED
 from quorate.runtime.boundaries import CONNECTION, TASK, Boundaries, Boundary
 from quorate.runtime.logs import get_logger
 from tests.support.simulator import short_full_plan
@@ -160,6 +165,29 @@ def test_a_slow_disk_without_a_next_segment_costs_no_busy_loop(monkeypatch: pyte
     result = run_plan(plan)
     assert result.ok, result.violation
     assert result.counts["disk_faults"]
+
+
+@pytest.mark.chaos
+@pytest.mark.parametrize(
+    ("kind", "paths"),
+    [
+        ("groups", [(Pacer, "holds"), (SteadyFollower, "acknowledge")]),
+        ("cluster", [(Leadership, "is_collecting"), *([(Staging, "stage_entries")] if IS_COMPILED else [])]),
+    ],
+)
+def test_the_fast_paths_of_replication_run_under_faults(kind: str, paths: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    taken = set()
+
+    def noted(name: str, method: Any, *arguments: Any) -> Any:
+        if result := method(*arguments):
+            taken.add(name)
+        return result
+
+    for owner, name in paths:
+        method = getattr(owner, name)
+        monkeypatch.setattr(owner, name, lambda *arguments, name=name, method=method: noted(name, method, *arguments))
+    assert run_plan(small(1, kind=kind, rate=200.0, flush="async", latency=0.0001)).violation is None
+    assert taken == {name for _, name in paths}
 
 
 @pytest.mark.chaos
