@@ -13,6 +13,7 @@ from typing import Final
 import trio
 
 from quorate.runtime.env import Env
+from quorate.runtime.poller import postpone_reads
 
 PACE_SECONDS: Final = 0.003
 """A batch may wait for more records until this long after the previous entry."""
@@ -40,6 +41,7 @@ class Pacer:
         self._waited: float | None = None
         """`Env.cpu_wait` at the start of the window, or None if it was not needed."""
         self._entries = self._records = self._peak = 0
+        self._seconds_per_record = 0.0
         self._timer = trio.CancelScope()
         self._is_armed = False
 
@@ -49,6 +51,8 @@ class Pacer:
         if left > 0 and not self._is_armed:
             self._is_armed = True
             self._timer.relative_deadline = left + GRACE_SECONDS
+            if self.wanted * self._seconds_per_record >= left:  # the batch will hardly fill sooner
+                postpone_reads(left)  # waking up for each send costs more than the round
         return left > 0
 
     def proposed(self, now: float, records: int, in_flight: int) -> None:
@@ -71,6 +75,7 @@ class Pacer:
         if before is not None and waited is not None:
             is_short = waited - before > WAITING_SHARE * (now - self._window_start)
         self.wanted = min(RECORDS_MAX, self._peak // 2) if is_short else 0
+        self._seconds_per_record = (now - self._window_start) / max(1, self._records)
         self._window_start = now
         self._entries = self._records = self._peak = 0
 

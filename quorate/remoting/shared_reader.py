@@ -100,7 +100,7 @@ class SharedReader:
         async with trio.open_nursery() as nursery:
             read = partial(self._read, nursery)
             while True:
-                await read_while(self._streams.descriptor, read)
+                await read_while(self._streams.descriptor, read, can_wait=True)
                 while self._ready:
                     await trio.lowlevel.checkpoint()
                     read()

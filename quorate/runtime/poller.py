@@ -10,6 +10,7 @@ docs/decisions/0014-single-poller-task.md.
 
 from __future__ import annotations
 
+import math
 import select
 from collections.abc import Callable
 from typing import Any, Final, TypeAlias
@@ -38,6 +39,7 @@ class _Reader:
 
     task: trio.lowlevel.Task
     read: Read
+    can_wait: bool
     error: BaseException | None = None
 
 
@@ -73,15 +75,17 @@ class _Poller:
         """An epoll object that watches all registered sockets. The polling task sleeps until it becomes readable."""
         self._all_descriptors = select.poll()
         self._all_descriptors.register(loop.descriptor, select.POLLIN)
+        self._postponed_until = math.inf
+        """While this is finite, the readers that can wait are not polled."""
 
-    async def read_while(self, descriptor: int, read: Read) -> None:
+    async def read_while(self, descriptor: int, read: Read, can_wait: bool) -> None:
         def cancel(_: object) -> trio.lowlevel.Abort:
             self._remove(descriptor)
             return trio.lowlevel.Abort.SUCCEEDED
 
         self._epoll.register(descriptor, select.EPOLLIN)
         self._all_descriptors.register(descriptor, select.POLLIN)
-        reader = self._readers[descriptor] = _Reader(trio.lowlevel.current_task(), read)
+        reader = self._readers[descriptor] = _Reader(trio.lowlevel.current_task(), read, can_wait)
         try:
             await trio.lowlevel.wait_task_rescheduled(cancel)
         finally:
@@ -98,10 +102,18 @@ class _Poller:
         self._all_descriptors.unregister(descriptor)
         return self._readers.pop(descriptor)
 
+    def postpone(self, until: float) -> None:
+        self._postponed_until = until
+        for descriptor, reader in self._readers.items():
+            if reader.can_wait:
+                self._all_descriptors.modify(descriptor, select.POLLIN if until == math.inf else 0)
+
     async def run(self) -> None:
         with self._epoll:
             while True:
                 await trio.lowlevel.wait_readable(self._epoll.fileno())
+                if self._postponed_until < math.inf:  # or trio would wake this task again at once
+                    self.postpone(math.inf)
                 self._call_readers()
 
     def _call_readers(self) -> None:
@@ -124,6 +136,11 @@ class _Poller:
             left = min(until, loop.next_deadline()) - now()
             if left <= 0 or loop.ready:
                 return
+            if self._postponed_until < math.inf:
+                if readable := poll(max(0.0, min(left, self._postponed_until - now())) * 1000):
+                    continue
+                self.postpone(math.inf)
+                left = max(0.0, min(until, loop.next_deadline()) - now())
             readable = poll(left * 1000)
             if readable:
                 self._on_round()
@@ -152,15 +169,15 @@ def start_poller(on_round: Callable[[], None]) -> bool:
     return True
 
 
-async def read_while(descriptor: int, read: Read) -> None:
+async def read_while(descriptor: int, read: Read, *, can_wait: bool = False) -> None:
     """Call `read` whenever the descriptor is readable, until `read` returns False or `notify_closing` is called.
 
     `read` may run in the task that polls all sockets, but its exceptions are still raised in the calling task. Once the
-    calling task is cancelled, `read` is not called again.
+    calling task is cancelled, `read` is not called again. `postpone_reads` affects only a reader that `can_wait`.
     """
     poller = _current_poller.get()
     if poller is not None:
-        await poller.read_while(descriptor, read)
+        await poller.read_while(descriptor, read, can_wait)
         return
     while True:
         try:
@@ -169,6 +186,13 @@ async def read_while(descriptor: int, read: Read) -> None:
             return
         if not read():
             return
+
+
+def postpone_reads(seconds: float) -> None:
+    """Let data accumulate for the readers that can wait, for `seconds` or until trio has other work."""
+    poller = _current_poller.get()
+    if poller is not None:
+        poller.postpone(PlainTime.current_time() + seconds)
 
 
 def notify_closing(descriptor: int) -> None:

@@ -12,7 +12,7 @@ from trio.testing import wait_all_tasks_blocked
 from quorate.runtime import poller
 from quorate.runtime.clock import PlainTime
 from quorate.runtime.net import TcpNet
-from quorate.runtime.poller import notify_closing, read_while, start_poller
+from quorate.runtime.poller import notify_closing, postpone_reads, read_while, start_poller
 from quorate.runtime.readable import CAN_WATCH
 from tests.support.env import HANG_S
 
@@ -183,3 +183,40 @@ def test_a_stream_that_has_ended_leaves_its_descriptor_to_the_next(is_open, ende
 
     run(test, is_open)
     assert heard == [b"first", b"second"]
+
+
+@pytest.mark.skipif(not CAN_WATCH, reason="needs the polling task")
+@pytest.mark.parametrize("ending", ["time", "another task"])
+def test_only_readers_that_can_wait_are_postponed(pair, ending):
+    (client, patient), (peer, urgent) = pair(), pair()
+    heard, finished = [], trio.Event()
+
+    def read_patient():
+        heard.append(patient.recv(1))
+        return False
+
+    def read_urgent():
+        heard.append(urgent.recv(1))
+        if len(heard) == 1:
+            postpone_reads(LONG_S)
+            client.send(b"c")
+        if len(heard) < 5:
+            peer.send(b"p")
+        elif ending == "time":
+            postpone_reads(0.001)
+        else:
+            finished.set()
+        return True
+
+    async def test(nursery):
+        nursery.start_soon(finished.wait)
+        nursery.start_soon(read_while, urgent.fileno(), read_urgent)
+        nursery.start_soon(start)
+        await read_while(patient.fileno(), read_patient, can_wait=True)
+
+    async def start():
+        await wait_all_tasks_blocked()
+        peer.send(b"p")
+
+    run(test)
+    assert heard == [b"p"] * 5 + [b"c"]

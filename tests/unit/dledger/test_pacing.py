@@ -70,3 +70,17 @@ async def test_only_entries_of_overlapping_requests_count_as_concurrent(tmp_path
             put(leader)
         await toy.put(b"last")
         assert pacer._peak >= 3
+
+
+@pytest.mark.parametrize(("records", "is_postponed"), [(4, True), (200, False)])
+async def test_reads_are_postponed_only_if_the_batch_would_wait_until_the_end_anyway(
+    records: int, is_postponed: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    postponed: list[float] = []
+    monkeypatch.setattr("dledger.driver.pacing.postpone_reads", postponed.append)
+    pacer = Pacer(evolve(test_env(), cpu_wait=trio.current_time), lambda: None)
+    for _ in range(30):
+        await trio.sleep(WINDOW_SECONDS / 10)
+        pacer.proposed(trio.current_time(), records, 64)
+    assert pacer.holds() and pacer.holds()
+    assert postponed == [pytest.approx(PACE_SECONDS)] * is_postponed
