@@ -1,7 +1,7 @@
 """Tells the C extension where to store delayed messages and half messages, and on which terms.
 
 Such messages are *deferred*: they wait in a system topic until they are due or committed. The extension asks once per
-socket read for each kind that it meets, and then does for each message what `Destinations.of` does.
+call for each kind that it meets, and then does for each message what `Destinations.of` does.
 """
 
 from __future__ import annotations

@@ -159,7 +159,9 @@ class NativePulls:
             else:
                 for part in without_sent(*left):
                     conn.write(part)
-            conn.flush()
+            # A failed flush closes the connection, so the server flushes it only after the rest of its read.
+            if not others or others[-1][0] != conn.direct[0]:
+                conn.flush()
         if served:
             self._record(served)
         return sends, others

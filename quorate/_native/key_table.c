@@ -169,6 +169,17 @@ int enter_key(KeyTable *table, KeyRow *row)
     return put_key(table, row->key, row->position);
 }
 
+void drop_keys(KeyTable *table, const Buffer *rows)
+{
+    for (size_t at = 0; at < (size_t)rows->used; at += sizeof(KeyRow)) {
+        KeyRow row;
+        memcpy(&row, PyBytes_AS_STRING(rows->bytes) + at, sizeof row);
+        Slot *slot = find(table, row.key);
+        if (slot)
+            free_slot(table, slot);
+    }
+}
+
 static int read_key(PyObject *number, uint64_t *key)
 {
     *key = PyLong_AsUnsignedLongLong(number);

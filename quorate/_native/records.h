@@ -217,6 +217,9 @@ int has_key(const KeyTable *table, uint64_t key);
    error. */
 int enter_key(KeyTable *table, KeyRow *row);
 
+/* Remove the keys of the `KeyRow`s in `rows`. */
+void drop_keys(KeyTable *table, const Buffer *rows);
+
 /* Initialize this file's globals. Call it once, before any other function here. Returns -1 on error. */
 int prepare_records(void);
 

@@ -865,6 +865,8 @@ PyObject *encode_sends(PyObject *Py_UNUSED(module), PyObject *args)
     if (reads && (run.responded = PyList_New(0)) && (run.declined = PyList_New(0)) && (run.usage = PyList_New(0))
         && (postponed = encode_reads(&run, reads)))
         report_derived_keys(&run);
+    if (PyErr_Occurred()) /* no record is stored, so a retry must not wait for one as its duplicate */
+        drop_keys(run.current, &run.dedup_rows);
     PyObject *by_queue = take_units(queues, run.queue_count);
     clear_deferrer(&deferrer);
     PyObject *all = take_all((Buffer *[]){&run.records, &run.rows.hashes, &run.rows.positions, &run.dedup_rows}, 4);

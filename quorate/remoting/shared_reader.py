@@ -81,6 +81,8 @@ class SharedReader:
         """Whether the handler has got requests since the last call of `on_read_done`."""
         self._boundaries = boundaries
         self._fast_path_boundary = boundaries.connection("-", self._close_cached)
+        self._offered: list[Unparsed] = []
+        self._offer_boundary = boundaries.connection("-", self._close_offered)
         self._receive_boundary = boundaries.connection("-")
         self._streams = ReadableStreams[Receiver]()
         self._ready: list[tuple[SocketStream, Receiver, Buffer | None]] = []
@@ -143,12 +145,19 @@ class SharedReader:
             self._is_taken = True
             for connection, _data, _start in reads:
                 connection.last_activity = now
-            for connection, data, start in self._take_unparsed(reads):
-                if connection.direct is not None:
-                    others.append((connection.direct[0], data[start:]))
+            self._offered = reads
+            with self._offer_boundary:
+                for connection, data, start in self._take_unparsed(reads):
+                    if connection.direct is not None:
+                        others.append((connection.direct[0], data[start:]))
+            self._offered = []
         for descriptor, rest in others:
             if (watched := self._streams.get(descriptor)) is not None:
                 self._ready.append((*watched, rest))
+
+    def _close_offered(self, reason: str) -> None:
+        for connection, _data, _start in self._offered:
+            connection.close(reason)
 
     def _close_cached(self, reason: str) -> None:
         """Close the connections of the fast path, which may have read a request from any of them before it failed."""

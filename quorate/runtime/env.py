@@ -7,6 +7,7 @@ virtual time.
 
 from __future__ import annotations
 
+import math
 import random
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
@@ -270,7 +271,7 @@ class Env:
     wait_in_thread: Callable[..., Any] = Factory(lambda env: env.run_in_thread, takes_self=True)
     """Like `run_in_thread`, but uses threads reserved for the Raft log's disk I/O, so that other work cannot delay
     it."""
-    cpu_wait: Callable[[], float] = lambda: 0.0
-    """Returns the total seconds for which the calling thread was ready to run but had no CPU, or 0 if unknown."""
+    cpu_wait: Callable[[], float] = lambda: math.nan
+    """Returns the total seconds for which the calling thread was ready to run but had no CPU, or NaN if unknown."""
     resolve_host: Callable[[str], str | None] = lambda _host: None
     """`env.resolve_host(name)` returns one IP address of a host, or None. It blocks, so call it in a worker thread."""

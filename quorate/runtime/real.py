@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import random
 import secrets
@@ -78,8 +79,8 @@ def _cpu_wait() -> float:
     try:
         with open("/proc/thread-self/schedstat", "rb", buffering=0) as file:
             return int(file.read().split()[1]) / 1e9
-    except OSError:
-        return 0.0
+    except (OSError, IndexError, ValueError):
+        return math.nan
 
 
 class _Workers:

@@ -247,7 +247,7 @@ async def test_a_former_leader_forwards_the_sends_of_its_known_producers(has_tls
         assert offsets == [first, first + 1, first + 2]
 
 
-async def test_an_exception_while_storing_closes_only_the_known_connections(
+async def test_an_exception_while_storing_closes_only_the_connections_that_were_read(
     has_tls: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with group_of(1, 2, tmp_path, has_tls) as group:
@@ -255,5 +255,37 @@ async def test_an_exception_while_storing_closes_only_the_known_connections(
             patch.setattr(SendProcessor, "store_reads", lambda *_: 1 / 0)
             group.producers[0].put(group.producers[0].send())
             await wait_until(lambda: group.producers[0].conn.is_closed)
-        assert len(contained) == 1
+        assert len(contained) == 1 and not group.producers[1].conn.is_closed
         await group.connect()
+
+
+async def test_an_exception_for_one_producer_does_not_make_the_sends_of_others_duplicates(
+    has_tls: bool, tmp_path: Path
+) -> None:
+    async with group_of(3, 3, tmp_path, has_tls) as group:
+        *healthy, broken = group.producers
+        with observe_contained() as contained:
+            broken.conn.peer = None
+            for producer in group.producers:
+                producer.put(producer.send())
+            assert [(await producer.responses())[0].code for producer in healthy] == [OK, OK]
+        assert contained
+
+
+async def test_sends_that_were_read_behind_a_pull_are_stored_although_its_response_fails(
+    has_tls: bool, tmp_path: Path
+) -> None:
+    async with group_of(1, 1, tmp_path, has_tls) as group:
+        [producer] = group.producers
+        for _ in range(4):
+            producer.put(producer.pull(0))
+            await producer.responses()
+        first = group.pending_offset
+        producer.put(producer.pull(0) + b"".join(producer.send(flag=2) for _ in range(5)))
+        producer.stream.reset_on_close()
+        producer.stream.abort()
+        reset = select.poll()
+        reset.register(producer.conn._stream.descriptor, select.POLLHUP)
+        assert reset.poll(HANG_S * 1000)
+        await wait_until(lambda: producer.conn.is_closed)
+        assert group.pending_offset == first + 5
