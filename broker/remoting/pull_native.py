@@ -160,7 +160,7 @@ class NativePulls:
                 for part in without_sent(*left):
                     conn.write(part)
             # A failed flush closes the connection, so the server flushes it only after the rest of its read.
-            if not others or others[-1][0] != conn.direct[0]:
+            if not others or clients.get(others[-1][0]) is not unsent[0]:
                 conn.flush()
         if served:
             self._record(served)

@@ -300,7 +300,7 @@ INJECTED: dict[type[Raft], int] = {
     EveryAppendCuts: 2,
     HintTooHigh: 4,
     RejectionIgnored: 0,
-    OldSequenceAnswered: 39,
+    OldSequenceAnswered: 32,
     DurableBeforeSync: 0,
     StaleReadServed: 1,
     ReadBeforeNoop: 1,

@@ -27,7 +27,12 @@ async def a_follower_and_the_rest(toy: ToyCluster) -> tuple[Node, list[Node]]:
     return node, [other for other in toy.alive() if other is not node]
 
 
-async def test_a_node_whose_volume_lost_acknowledged_entries_recovers_first(tmp_path: Path) -> None:
+@pytest.mark.parametrize("path", ["fast", "slow"])
+async def test_a_node_whose_volume_lost_acknowledged_entries_recovers_first(
+    tmp_path: Path, path: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if path == "slow":
+        monkeypatch.setattr("dledger.core.raft.Raft.steady_reply", lambda _: None)
     async with cluster(tmp_path, flush_interval_ms=60_000) as toy:
         await toy.put(b"one")
         await toy.level()
