@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import shutil
 import subprocess
 import tempfile
@@ -18,6 +17,7 @@ from chaos.live.apache import properties_text
 from quorate.runtime.system.ports import take_ports
 
 CACHE = REPOSITORY / ".cache"
+_EXIT_WITHIN_S = 120.0
 
 
 class ToolMissing(Exception):
@@ -71,9 +71,9 @@ class Server:
         return self._pid if self._pid is not None and kernel.alive(self._pid) else None
 
     def launch(self, session: Session) -> None:
-        """Start the server, after waiting for its previous process to exit."""
-        if self._pid is not None:
-            kernel.wait_gone(self._pid, math.inf)
+        """Start the server, after waiting for its previous process to exit. Raises TimeoutError."""
+        if self._pid is not None and not kernel.wait_gone(self._pid, _EXIT_WITHIN_S):
+            raise TimeoutError(f"{self.name} (pid {self._pid}) still runs after {_EXIT_WITHIN_S:.0f} s; see {self.log}")
         self._pid = session.launch(self.command, self.log)
 
 
