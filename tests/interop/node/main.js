@@ -98,7 +98,7 @@ async function withProducer(name, work, options = {}) {
 
 // If its first look at the topic fails, as it can between two leaders, this client reports an error and never consumes.
 // So a consumer that has got nothing for a while is made anew, as an application has to do it.
-function consume(name, topic, filter, handler, maxReconsumeTimes = 16) {
+function consume(name, topic, filter, handler, maxReconsumeTimes = 16, logger = silent) {
   let hasBegun = false;
   const start = () => {
     const consumer = new Consumer({
@@ -106,6 +106,7 @@ function consume(name, topic, filter, handler, maxReconsumeTimes = 16) {
       consumerGroup: groupOf(name),
       consumeFromWhere: 'CONSUME_FROM_FIRST_OFFSET',
       maxReconsumeTimes,
+      logger,
     });
     consumer.on('error', () => {});
     consumer.subscribe(topic, filter, async message => {
@@ -307,14 +308,22 @@ const scenarios = {
   async retries() {
     const topic = topicOf('retries');
     const handled = new Set();
+    const poison = [];
+    const bodyOf = new Map();
+    // If a leader is killed while a message is sent back for the last time, the client logs this and drops the message.
+    const warn = (text, times, limit, id) => {
+      if (String(text).includes('drop it for reconsumeTimes') && poison.includes(bodyOf.get(id))) {
+        poison.splice(poison.indexOf(bodyOf.get(id)), 1);
+      }
+    };
     const consumer = consume('retries', topic, '*', async message => {
       const body = message.body.toString();
+      bodyOf.set(message.msgId, body);
       check(message.reconsumeTimes > 0 && !body.startsWith('poison'), 'not today');
       handled.add(body);
-    }, 1);
+    }, 1, { ...silent, warn });
     try {
       const retried = [];
-      const poison = [];
       await withProducer('retries', producer => lasting(async number => {
         const body = `${number % 10 ? 'fails' : 'poison'}-${number}`;
         await sendUntilDone(producer, () => new Message(topic, '', body));
@@ -323,6 +332,7 @@ const scenarios = {
       const missing = () => retried.filter(body => !handled.has(body));
       await until(() => missing().length === 0, missing);
       await collect('retries_dead', `%DLQ%${groupOf('retries')}`, '*', poison);
+      check(poison.length > 0, 'the client dropped every message');
       return `${retried.length} retried, ${poison.length} dead letters`;
     } finally {
       await close(consumer);
