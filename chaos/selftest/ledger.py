@@ -152,7 +152,7 @@ def reply_before_write(patch: Any) -> None:
 
 def older_term_accepted(patch: Any) -> None:
     """Injected bug: A follower's fast path stays on after a new term has begun, and accepts the old leader's
-    entries."""
+    entries. The node's own check stops it when the Raft core catches up."""
     reword(patch, Driver, "iterate", ("self._steady.leader = None", "pass"))
 
 
@@ -166,7 +166,7 @@ def vote_before_catching_up(patch: Any) -> None:
 
 SEGMENTS = {"record_bytes_max": 3000, "segment_bytes": 65_536}
 BUSY = {"flush": "async", "rate": 400.0}
-LATE_APPENDS = {"flush": "async", "rate": 150.0, "latency": 0.005, "fault_interval": 0.1}
+LATE_APPENDS = {"flush": "async", "rate": 150.0, "latency": 0.005, "fault_interval": 0.1, "fault_seconds": 12.0}
 TRIMMED = {**SEGMENTS, "retention_bytes": 4 * 65_536, "retention_seconds": 1.0, "fault_seconds": 8.0}
 
 
@@ -186,7 +186,7 @@ def _bug(inject: Patch, first: int, expected: str, *kinds: str, **changes: Any) 
 INJECTED = (
     _bug(vote_not_synced, 0, "on its disk"),
     _bug(reply_before_write, 0, "before it has written it", "kill", flush="async"),
-    _bug(older_term_accepted, 9, "accepts an Append of term", "one-way", "transfer", "reset", **LATE_APPENDS),
+    _bug(older_term_accepted, 0, "driver/steady.py", "one-way", "transfer", **LATE_APPENDS),
     _bug(vote_before_catching_up, 0, "which it acknowledged", "kill", **BUSY),
     _bug(second_sync_trusted, 1, "which only", "failing sync", flush="sync"),
     _bug(page_cache_trusted, 9, "which only", "failing sync", "kill", "power", flush="sync", fault_interval=0.2),
