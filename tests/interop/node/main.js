@@ -310,10 +310,12 @@ const scenarios = {
     const handled = new Set();
     const poison = [];
     const bodyOf = new Map();
+    let dropped = 0;
     // If a leader is killed while a message is sent back for the last time, the client logs this and drops the message.
     const warn = (text, times, limit, id) => {
       if (String(text).includes('drop it for reconsumeTimes') && poison.includes(bodyOf.get(id))) {
         poison.splice(poison.indexOf(bodyOf.get(id)), 1);
+        dropped++;
       }
     };
     const consumer = consume('retries', topic, '*', async message => {
@@ -332,7 +334,7 @@ const scenarios = {
       const missing = () => retried.filter(body => !handled.has(body));
       await until(() => missing().length === 0, missing);
       await collect('retries_dead', `%DLQ%${groupOf('retries')}`, '*', poison);
-      check(poison.length > 0, 'the client dropped every message');
+      check(dropped <= poison.length, `the client dropped ${dropped} messages, more than half`);
       return `${retried.length} retried, ${poison.length} dead letters`;
     } finally {
       await close(consumer);
