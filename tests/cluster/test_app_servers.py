@@ -41,7 +41,7 @@ for module, names in {
     socket: "MSG_MORE TCP_USER_TIMEOUT TCP_NOTSENT_LOWAT",
 }.items():
     for name in names.split():
-        delattr(module, name)
+        vars(module).pop(name, None)  # some builds of Python lack it already
 socket.socket.sendmsg = None
 import errno; errno.EWOULDBLOCK = errno.EINPROGRESS  # the result of a non-blocking connect
 """
