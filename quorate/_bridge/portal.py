@@ -8,6 +8,7 @@ contain the `Portal` subclasses for asyncio and for plain threads.
 from __future__ import annotations
 
 import atexit
+import socket
 import time
 from abc import ABC, abstractmethod
 from collections import deque
@@ -22,8 +23,8 @@ import trio
 
 from quorate._bridge.detect import check_monkey_patches
 from quorate._bridge.thread_events import ThreadEvent
-from quorate.runtime.forks import LoopDescriptors, after_fork, close_in_children, notice_fork
-from quorate.runtime.greenlets import RealThread, ThreadRLock, run_trio
+from quorate.runtime.forks import LoopDescriptors, after_fork, close_in_children, keep_no_idle_threads, notice_fork
+from quorate.runtime.greenlets import RealThread, ThreadRLock, real_socketpair, run_trio
 
 T = TypeVar("T")
 
@@ -113,8 +114,8 @@ class Portal(ABC, Generic[T]):
         self._is_woken = True
         """Whether the trio thread will run the queued callbacks without another wakeup. True at startup."""
         self._sleeping: trio.lowlevel.ParkingLot
-        self._resumed: ThreadEvent | None = None
-        """Ends `pause`, if the trio thread is in it."""
+        self._resumed: socket.socket | None = None
+        """A byte on this socket ends `pause`, if the trio thread is in it."""
         self._is_forked = False
         self._is_stopped = False
         """Whether the trio thread has received the request to stop."""
@@ -196,8 +197,10 @@ class Portal(ABC, Generic[T]):
     def wake(self) -> None:
         """Wake the trio thread so that it drains the queue of posted callbacks."""
         assert self._token is not None
-        if (resumed := self._resumed) is not None:
-            resumed.set()
+        if self._resumed is not None:
+            with self._lock:  # `pause` closes the socket
+                if self._resumed is not None:
+                    self._resumed.send(b"\0")
         try:
             self._token.run_sync_soon(self._sleeping.unpark)
         except trio.RunFinishedError:
@@ -216,6 +219,7 @@ class Portal(ABC, Generic[T]):
         with self._lock:
             if self._thread is None and not self.has_ended:
                 check_monkey_patches()
+                keep_no_idle_threads()
                 _portals.add(self)
                 thread = RealThread(self.run_loop, self._name)
                 thread.start()
@@ -263,13 +267,22 @@ class Portal(ABC, Generic[T]):
             self.nursery.start_soon(function, *args)
 
     def pause(self, paused: ThreadEvent) -> None:
-        """Set `paused`, and block the whole trio thread until something is posted."""
-        self._resumed = resumed = ThreadEvent()
-        self._is_woken = False
-        paused.set()
-        if not self._posted:
-            resumed.wait()
-        self._resumed = None
+        """Set `paused`, and block the whole trio thread until something is posted.
+
+        It waits on a socket, because it must not wait for a lock: see `is_uwsgi_parent`.
+        """
+        waiting, resumed = real_socketpair()
+        with waiting, resumed:
+            close_in_children(waiting)
+            close_in_children(resumed)
+            waiting.settimeout(None)  # the program may have set a default
+            self._resumed = resumed
+            self._is_woken = False
+            paused.set()
+            if not self._posted:
+                waiting.recv(1)
+            with self._lock:
+                self._resumed = None
 
     def _cancel(self) -> None:
         self._is_stopped = True

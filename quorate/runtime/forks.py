@@ -15,6 +15,7 @@ import socket
 import sys
 import threading
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Generic, Protocol, TypeVar
 from weakref import WeakSet
 
@@ -22,6 +23,8 @@ from quorate.runtime.greenlets import ThreadRLock, is_patched, original, real_so
 from quorate.runtime.platforms import IS_POSIX
 
 T = TypeVar("T")
+
+_TRIO_THREADS = "trio._core._thread_cache"
 
 
 class Closable(Protocol):
@@ -67,7 +70,7 @@ def _clean_up() -> None:
     _idle_socket_pair[:] = idle or ()
     _inherited.clear()
     # trio would hand a DNS lookup to one of the parent's idle threads. It also forks while it is being imported.
-    if (cache := getattr(sys.modules.get("trio._core._thread_cache"), "THREAD_CACHE", None)) is not None:
+    if (cache := getattr(sys.modules.get(_TRIO_THREADS), "THREAD_CACHE", None)) is not None:
         cache._idle_workers.clear()
     for function in after_fork:
         function()
@@ -77,9 +80,18 @@ def is_uwsgi_parent() -> bool:
     """Return whether uWSGI may still fork this process.
 
     It does not reset the GIL in the child, which deadlocks if another thread held or awaited the GIL at the fork.
+    Nor does it reset the list of threads that wait for a lock, so a child of Python 3.13 or later crashes if one did.
     """
     worker_id = getattr(sys.modules.get("uwsgi"), "worker_id", None)
     return worker_id is not None and worker_id() == 0
+
+
+def keep_no_idle_threads() -> None:
+    """If uWSGI may fork this process, make trio's worker threads end after their job. Idle ones wait for a lock."""
+    threads: Any = sys.modules[_TRIO_THREADS]
+    if is_uwsgi_parent() and threads.IDLE_TIMEOUT:
+        after_fork.append(partial(setattr, threads, "IDLE_TIMEOUT", threads.IDLE_TIMEOUT))
+        threads.IDLE_TIMEOUT = 0
 
 
 def close_in_children(resource: Closable) -> None:

@@ -123,6 +123,15 @@ def test_no_process_of_uwsgi_inherits_a_request_for_the_gil(url, tmp_path):
         wait_for(lambda: len(list(tmp_path.glob("forked-*"))) == 12, WAIT_S, "a send of each process")
 
 
+def test_no_thread_waits_for_a_lock_in_the_process_that_uwsgi_forks(url, tmp_path):
+    """Since Python 3.13, such a thread corrupts the memory of the children, which then crash now and then."""
+    with serving(SERVERS["uwsgi-master"], url, tmp_path) as get:
+        master = Path("/proc", get(0)[0], "stat").read_text().rpartition(")")[2].split()[1]
+        waits = [path.read_text() for path in Path("/proc", master, "task").glob("*/wchan")]
+    assert len(waits) > 1 and set(waits) != {"0"}, "the kernel does not show where the threads wait"
+    assert not [each for each in waits if "futex" in each]
+
+
 @pytest.mark.parametrize("flags", [[], ["--preload"]], ids=["plain", "preload"])
 def test_gunicorn_serves_other_requests_while_a_send_waits(running, url, tmp_path, flags):
     brokers = [running.pid(name) for name in BROKERS]
