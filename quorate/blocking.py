@@ -475,6 +475,7 @@ class Client(ClientMethods, Blocking):
         if iscoroutinefunction(listener):
             raise InvalidArgument("a blocking listener must be a plain function: leave out `async`")
         inner = bridged_transaction_producer(self._portal, self._inner.transactions, group, listener, call)
+        self._portal.pause_for_uwsgi()
         return TransactionProducer(self._portal, inner)
 
     def pull_consumer(self, group: str) -> PullConsumer:

@@ -23,7 +23,7 @@ import trio
 
 from quorate._bridge.detect import check_monkey_patches
 from quorate._bridge.thread_events import ThreadEvent
-from quorate.runtime.forks import LoopDescriptors, after_fork, close_in_children, keep_no_idle_threads, notice_fork
+from quorate.runtime.forks import LoopDescriptors, after_fork, close_in_children, notice_fork
 from quorate.runtime.greenlets import RealThread, ThreadRLock, real_socketpair, run_trio
 
 T = TypeVar("T")
@@ -198,6 +198,9 @@ class Portal(ABC, Generic[T]):
         """Wake the trio thread so that it drains the queue of posted callbacks."""
         assert self._token is not None
         if self._resumed is not None:
+            notice_fork()
+            if self._is_forked:  # the pause is the parent's
+                return
             with self._lock:  # `pause` closes the socket
                 if self._resumed is not None:
                     self._resumed.send(b"\0")
@@ -219,7 +222,6 @@ class Portal(ABC, Generic[T]):
         with self._lock:
             if self._thread is None and not self.has_ended:
                 check_monkey_patches()
-                keep_no_idle_threads()
                 _portals.add(self)
                 thread = RealThread(self.run_loop, self._name)
                 thread.start()

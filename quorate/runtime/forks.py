@@ -15,7 +15,6 @@ import socket
 import sys
 import threading
 from collections.abc import Callable
-from functools import partial
 from typing import Any, Generic, Protocol, TypeVar
 from weakref import WeakSet
 
@@ -23,8 +22,6 @@ from quorate.runtime.greenlets import ThreadRLock, is_patched, original, real_so
 from quorate.runtime.platforms import IS_POSIX
 
 T = TypeVar("T")
-
-_TRIO_THREADS = "trio._core._thread_cache"
 
 
 class Closable(Protocol):
@@ -70,7 +67,7 @@ def _clean_up() -> None:
     _idle_socket_pair[:] = idle or ()
     _inherited.clear()
     # trio would hand a DNS lookup to one of the parent's idle threads. It also forks while it is being imported.
-    if (cache := getattr(sys.modules.get(_TRIO_THREADS), "THREAD_CACHE", None)) is not None:
+    if (cache := getattr(sys.modules.get("trio._core._thread_cache"), "THREAD_CACHE", None)) is not None:
         cache._idle_workers.clear()
     for function in after_fork:
         function()
@@ -84,14 +81,6 @@ def is_uwsgi_parent() -> bool:
     """
     worker_id = getattr(sys.modules.get("uwsgi"), "worker_id", None)
     return worker_id is not None and worker_id() == 0
-
-
-def keep_no_idle_threads() -> None:
-    """If uWSGI may fork this process, make trio's worker threads end after their job. Idle ones wait for a lock."""
-    threads: Any = sys.modules[_TRIO_THREADS]
-    if is_uwsgi_parent() and threads.IDLE_TIMEOUT:
-        after_fork.append(partial(setattr, threads, "IDLE_TIMEOUT", threads.IDLE_TIMEOUT))
-        threads.IDLE_TIMEOUT = 0
 
 
 def close_in_children(resource: Closable) -> None:

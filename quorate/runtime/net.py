@@ -14,13 +14,14 @@ import socket
 import struct
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any, Protocol, TypeAlias
 
 import trio
 
 from quorate.runtime.env import Buffer, File, Listener, Stream
 from quorate.runtime.files import PARTS_PER_CALL, RealFile
-from quorate.runtime.forks import private_socket
+from quorate.runtime.forks import is_uwsgi_parent, private_socket
 from quorate.runtime.greenlets import original
 from quorate.runtime.logs import get_logger
 from quorate.runtime.platforms import IS_POSIX
@@ -572,7 +573,8 @@ class TcpNet:
 async def _resolve(host: str, port: int) -> list[tuple[int, SocketAddress]]:
     """Resolve a host to (family, socket address) pairs, IPv4 first. Raises OSError.
 
-    A host name is looked up in a worker thread. An IP address needs no lookup.
+    A host name is looked up in a worker thread, unless uWSGI may fork: that thread would then wait for a lock. An IP
+    address needs no lookup.
     """
     for family in (socket.AF_INET, socket.AF_INET6):
         try:
@@ -581,10 +583,9 @@ async def _resolve(host: str, port: int) -> list[tuple[int, SocketAddress]]:
             continue
         await _checkpoint()
         return [(family, (host, port))]
+    look_up = partial(original("socket", "getaddrinfo"), host, port, socket.AF_UNSPEC, socket.SOCK_STREAM)
     try:
-        found = await trio.to_thread.run_sync(
-            original("socket", "getaddrinfo"), host, port, socket.AF_UNSPEC, socket.SOCK_STREAM, abandon_on_cancel=True
-        )
+        found = look_up() if is_uwsgi_parent() else await trio.to_thread.run_sync(look_up, abandon_on_cancel=True)
     except UnicodeError:  # a label of the name is empty or too long
         raise socket.gaierror(socket.EAI_NONAME, "invalid host name") from None
     wanted: list[tuple[int, SocketAddress]] = [

@@ -130,6 +130,7 @@ def test_no_thread_waits_for_a_lock_in_the_process_that_uwsgi_forks(url, tmp_pat
         waits = [path.read_text() for path in Path("/proc", master, "task").glob("*/wchan")]
     assert len(waits) > 1 and set(waits) != {"0"}, "the kernel does not show where the threads wait"
     assert not [each for each in waits if "futex" in each]
+    assert len([each for each in waits if "poll" in each]) <= 1, "a thread other than the master's own is not paused"
 
 
 @pytest.mark.parametrize("flags", [[], ["--preload"]], ids=["plain", "preload"])

@@ -38,3 +38,4 @@ if "uwsgi" in sys.modules:
     sys.modules["uwsgi"].post_fork_hook = send_after_fork
 for _ in range(3):  # the later sends open and use the calling thread's own connections
     send("loaded")
+mq.transaction_producer("web", bool)  # this starts no call, but wakes the client's thread
