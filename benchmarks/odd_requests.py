@@ -312,13 +312,15 @@ def recalls(broker: Broker) -> None:
     """Send RECALL_MESSAGE requests with invalid or mismatched handles."""
     topic, group = broker.topic("Odd_recalls"), broker.group("producer")
 
-    def handle(version: str = "v1", name: str = "", at_ms: object = None, key: str = "7F00000100002A9F") -> str:
-        text = f"{version} {topic} {name or broker.name} {at_ms if at_ms is not None else now_ms() + 60_000} {key}"
-        return base64.urlsafe_b64encode(text.encode()).decode()
-
     fields = {"producerGroup": group, "topic": topic}
     response = broker.send(topic, "waits", TIMER_DELAY_SEC=60)
     assert response is not None
+    # A handle has a time of the broker's clock, which does not follow a step of the wall clock.
+    due_ms = int(base64.urlsafe_b64decode(response.ext["recallHandle"]).split()[3])
+
+    def handle(version: str = "v1", name: str = "", at_ms: object = due_ms, key: str = "7F00000100002A9F") -> str:
+        return base64.urlsafe_b64encode(f"{version} {topic} {name or broker.name} {at_ms} {key}".encode()).decode()
+
     waits = fields | {"recallHandle": response.ext["recallHandle"]}
     broker.record("recall: for another topic", RECALL_MESSAGE, waits | {"topic": broker.topic("Odd_other")})
     broker.record("recall: for an unknown topic", RECALL_MESSAGE, waits | {"topic": "nobody"})
@@ -329,9 +331,9 @@ def recalls(broker: Broker) -> None:
         "with a broken handle": "%%%",
         "with a handle of another version": handle("v9"),
         "at another broker": handle(name="nobody"),
-        "of a message that is due": handle(at_ms=now_ms() - 5_000),
+        "of a message that is due": handle(at_ms=due_ms - 65_000),
         "with a time that is none": handle(at_ms="x"),
-        "of a message of next year": handle(at_ms=now_ms() + 31_536_000_000),
+        "of a message of next year": handle(at_ms=due_ms + 31_536_000_000),
         "of an unknown message": handle(),
     }.items():
         broker.record(f"recall: {what}", RECALL_MESSAGE, fields | {"recallHandle": text})
