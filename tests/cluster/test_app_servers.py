@@ -38,10 +38,11 @@ for module, names in {
         "O_NOFOLLOW O_DIRECTORY",
     select: "epoll poll",
     signal: "SIGKILL SIGHUP SIGSTOP SIGCONT SIGCHLD SIGPIPE SIGUSR1 pthread_sigmask",
-    socket: "MSG_MORE TCP_USER_TIMEOUT TCP_NOTSENT_LOWAT",
+    socket: "MSG_MORE TCP_USER_TIMEOUT",
 }.items():
     for name in names.split():
-        vars(module).pop(name, None)  # some builds of Python lack it already
+        delattr(module, name)
+vars(socket).pop("TCP_NOTSENT_LOWAT", None)  # some builds of Python lack it already
 socket.socket.sendmsg = None
 import errno; errno.EWOULDBLOCK = errno.EINPROGRESS  # the result of a non-blocking connect
 """
