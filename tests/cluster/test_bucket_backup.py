@@ -84,10 +84,11 @@ def test_a_cluster_is_restored_from_its_newest_backup_and_old_ones_are_pruned(tm
     s3("backup", "verify", f"{url}/{index}")
 
 
-def test_the_backups_of_an_earlier_release_are_restored_and_continued(tmp_path, s3, variables):
-    url, objects, data = f"{BUCKET}/released", tmp_path / "objects", tmp_path / "data"
+@pytest.mark.parametrize("release", ["v5", "v6"])
+def test_the_backups_of_an_earlier_release_are_restored_and_continued(tmp_path, s3, variables, release):
+    url, objects, data = f"{BUCKET}/{release}", tmp_path / "objects", tmp_path / "data"
     bucket = Bucket(url, variables)
-    unpack(TESTS / "formats" / "v5" / "bucket.tar.xz", objects)
+    unpack(TESTS / "formats" / release / "bucket.tar.xz", objects)
     for path in filter(Path.is_file, objects.rglob("*")):
         bucket.put(path.relative_to(objects).as_posix(), path.read_bytes())
     older, newer = sorted(bucket.objects("backups"))

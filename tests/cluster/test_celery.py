@@ -70,21 +70,22 @@ def test_a_worker_runs_tasks_obeys_commands_and_sends_events(running, tmp_path, 
     assert runs(tmp_path) == {"watched": 1}
 
 
-def test_a_worker_runs_the_tasks_that_an_earlier_release_sent(running, tmp_path):
-    url, sample = url_of(running.namesrv), celery_sample("v5")
+@pytest.mark.parametrize("release", ["v5", "v6"])
+def test_a_worker_runs_the_tasks_that_an_earlier_release_sent(running, tmp_path, release):
+    url, sample = url_of(running.namesrv), celery_sample(release)
     with connect(running.namesrv) as mq, make_app(url, tmp_path) as app:
 
         def send(*names):
             for each in map(sample["messages"].get, names):
                 properties = dict(each["properties"])
                 tag, priority = properties.pop("TAGS", None), properties.pop(PROPERTY_PRIORITY, None)
-                mq.send(
-                    each["topic"], each["body"], tag=tag, priority=priority and int(priority), properties=properties
-                )
+                options = {"tag": tag, "key": properties.pop("KEYS", None), "priority": priority and int(priority)}
+                mq.send(each["topic"], each["body"], properties=properties, **options)
 
         for topic, config in sample["topics"].items():
             mq.admin.create_group(topic)
             mq.admin.create_topic(topic, **config)
+        delayed_before = len(trio.run(delayed_messages, running.namesrv))
         send("plain", "eta", "far-eta", "retry", "priority")
         with worker(url, tmp_path, "a", "-P", "solo"):
             wait_for_workers(app, 1)
@@ -95,7 +96,8 @@ def test_a_worker_runs_the_tasks_that_an_earlier_release_sent(running, tmp_path)
                 lambda: app.control.inspect(limit=1).revoked() == {"a@test": ["revoked"]}, WAIT_S, "the revocation"
             )
             assert app.control.inspect(limit=1, timeout=WAIT_S).scheduled() == {"a@test": []}
-        assert [each.topic for each in trio.run(delayed_messages, running.namesrv)] == ["celery-queue-celery"]
+        delayed = trio.run(delayed_messages, running.namesrv)
+        assert [each.topic for each in delayed[delayed_before:]] == ["celery-queue-celery"]
     assert next(iter(runs(tmp_path))) == "priority"
     assert runs(tmp_path) == dict.fromkeys(["priority", "plain", "eta", "exchange", "broadcast"], 1)
 

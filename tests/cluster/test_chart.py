@@ -21,7 +21,7 @@ from quorate.runtime.tls.certificates import Authority, certificates_pem, hosts_
 from tests.support.cluster.api_server import api_server, kubectl
 from tests.support.cluster.chart import CHART, helm, pod_specs, rendered
 from tests.support.cluster.containers import needs
-from tests.support.cluster.installation import LAST_RELEASE, check_out
+from tests.support.cluster.installation import LAST_RELEASE, RELEASE_0_4, check_out
 from tests.support.env import HANG_S
 from tests.support.trees import ROOT
 
@@ -229,7 +229,7 @@ class TestOnAnApiServer:
 
     @each_helm
     def test_an_upgrade_does_not_delete_the_certificate_that_it_names(self, program: str, tmp_path: Path) -> None:
-        released = check_out(LAST_RELEASE, tmp_path) / CHART.relative_to(ROOT)
+        released = check_out(RELEASE_0_4, tmp_path) / CHART.relative_to(ROOT)
         succeeds(helm("install", "mq", program=program, chart=released))
         first = secrets()
         named = {name: {"existingSecret": f"mq-quorate-{name}"} for name in ("access", "tls")}

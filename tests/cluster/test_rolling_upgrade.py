@@ -27,7 +27,7 @@ from quorate.remoting.errors import RemotingError
 from quorate.runtime.real import real_env
 from tests.support.cluster import harness, retrying_consumer
 from tests.support.cluster.harness import BROKERS, cluster
-from tests.support.cluster.installation import LAST_RELEASE, Installation
+from tests.support.cluster.installation import LAST_RELEASE, RELEASE_0_4, Installation
 from tests.support.cluster.leadership import leads
 from tests.support.cluster.workload import Receipts, check_stored, producing, queues_of, read_all, same_logs
 from tests.support.env import wait_until
@@ -202,7 +202,7 @@ async def test_a_rolling_upgrade_under_changing_consumers_strands_nothing(tmp_pa
         await same_logs(env, running)
 
 
-@pytest.mark.parametrize("release", [RELEASE, "babc2473", LAST_RELEASE])
+@pytest.mark.parametrize("release", [RELEASE, "babc2473", RELEASE_0_4, LAST_RELEASE])
 @pytest.mark.parametrize("old", ["client", "brokers"])
 def test_clients_and_brokers_of_different_releases_work_together(tmp_path: Path, old: str, release: str) -> None:
     released = Installation(tmp_path / "venv", release).python

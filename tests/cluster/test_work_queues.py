@@ -9,7 +9,7 @@ import pytest
 
 from tests.support.celery_app import TASK_BYTES
 from tests.support.cluster.harness import BROKERS, Cluster, cluster, config_with, wait_for
-from tests.support.cluster.installation import LAST_RELEASE, Installation
+from tests.support.cluster.installation import RELEASE_0_4, Installation
 from tests.support.cluster.task_load import ABANDONED, BUSY, WAIT_S, task_load
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(1200)]
@@ -75,8 +75,8 @@ def test_a_queue_passes_ten_times_its_disk_while_old_tasks_stay_and_leaders_are_
 
 
 def test_a_rolling_upgrade_runs_each_task_once_and_then_finished_tasks_free_their_segments(tmp_path: Path) -> None:
-    """The producer and the workers stay on the last release."""
-    brokers, clients = (Installation(tmp_path / name, LAST_RELEASE) for name in ("brokers", "clients"))
+    """The producer and the workers stay on release 0.4.0."""
+    brokers, clients = (Installation(tmp_path / name, RELEASE_0_4) for name in ("brokers", "clients"))
     config = config_with(segment_bytes=SEGMENT_BYTES, delete_when_full=False)
     with (
         cluster(tmp_path / "data", "--no-console", config=config, python=brokers.python) as running,

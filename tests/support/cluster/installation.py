@@ -11,8 +11,9 @@ from pathlib import Path
 from tests.support.formats import unpack
 from tests.support.trees import ROOT
 
-LAST_RELEASE = "90afc59e"
-"""The commit of release 0.4.0."""
+RELEASE_0_4 = "90afc59e"
+LAST_RELEASE = "c1f3c71b"
+"""The commit of release 0.5.0."""
 
 
 def check_out(commit: str, folder: Path) -> Path:

@@ -38,7 +38,7 @@ HELD_TOTALS = {
 """The lag, retries and dead letters that release 0.4.0 reported for the groups in its `held-*` directories."""
 each_folder = pytest.mark.parametrize("name", ["node-stopped", "node-killed"])
 each_held_folder = pytest.mark.parametrize("name", ["held-stopped", "held-killed"])
-each_release_with_pending_work = pytest.mark.parametrize("release", ["v3", "v4", "v5"])
+each_release_with_pending_work = pytest.mark.parametrize("release", ["v3", "v4", "v5", "v6"])
 
 
 async def sent(client: Client, address: str, number: int) -> int:
@@ -64,7 +64,7 @@ async def restart(cluster: Cluster) -> None:
 
 
 @each_folder
-@pytest.mark.parametrize("release", ["v2", "v3", "v4", "v5"])
+@pytest.mark.parametrize("release", ["v2", "v3", "v4", "v5", "v6"])
 async def test_everything_is_there_and_continues(tmp_path: Path, release: str, name: str) -> None:
     unpack(FORMATS / release / f"{name}.tar.xz", tmp_path)
     recorded = json.loads((FORMATS / release / f"{name}.json").read_text())
@@ -183,10 +183,33 @@ async def test_unfinished_held_messages_outlast_retention(tmp_path: Path, name: 
         assert scheduled.topic == TASKS
 
 
+@pytest.mark.parametrize("name", ["work-stopped", "work-killed"])
+async def test_work_queues_and_moved_messages_open_and_are_finished(tmp_path: Path, name: str) -> None:
+    unpack(FORMATS / "v6" / f"{name}.tar.xz", tmp_path)
+    recorded = json.loads((FORMATS / "v6" / f"{name}.json").read_text())
+    async with whole_cluster(tmp_path, group=SMALL) as (mq, _, cluster):
+        for _ in range(2):  # the second start reads a checkpoint of this version
+            assert lost(recorded, await holdings(mq.remoting, cluster.address("n0"))) == []
+            assert out(cluster) == 2
+            await cluster.nodes["n0"].state.checkpoint()
+            await restart(cluster)
+
+        await cluster.nodes["n0"].registration.routed.wait()
+        reader, queue = mq.pull_consumer("slow"), quorate.MessageQueue("moved", "broker-a", 0)
+        redirected = await reader.pull(queue, 2)  # an offset from before the moves
+        assert [each.body for each in (await reader.pull(queue, redirected.next_offset)).messages] == [b"moved 2"]
+        await consume(mq, "moved", "slow", ["moved 1", "moved 2"])
+        await consume(mq, "moved", "absent", ["moved 0", "moved 1", "moved 2"])
+        await consume(mq, "jobs", "working", ["jobs 2", "jobs 3", "jobs 4"], pop=True)
+        assert await mq.admin.resend_dead_letters("working") == 1
+        await consume(mq, "jobs", "working", ["jobs 1"], pop=True)
+        await consume(mq, "owned", "owning", pop=True)
+
+
 async def test_http_routes_and_metrics_keep_their_names_types_and_labels(tmp_path: Path) -> None:
     unpack(FORMATS / "v5" / "node-stopped.tar.xz", tmp_path)
     now = await served_over_http(tmp_path)
-    for release in ("v4", "v5"):
+    for release in ("v4", "v5", "v6"):
         assert missing(promises_of(release)["http"], now) == []
     families = map(str.split, promises_of("v3")["broker_metrics"])
     assert missing({f"broker {name.removesuffix('_total')}": [kind] for name, kind in families}, now) == []
