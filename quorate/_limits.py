@@ -101,6 +101,10 @@ REQUEST_MODES: Final = 100_000
 """The pairs of a topic and a consumer group that are set to POP mode."""
 PROPERTIES_BYTES: Final = 32_767
 """The properties of a stored message, which include its tag, keys and producer group."""
+ERROR_TYPE_CHARS: Final = 200
+"""The name of the exception that is stored with a dead letter. A longer one is cut."""
+ERROR_TEXT_CHARS: Final = 1000
+"""The text of that exception. It is cut further if the message's properties leave less space."""
 GRPC_PROPERTIES_BYTES: Final = 20 * 1024
 """The properties of a message that is sent over gRPC: RocketMQ's 16 KiB for the user's, and the system's."""
 GRPC_USER_PROPERTIES: Final = 128

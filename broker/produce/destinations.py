@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from broker.produce.policy import priority_queue
-from broker.produce.spent_properties import begins_transaction, spend_transaction
+from broker.produce.spent_properties import begins_transaction, spend_transaction, without_error
 from broker.produce.target import Target
 from broker.state.topics import HALF_TOPIC, dlq_topic
 from broker.storage.records import Record, are_ordinary, int_or_zero, join_properties, properties_dict
@@ -112,6 +112,6 @@ class Destinations:
         """Return where to store the message as a dead letter. The dead-letter topic may not exist yet."""
         topic = dlq_topic(send.request.topic[len(RETRY_TOPIC_PREFIX) :])
         _properties, unique, _rest = self._completer.complete(send.request.properties)
-        pairs = {**send.pairs, b"UNIQ_KEY": unique, b"DELAY": b"0"}
+        pairs = {**without_error(send.pairs), b"UNIQ_KEY": unique, b"DELAY": b"0"}
         pairs.pop(b"POP_CK", None)
         return Target(topic.encode(), 0, join_properties(pairs), 0, unique)

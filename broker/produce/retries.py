@@ -13,7 +13,7 @@ from attrs import Factory, define, frozen
 from broker.delay_levels import DELAYS_MS
 from broker.jobs import TOO_MANY_READS, Jobs
 from broker.produce.policy import invalid_size
-from broker.produce.spent_properties import pairs_of_retry
+from broker.produce.spent_properties import ERROR_TEXT, ERROR_TYPE, pairs_of_retry
 from broker.produce.target import Target, delayed
 from broker.service import Caller, Done, ErrorCode, Failure, failure_before_logging, failure_of
 from broker.state.groups import retry_topic_config, validate_retry_topic
@@ -27,6 +27,7 @@ from broker.storage.records import (
     join_properties,
 )
 from dledger.errors import NotLeader, Overloaded, TooLarge
+from quorate._limits import ERROR_TEXT_CHARS, ERROR_TYPE_CHARS
 from quorate.access.control import Principal
 from quorate.access.model import Action
 from quorate.remoting.bodies import SubscriptionGroupConfig
@@ -142,6 +143,26 @@ class SendBack:
     """The message's original topic, used only for statistics."""
     unit_mode: bool = False
     client_version: int = VERSION_READS_LONG_TOPICS
+    error_type: str = ""
+    error_text: str = ""
+    """The consumer's exception, which is stored if the message becomes a dead letter."""
+
+
+def _dead_letter_properties(
+    pairs: dict[bytes, bytes], added: dict[bytes, bytes], request: SendBack, limit: int
+) -> bytes:
+    """Encode `pairs` with as much of `added` and of the consumer's exception as fits into `limit` bytes.
+
+    A message that could not become a dead letter would block its consumer.
+    """
+    error = {ERROR_TYPE: request.error_type[:ERROR_TYPE_CHARS], ERROR_TEXT: request.error_text[:ERROR_TEXT_CHARS]}
+    encoded = {name: text.encode(errors="replace").translate(None, b"\x01\x02") for name, text in error.items()}
+    for name, value in {**added, b"DELAY": b"0", **encoded}.items():
+        free = max(0, limit - len(join_properties({**pairs, name: b""})))
+        fitted = value[:free].decode(errors="ignore").encode() if name == ERROR_TEXT else value
+        if 0 < len(fitted) <= free:
+            pairs[name] = fitted
+    return join_properties(pairs)
 
 
 def count_dead_letter(state: BrokerState, stats: BrokerStats, dead_letter_topic: bytes, properties: bytes) -> None:
@@ -269,7 +290,7 @@ class SendBackService:
             if queue_id is None:
                 state.proposer.ensure_topic(topic, ready)  # it is being deleted
                 return
-            target = self._target(record, name, queue_id, level, request.delay_ms, dead=dead)
+            target = self._target(record, request, queue_id, level, dead=dead)
             if isinstance(target, Failure):
                 finish(target)
             else:
@@ -300,22 +321,24 @@ class SendBackService:
             f"use a name of up to {limit} characters, or newer clients"
         )
 
-    def _target(
-        self, record: Record, group: str, queue_id: int, level: int, delay_ms: int | None, *, dead: bool
-    ) -> Target | Failure:
+    def _target(self, record: Record, request: SendBack, queue_id: int, level: int, *, dead: bool) -> Target | Failure:
         """Return where to store a failed message: the dead-letter topic if `dead` is set, else a delay queue.
 
-        From the delay queue, the message goes to the group's retry topic when it is due. `delay_ms` replaces `level`.
+        From the delay queue, the message goes to the group's retry topic when it is due. The request's `delay_ms`
+        replaces `level`.
         """
+        group, delay_ms = request.group, request.delay_ms
         topic = (dlq_topic(group) if dead else retry_topic(group)).encode()
         pairs = pairs_of_retry(record)
-        pairs.setdefault(b"RETRY_TOPIC", normal_topic(group, record.topic.decode()).encode())
-        if b"ORIGIN_MESSAGE_ID" not in pairs:
-            pairs[b"ORIGIN_MESSAGE_ID"] = offset_msg_id(record.store_host, record.physical_offset).encode()
-        pairs[b"WAIT"] = b"false"
+        origin = {
+            b"RETRY_TOPIC": normal_topic(group, record.topic.decode()).encode(),
+            b"ORIGIN_MESSAGE_ID": offset_msg_id(record.store_host, record.physical_offset).encode(),
+        }
+        added = {name: value for name, value in origin.items() if name not in pairs} | {b"WAIT": b"false"}
         if dead:
-            pairs[b"DELAY"] = b"0"
-            return Target(topic, queue_id, join_properties(pairs), queue_id, pairs.get(b"UNIQ_KEY", b""))
+            properties = _dead_letter_properties(pairs, added, request, self._config.max_properties_bytes)
+            return Target(topic, queue_id, properties, queue_id, pairs.get(b"UNIQ_KEY", b""))
+        pairs |= added
         if delay_ms is None:
             return self._due_times.at_level(topic, queue_id, level, pairs)
         return self._after(topic, queue_id, delay_ms, pairs)

@@ -14,8 +14,10 @@ from typing import Final
 
 from broker.storage.records import Record, int_or_zero, join_properties, properties_dict
 from quorate.remoting.codes import DLQ_TOPIC_PREFIX, RETRY_TOPIC_PREFIX
-from quorate.remoting.message import PROPERTIES_LIMIT_BYTES
+from quorate.remoting.message import PROPERTIES_LIMIT_BYTES, PROPERTY_ERROR_TEXT, PROPERTY_ERROR_TYPE
 
+ERROR_TYPE: Final = PROPERTY_ERROR_TYPE.encode()
+ERROR_TEXT: Final = PROPERTY_ERROR_TEXT.encode()
 _LEVEL: Final = b"DELAY"
 _TIMERS: Final = (b"TIMER_DELAY_SEC", b"TIMER_DELAY_MS", b"TIMER_DELIVER_MS")
 _DUE: Final = b"TIMER_OUT_MS"
@@ -73,13 +75,18 @@ def pairs_of_send(properties: bytes) -> dict[bytes, bytes]:
     return pairs
 
 
+def without_error(pairs: dict[bytes, bytes]) -> dict[bytes, bytes]:
+    """Return the properties without the exception of an earlier dead letter, from which the message was copied."""
+    return {name: value for name, value in pairs.items() if name not in (ERROR_TYPE, ERROR_TEXT)}
+
+
 def pairs_of_retry(record: Record) -> dict[bytes, bytes]:
     """Return the properties for redelivering the message `record`, which a consumer failed to process.
 
     RETRY_TOPIC, the property that names a retried message's original topic, is kept only if `record` is in a retry or
     dead-letter topic. In any other topic, the property is left over from an earlier delivery.
     """
-    pairs = properties_dict(record.properties)
+    pairs = without_error(properties_dict(record.properties))
     if not record.topic.startswith(_GROUP_TOPICS):
         pairs.pop(b"RETRY_TOPIC", None)
     return pairs

@@ -54,4 +54,6 @@ def _decode(request: Command) -> SendBack:
         delay_ms=delay_ms,
         origin_topic=ext.get("originTopic") or "",
         client_version=request.version,
+        error_type=ext.get("errorType") or "",
+        error_text=ext.get("errorText") or "",
     )

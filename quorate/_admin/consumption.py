@@ -17,7 +17,7 @@ from attrs import evolve, frozen
 from quorate._admin.group_progress import GroupReader
 from quorate._admin.groups import is_rocketmq_group
 from quorate._admin.requests import map_concurrently
-from quorate._admin.search import DEFERRED_TOPICS, MessageSearch, age_of, destination_of, origin_of
+from quorate._admin.search import DEFERRED_TOPICS, MessageSearch, age_of, destination_of, error_of, origin_of
 from quorate.errors import AccessDenied
 from quorate.pull import matches
 from quorate.remoting.bodies import ConsumerConnection, GroupList, OffsetWrapper, decode_body, decode_consume_stats
@@ -40,6 +40,8 @@ class Consumption:
     """The client that has a lease on the message in flight."""
     since_ms: int | None = None
     """The Unix time at which that client received it."""
+    error: str | None = None
+    """The exception that made the message a dead letter."""
 
 
 class ConsumptionReader(GroupReader):
@@ -129,7 +131,7 @@ class ConsumptionReader(GroupReader):
 
     async def _state_of_copy(self, group: str, copy: MessageExt) -> Consumption:
         if copy.topic.startswith(DLQ_TOPIC_PREFIX):
-            return Consumption(group, "dead_letter", 0)
+            return Consumption(group, "dead_letter", 0, error=error_of(copy))
         if copy.topic not in DEFERRED_TOPICS and (found := await self._state_in_queue(group, copy)).state != "waiting":
             return found
         return Consumption(group, "retry", 0)

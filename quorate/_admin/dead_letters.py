@@ -35,6 +35,8 @@ from quorate.producer import Producer
 from quorate.remoting.bodies import SubscriptionGroupConfig
 from quorate.remoting.codes import DLQ_TOPIC_PREFIX, RETRY_TOPIC_PREFIX, ResponseCode
 from quorate.remoting.message import (
+    PROPERTY_ERROR_TEXT,
+    PROPERTY_ERROR_TYPE,
     PROPERTY_KEYS,
     PROPERTY_MAX_OFFSET,
     PROPERTY_MAX_RECONSUME_TIMES,
@@ -92,6 +94,10 @@ class DeadLetter:
     """The message's offset in its queue of the dead-letter topic."""
     sent_ms: int | None = None
     """The number that the producer gave as its time of sending, which should be a Unix time in milliseconds."""
+    error_type: str | None = None
+    """The name of the exception of the last attempt. None if the consumer reported none, as after a crash."""
+    error_text: str | None = None
+    """The beginning of that exception's text. It may quote the message, so escape it before you display it."""
 
 
 StoredLetter = tuple[DeadLetter, MessageExt]
@@ -418,6 +424,8 @@ def letter_document(letter: DeadLetter, task: Task | None = None) -> dict[str, A
         "tag": letter.tag,
         "keys": list(letter.keys),
         "reconsume_times": letter.reconsume_times,
+        "error_type": letter.error_type,
+        "error_text": letter.error_text,
         "sent_ms": letter.sent_ms,
         "given_up_ms": round(letter.died_at.timestamp() * 1000),
         "sent_again": letter.is_resent,
@@ -459,6 +467,8 @@ def _letter_of(group: str, raw: MessageExt, *, is_resent: bool | None) -> DeadLe
         queue_id=raw.queue_id,
         queue_offset=raw.queue_offset,
         sent_ms=raw.born_timestamp,
+        error_type=raw.properties.get(PROPERTY_ERROR_TYPE),
+        error_text=raw.properties.get(PROPERTY_ERROR_TEXT),
     )
 
 

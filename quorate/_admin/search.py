@@ -18,7 +18,14 @@ from quorate._admin.stored_bodies import head_of
 from quorate.errors import AccessDenied
 from quorate.remoting.bodies import PendingMessage, PendingPage, decode_body
 from quorate.remoting.codes import DLQ_TOPIC_PREFIX, RETRY_TOPIC_PREFIX, SCHEDULE_TOPIC, RequestCode, ResponseCode
-from quorate.remoting.message import PROPERTY_REAL_TOPIC, PROPERTY_RETRY_TOPIC, MessageExt, parse_offset_msg_id
+from quorate.remoting.message import (
+    PROPERTY_ERROR_TEXT,
+    PROPERTY_ERROR_TYPE,
+    PROPERTY_REAL_TOPIC,
+    PROPERTY_RETRY_TOPIC,
+    MessageExt,
+    parse_offset_msg_id,
+)
 from quorate.remoting.message_codec import decode_stored, decode_stored_many
 from quorate.remoting.pop_info import normal_topic
 
@@ -347,6 +354,12 @@ def group_of_copies(topic: str) -> str | None:
     """Return the consumer group whose retries or dead letters a topic holds, or None for any other topic."""
     prefix = next(filter(topic.startswith, (DLQ_TOPIC_PREFIX, RETRY_TOPIC_PREFIX)), None)
     return prefix and topic.removeprefix(prefix).partition("+")[0]
+
+
+def error_of(message: MessageExt) -> str | None:
+    """Return the type and text of the exception that made a message a dead letter, if its consumer reported one."""
+    parts = (message.properties.get(name) for name in (PROPERTY_ERROR_TYPE, PROPERTY_ERROR_TEXT))
+    return (": ".join(filter(None, parts)) or None) if message.topic.startswith(DLQ_TOPIC_PREFIX) else None
 
 
 def origin_of(message: MessageExt) -> str:

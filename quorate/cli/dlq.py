@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from contextlib import aclosing
-from typing import Any, Final
+from typing import Any
 
 import click
 
 from quorate._admin.dead_letters import StoredLetter, letter_document, stored_letter, stored_letters
+from quorate._admin.search import error_of
 from quorate._admin.stored_bodies import head_of, json_pieces, task_of, text_of_body
 from quorate._admin.tasks import queue_names
 from quorate._celery_format import Task
@@ -16,12 +17,10 @@ from quorate._limits import FRAME_BYTES
 from quorate.cli.connect import connected, fail_if_incomplete, unregistered_groups
 from quorate.cli.exits import USAGE, Failure, confirm, print_json, print_result
 from quorate.cli.lazy import LazyGroup
-from quorate.cli.output import YES_OR_NO, number, print_array, print_pieces, printable, table
+from quorate.cli.output import YES_OR_NO, number, print_array, print_pieces, printable, shortened, table
 from quorate.cli.target import Decorated, Target, given, remote_command
 from quorate.cli.times import TIME, local_time
 from quorate.cluster.hints import command
-
-CALL_SHOWN: Final = 70
 
 
 @click.group(
@@ -96,6 +95,7 @@ async def list_letters(
 
 def _print_letters(group: str, letters: list[StoredLetter], limit: int, queues: Mapping[str, str | None]) -> None:
     tasks = [task_of(raw) for _, raw in letters]
+    has_errors = any(error_of(raw) for _, raw in letters)
     rows = [
         (
             letter.message_id,
@@ -106,11 +106,13 @@ def _print_letters(group: str, letters: list[StoredLetter], limit: int, queues: 
             head_of(raw).size_text,
             YES_OR_NO[letter.is_resent],
             *(_task_cells(task) if any(tasks) else ()),
+            *[shortened(error_of(raw))] * has_errors,
         )
         for (letter, raw), task in zip(letters, tasks, strict=True)
     ]
     headings = ("message id", "given up", "queue" if any(queues.values()) else "topic", "keys", "tries", "bytes")
-    click.echo(table((*headings, "sent again", *(("attempt", "eta", "task") if any(tasks) else ())), rows))
+    optional = ["attempt", "eta", "task"] * any(tasks) + ["error"] * has_errors
+    click.echo(table((*headings, "sent again", *optional), rows))
     if len(letters) == limit:
         click.echo(f"for more, add --after {printable(letters[-1][0].message_id)}")
     unsent = [letter.message_id for letter, _ in letters if letter.is_resent is False]
@@ -121,8 +123,7 @@ def _print_letters(group: str, letters: list[StoredLetter], limit: int, queues: 
 def _task_cells(task: Task | None) -> tuple[str, str, str]:
     if task is None:
         return "-", "-", "-"
-    call = task.call if len(task.call) <= CALL_SHOWN else f"{task.call[:CALL_SHOWN]}..."
-    return number(task.attempt), "-" if task.eta_ms is None else local_time(task.eta_ms), call
+    return number(task.attempt), "-" if task.eta_ms is None else local_time(task.eta_ms), shortened(task.call)
 
 
 @dlq.command()
@@ -138,8 +139,9 @@ async def show(group: str, message_id: str, target: Target, as_json: bool) -> No
         print_pieces(json_pieces(document, raw))
         return
     properties = document.pop("properties")
-    document |= {f"task_{name}": value for name, value in document.pop("task", {}).items() if value is not None}
-    for name, value in [*(_field(*each) for each in document.items()), *properties.items()]:
+    document |= {f"task_{name}": value for name, value in document.pop("task", {}).items()}
+    fields = [_field(name, value) for name, value in document.items() if value is not None or name == "sent_again"]
+    for name, value in [*fields, *properties.items()]:
         click.echo(f"{printable(name).replace('_', ' '):21} {printable(value)}".rstrip())
     click.echo()
     print_pieces(text_of_body(raw)[1])

@@ -165,7 +165,8 @@ def _text(found: _Found, now_ms: int) -> str:
         return f"{lines}\n{_DEFERRED[reason]}"
     rows = [(one.group, one.state.replace("_", " ") + _holder(one), one.reconsume_times) for one in found.states]
     listed = table(("group", "state", "failures"), rows) if rows else "no consumer group reads this topic"
-    return f"{lines}\n\n{listed}"
+    errors = "".join(f"\n{one.group} gave up after {printable(one.error)}" for one in found.states if one.error)
+    return f"{lines}\n\n{listed}{errors}"
 
 
 def _task_fields(found: _Found, task: Task, now_ms: int) -> dict[str, str | None]:

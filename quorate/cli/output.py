@@ -14,6 +14,7 @@ from quorate.runtime.escaping import unescaped
 from quorate.runtime.system.processes import terminal_columns
 
 YES_OR_NO = {True: "yes", False: "no", None: "unknown"}
+CELL_CHARS = 70
 
 
 def table(headings: Sequence[str], rows: Iterable[Sequence[object]], columns: int | None = None) -> str:
@@ -58,6 +59,11 @@ def paragraph(text: str, first: str, others: str, columns: int | None = None) ->
 
 def _is_number(text: str) -> bool:
     return not text.strip("0123456789,.-") and text != ""
+
+
+def shortened(text: str | None) -> str:
+    """Return the beginning of a text for a table's cell, or a dash if there is none."""
+    return "-" if not text else text if len(text) <= CELL_CHARS else f"{text[:CELL_CHARS]}..."
 
 
 def number(value: int | float | None) -> str:

@@ -11,6 +11,7 @@ from attrs import frozen
 
 from quorate._admin.dead_letters import DeadLetter, letter_at, letter_document, place_of, stored_letters
 from quorate._admin.requests import map_concurrently
+from quorate._admin.search import error_of
 from quorate._admin.stored_bodies import json_pieces, task_of
 from quorate._admin.times import format_time
 from quorate.console.message_bodies import preview_of
@@ -85,7 +86,8 @@ async def _letters(visit: Visit, group: str) -> Data:
 def _row(letter: DeadLetter, raw: MessageExt) -> dict[str, Any]:
     """Return the fields of `quorate dlq list --json`, with the beginning of the body instead of the body."""
     task = task_of(raw)
-    return {**letter_document(letter, task), "place": place_of(letter), "preview": preview_of(raw, task)}
+    shown = {"place": place_of(letter), "preview": preview_of(raw, task), "error": error_of(raw)}
+    return {**letter_document(letter, task), **shown}
 
 
 def _filters(visit: Visit) -> dict[str, Any]:

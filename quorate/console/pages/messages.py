@@ -14,7 +14,7 @@ from attrs import evolve
 
 from quorate._admin.message_trace import MessageTracer, original_of
 from quorate._admin.requests import map_concurrently, unregistered_of
-from quorate._admin.search import Cursors, MessageFilter, MessageQuery, PendingPlace, without_delivered
+from quorate._admin.search import Cursors, MessageFilter, MessageQuery, PendingPlace, error_of, without_delivered
 from quorate._admin.stored_bodies import head_of, pieces_of, task_of
 from quorate._admin.tasks import TaskReader, tasks_by_id, why_missing
 from quorate._admin.times import parse_time
@@ -231,6 +231,7 @@ async def message_page(visit: Visit) -> Data:
         "born_timestamp_ms": message.born_timestamp,
         "born_host": message.born_host,
         "reconsume_times": message.reconsume_times,
+        "error": error_of(message),
         "properties": dict(sorted(message.properties.items())),
         "stored": {"topic": message.topic, "host": message.store_host, "position": message.physical_offset},
         "body": {

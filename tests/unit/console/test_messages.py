@@ -86,7 +86,14 @@ async def test_the_page_of_a_message(tmp_path: Path) -> None:
             page = await web.json(address)
             assert (page["message"]["topic"], json.loads(page["body"]["text"])) == ("jobs", json.loads(body))
             assert page["groups"]["rows"] == [
-                {"group": "g", "state": "dead_letter", "reconsume_times": 1, "client_id": None, "since_ms": None}
+                {
+                    "group": "g",
+                    "state": "dead_letter",
+                    "reconsume_times": 1,
+                    "client_id": None,
+                    "since_ms": None,
+                    "error": None,
+                }
             ]
             assert [event["kind"] for event in page["trace"]["events"]] == ["sent", "stored", "dead_letter"]
         shown = await web.get(url("/message", id=receipt.message_id, topic="%DLQ%g", body="hex"))
