@@ -147,7 +147,7 @@ class Cluster(ABC):
         return leader
 
 
-def _python_of(checkout: Path) -> Path:
+def python_of(checkout: Path) -> Path:
     """Return the interpreter that `uv sync` creates in a checkout."""
     return checkout.absolute() / ".venv" / "bin" / "python"
 
@@ -155,7 +155,7 @@ def _python_of(checkout: Path) -> Path:
 def is_built(checkout: Path) -> bool:
     """Return whether a checkout is installed, with a C extension that matches its sources."""
     script = "from quorate._native import IS_COMPILED; raise SystemExit(not IS_COMPILED)"
-    python = _python_of(checkout)
+    python = python_of(checkout)
     return python.exists() and not subprocess.run([python, "-c", script], cwd=checkout, check=False).returncode
 
 
@@ -286,7 +286,7 @@ class QuorateCluster(Cluster):
         self._run("restart", name, parse=False)
 
     def _run(self, subcommand: str, *arguments: str, parse: bool = True) -> Any:
-        python = sys.executable if self._checkout is None else str(_python_of(self._checkout))
+        python = sys.executable if self._checkout is None else str(python_of(self._checkout))
         command = [python, "-m", "quorate", subcommand, *arguments, "--data", str(self._folder)]
         try:
             done = subprocess.run(
