@@ -342,7 +342,7 @@ class Client(ClientMethods, Async):
 
     @_like(_Client.send)
     async def send(self, *args: Any, **kwargs: Any) -> SendReceipt:
-        if kwargs.get("order_key") is None:
+        if kwargs.get("order_key") is None and kwargs.get("message_id") is None:
             return await self._portal.call(self._inner.send, *args, **kwargs)
         self._portal.check_loop()
         return await self._intake.send(*args, **kwargs)

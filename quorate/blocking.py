@@ -434,7 +434,7 @@ class Client(ClientMethods, Blocking):
     ) -> SendReceipt:
         expect_loop(None)
         portal = self._portal
-        if order_key is not None:
+        if order_key is not None or content.get("message_id") is not None:
             content |= {"queue": queue, "selector": selector, "order_key": order_key}
             try:
                 return self._intake.send(topic, body, timeout=timeout, **content)

@@ -157,6 +157,7 @@ class Client:
         selector: Callable[[Sequence[MessageQueue], Message], MessageQueue] | None = None,
         order_key: Text | None = None,
         priority: int | None = None,
+        message_id: Text | None = None,
         timeout: float = 3.0,
     ) -> SendReceipt:
         """Send one message and return its receipt once a broker has stored it. Retries for up to `timeout` seconds.
@@ -169,6 +170,9 @@ class Client:
         - Messages with the same `order_key` go to the same queue and are stored in call order, even across failures.
         - `priority` (0 is the lowest) chooses the queue in a topic of the type PRIORITY, whose consumers get higher
           priorities first if they subscribe with `pop=True`. Other topics ignore it.
+        - `message_id` replaces the generated id with 1 to 128 printable ASCII characters without spaces. If any process
+          sends the same topic, id and body again within the deduplication window (60 s), the message is stored once,
+          and the repeat gets the first receipt. The id chooses the queue unless another argument does.
 
         Retries keep the message's id (UNIQ_KEY), so a Raft group does not store the message twice. Any number of
         tasks may send concurrently. Once 1,024 messages or 16 MiB are in flight, further sends wait for capacity. That
@@ -177,10 +181,11 @@ class Client:
         Raises SendRefused if the broker rejects the message permanently, InvalidArgument if no broker would accept it,
         and SendFailed on timeout; check its `maybe_stored`. A cancelled send may or may not be stored.
         """
-        if order_key is not None:
-            choice = (queue, selector, order_key)
-            content = (topic, body, tag, key, keys, properties, delay_level, flag)
-            return await self._intake.send(*content, *choice, timeout=timeout, delay=delay, at=at, priority=priority)
+        if order_key is not None or message_id is not None:
+            content = (topic, body, tag, key, keys, properties, delay_level, flag, queue, selector, order_key)
+            return await self._intake.send(
+                *content, timeout=timeout, delay=delay, at=at, priority=priority, message_id=message_id
+            )
         message = self.producer.message(topic, body, tag, key, keys, properties, delay_level, flag, delay, at, priority)
         return await self.producer.send(message, queue=queue, selector=selector, timeout=timeout)
 
@@ -201,6 +206,7 @@ class Client:
         selector: Callable[[Sequence[MessageQueue], Message], MessageQueue] | None = None,
         order_key: Text | None = None,
         priority: int | None = None,
+        message_id: Text | None = None,
         timeout: float = 30.0,
     ) -> PendingReceipt:
         """Buffer one message to be sent in a batch, without waiting for the broker. This gives the highest throughput.
@@ -236,6 +242,7 @@ class Client:
             delay,
             at,
             priority,
+            message_id,
         )
 
     async def flush(self) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from datetime import datetime, timedelta
 from functools import lru_cache
@@ -42,6 +43,7 @@ from quorate.remoting.errors import ConnectFailed, ConnectionLost, RemoteProtoco
 from quorate.remoting.message import (
     NAME_VALUE_SEPARATOR,
     PROPERTIES_LIMIT_BYTES,
+    PROPERTY_CHOSEN_ID,
     PROPERTY_DELAY,
     PROPERTY_KEYS,
     PROPERTY_PRIORITY,
@@ -86,6 +88,8 @@ not know whether the message was stored.
 ADDED_PROPERTIES_BYTES = 128
 """Room to leave within the size limit of a message's properties, because brokers and this client add their own."""
 
+_MESSAGE_ID = re.compile("[!-~]{1,128}")
+
 SYSFLAG_PREPARED = 4
 """The sysFlag of a half (uncommitted transactional) message."""
 
@@ -110,6 +114,11 @@ def by_key(key: Text) -> Selector:
         return queues[code % len(queues)]
 
     return select
+
+
+def by_message_id(queues: Sequence[MessageQueue], message: Message) -> MessageQueue:
+    """Select a queue by the message's id, because only the Raft group that stored a message recognises its repeat."""
+    return queues[java_hash(message.unique_key) % len(queues)]
 
 
 @lru_cache(maxsize=4096)
@@ -174,6 +183,7 @@ class Producer:
         delay: float | timedelta | None = None,
         at: datetime | None = None,
         priority: int | None = None,
+        message_id: Text | None = None,
     ) -> Message:
         """Build and validate a message from the arguments of `Client.send`. Raises InvalidArgument."""
         topic = text_of("a topic", topic)
@@ -199,6 +209,10 @@ class Producer:
             raise InvalidArgument("delay_level must be 1 to 18, or 0 for none")
         if delay_level:
             found[PROPERTY_DELAY] = str(delay_level)
+        if message_id is not None:
+            if not _MESSAGE_ID.fullmatch(text := text_of("a message id", message_id)):
+                raise InvalidArgument(f"message_id must be 1 to 128 ASCII characters without spaces, not {text!r:.140}")
+            found |= {PROPERTY_UNIQ_KEY: text, PROPERTY_CHOSEN_ID: "true"}
         if found:
             _check_properties(found)
         message = Message(topic=topic, body=body_of(body), flag=flag, properties=found)
@@ -312,6 +326,8 @@ class Producer:
             properties = item.properties
             if PROPERTY_UNIQ_KEY not in properties:
                 properties[PROPERTY_UNIQ_KEY] = unique_key
+            elif PROPERTY_CHOSEN_ID in properties:
+                message.properties[PROPERTY_CHOSEN_ID] = "true"
             if PROPERTY_WAIT not in properties:
                 properties[PROPERTY_WAIT] = "true"
         message.properties[PROPERTY_UNIQ_KEY] = batch[0].properties[PROPERTY_UNIQ_KEY]
@@ -616,7 +632,8 @@ class _Send:
             if not isinstance(queue, MessageQueue):
                 raise InvalidArgument(f"a selector must return one of the queues that it is given, not {queue!r}")
             self._choose(queue)
-        if self.batch is None:
+        # Brokers recognise a repeat by its stored bytes, and it may arrive in a batch, which is never compressed.
+        if self.batch is None and PROPERTY_CHOSEN_ID not in self.message.properties:
             self.body, self.sys_flag = self.producer._compressed(self.body)
         if PROPERTY_TRAN_MSG in self.message.properties:
             self.sys_flag |= SYSFLAG_PREPARED

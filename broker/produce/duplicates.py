@@ -11,7 +11,7 @@ A send with a repeated UNIQ_KEY counts as a new message in these cases:
 
 For a send that a follower forwarded, the first case applies only within 2 s of the first send. After 2.5 s the follower
 may have reported a timeout to the client, which then retries. It never applies to gRPC clients, which create a new id
-for every send.
+for every send, or to an id that the application chose in order to have its repeats deduplicated.
 """
 
 from __future__ import annotations
@@ -32,7 +32,8 @@ if TYPE_CHECKING:
     from broker.state.machine import BrokerState
 
 _TIMER: Final = TIMER_TOPIC.encode()
-_WAITING: Final = frozenset({SCHEDULE_TOPIC.encode(), HALF_TOPIC.encode(), _TIMER})
+_HALF: Final = HALF_TOPIC.encode()
+_WAITING: Final = frozenset({SCHEDULE_TOPIC.encode(), _HALF, _TIMER})
 """The system topics that hold delayed and half messages until delivery."""
 _BY_BROKER: Final = b"CLUSTER\x01"
 """The start of the CLUSTER property, which is the first property that the broker appends to a message."""
@@ -141,8 +142,14 @@ class Duplicates:
                     return True
                 continue
             records = self._originals(topic, keys, position)
-            if records is not None and self._has_same_sender(send, records[0]):
+            if (
+                records is not None
+                and self._has_same_sender(send, records[0])
+                and self._has_same_topic(send, records[0])
+            ):
                 # Only the newest matching message matters.
+                if send.request.has_chosen_id and self._may_be_rolled_back(records[0]):
+                    return False
                 if position < send.committed and self._was_acknowledged(send, records[0]):
                     return False
                 self._repeat_result(send, records, keys)
@@ -177,9 +184,20 @@ class Duplicates:
         before = original.properties[: original.properties.rfind(_BY_BROKER)]
         return all(find_property(send.request.properties, mark) == find_property(before, mark) for mark in _MARKS)
 
+    @staticmethod
+    def _has_same_topic(send: IncomingSend, original: Record) -> bool:
+        """Return False if `original` waits in a system topic for another topic than that of `send`."""
+        real_topic = find_property(original.properties, b"REAL_TOPIC\x01")
+        return original.topic not in _WAITING or real_topic == send.request.topic.encode()
+
+    def _may_be_rolled_back(self, original: Record) -> bool:
+        """Return whether `original` began a transaction that has ended without a commit that is still remembered."""
+        table, transaction = self._state.transactions, original.queue_offset
+        return original.topic == _HALF and not table.is_open(transaction) and not table.ends.get(transaction)
+
     def _was_acknowledged(self, send: IncomingSend, original: Record) -> bool:
         """Return whether the client knew that the message `original` was stored. If so, `send` is not a retry."""
-        if send.request.never_reuses_ids:
+        if send.request.never_reuses_ids or send.request.has_chosen_id:
             return False
         client = host_to_bytes(*send.caller.peer)
         born_ms = self._acknowledged.last_born_ms(original, client, send.request.born_timestamp)

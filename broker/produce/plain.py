@@ -129,6 +129,9 @@ class PlainSender:
                 keys = [(message[3], message[4]) for message in messages]
                 if self._duplicates.complete_retry(send, topic.name, keys, key, earlier):
                     return
+            if request.has_chosen_id and len(messages) > 1 and self._may_have_repeats(topic, messages):
+                send.done(Failure(ErrorCode.INVALID_MESSAGE, "the batch repeats a message id: send it in parts"))
+                return
         try:
             physical = self._raft.reserve(total_bytes)
         except (NotLeader, Overloaded, TooLarge) as error:
@@ -153,6 +156,11 @@ class PlainSender:
         unique = "" if request.is_batch else messages[0][3].decode()
         result = SendResult(self._store_host, positions, queue_id, first_offset, unique)
         send.complete_on_commit(staged.callbacks, result)
+
+    def _may_have_repeats(self, topic: SendPolicy, messages: list[_Message]) -> bool:
+        """Return whether a batch may repeat a recent message or one of its own. It cannot be stored in part."""
+        keys = {dedup_key(topic.index_seed, message[3], message[4]) for message in messages}
+        return len(keys) < len(messages) or any(self._dedup.find(key) is not None for key in keys)
 
     def _append(
         self,

@@ -9,8 +9,10 @@ from attrs import define
 
 from broker.produce.spent_properties import pairs_of_send
 from broker.service import Callback, Caller, Done
+from quorate.remoting.message import PROPERTY_CHOSEN_ID
 
 NO_LIMIT: Final = (1 << 63) - 1
+_CHOSEN_ID: Final = PROPERTY_CHOSEN_ID.encode() + b"\x01"
 
 
 @define(eq=False)
@@ -42,6 +44,11 @@ class SendRequest:
     """The type that the topic must accept, such as "FIFO". None for a remoting send, which any topic accepts."""
     never_reuses_ids: bool = False
     """The producer creates a new message id for every send, so a send with a known id is always a retry."""
+
+    @property
+    def has_chosen_id(self) -> bool:
+        """Whether the application chose the id of the message, or of a message in the batch."""
+        return _CHOSEN_ID in self.properties
 
 
 @define

@@ -112,7 +112,12 @@ class MessageLookup(AdminRequests):
         route = await self.route(topic)
         if unique and not begin_ms:
             made = unique_key_time_ms(key, self._client.clock.wall_ms())
-            begin_ms = made - DAY_MS if made is not None else 0
+            # A chosen id may only look as if it held a time, so search all times if this finds nothing.
+            since_ms = max(1, made - DAY_MS) if made is not None else 0
+            if since_ms and (
+                recent := await self._stored_by_key(topic, key, max_messages, since_ms, end_ms, unique=True)
+            ):
+                return recent
         found: dict[tuple[str, int], MessageExt] = {}
         for name in sorted(route.members):
             fields = {

@@ -15,7 +15,7 @@ from quorate._produce.receipt import BufferedMessage, Choice, PendingReceipt, Se
 from quorate._produce.window import InFlight, Signal, Waiter
 from quorate._session.arguments import Body, Text, text_of
 from quorate.errors import InvalidArgument
-from quorate.producer import Selector, in_order_of
+from quorate.producer import Selector, by_message_id, in_order_of
 from quorate.remoting.message import MessageQueue
 
 if TYPE_CHECKING:
@@ -67,13 +67,14 @@ class Intake(Generic[B]):
         delay: float | timedelta | None = None,
         at: datetime | None = None,
         priority: int | None = None,
+        message_id: Text | None = None,
     ) -> B:
         """Build a buffered message from the arguments of `Client.send_soon`. Raises InvalidArgument.
 
         Messages are sent in batches, so an invalid one is rejected here, before it can make the others fail.
         """
         message = self._producer.message(
-            topic, body, tag, key, keys, properties, delay_level, flag, delay, at, priority
+            topic, body, tag, key, keys, properties, delay_level, flag, delay, at, priority, message_id
         )
         if priority is not None and order_key is not None:
             raise InvalidArgument("priority and order_key each choose the queue: give only one of them")
@@ -85,6 +86,8 @@ class Intake(Generic[B]):
         choice: Choice | None = None
         if queue is not None or selector is not None or order_key is not None:
             choice = _choice_of(queue, selector, order_key)
+        elif message_id is not None:
+            choice = _choice_of(None, by_message_id, None)
         return self._receipt_type(message, queue, choice, timeout)
 
     def _enter(self, pending: B) -> None:
@@ -159,7 +162,7 @@ class TaskIntake(Intake[P]):
         return pending
 
     async def send(self, *args: Any, timeout: float = 3.0, **kwargs: Any) -> SendReceipt:
-        """Implement `Client.send` with an `order_key`: buffer the message and wait for its receipt."""
+        """Implement `Client.send` with an `order_key` or `message_id`: buffer the message and wait for its receipt."""
         pending = await self.put(*args, timeout=timeout, **kwargs)
         pending._watchers = 1  # `flush` must not report a failure, even if this call is cancelled
         return await pending
@@ -214,7 +217,7 @@ class ThreadIntake(Intake[R]):
                     self._capacity.cancel_waiter(waiter)
 
     def send(self, *args: Any, timeout: float = 3.0, **kwargs: Any) -> SendReceipt:
-        """Implement `Client.send` with an `order_key`: buffer the message and block until its receipt arrives."""
+        """Implement `Client.send` with an `order_key` or `message_id`: buffer the message and wait for its receipt."""
         pending = self.put(*args, timeout=timeout, **kwargs)
         pending._watchers = 1  # `flush` must not report a failure, even after Ctrl-C
         return self.result_of(pending, None)

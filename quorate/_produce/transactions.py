@@ -19,6 +19,7 @@ from quorate._produce.receipt import SendReceipt
 from quorate._session.arguments import Body, Text, text_of
 from quorate._session.compression import inflate_if_whole
 from quorate.errors import InvalidArgument, NoRoute, RequestRefused, Unavailable
+from quorate.producer import by_key, by_message_id
 from quorate.remoting.codes import RequestCode, ResponseCode
 from quorate.remoting.message import PROPERTY_PGROUP, PROPERTY_TRAN_MSG, MessageExt, parse_offset_msg_id
 from quorate.remoting.message_codec import decode_stored
@@ -194,6 +195,8 @@ class TransactionProducer:
         key: Text | None = None,
         keys: Sequence[Text] = (),
         properties: Mapping[str, str] | None = None,
+        order_key: Text | None = None,
+        message_id: Text | None = None,
         max_duration: float = 60.0,
         timeout: float = 3.0,
     ) -> AsyncIterator[Transaction]:
@@ -208,18 +211,22 @@ class TransactionProducer:
         outcome. The listener that was passed to `Client.transaction_producer` supplies it. The broker waits
         `max_duration` seconds first, so that it does not ask about a block that is still running.
 
-        Entering the block raises the same errors as `Client.send`. Exiting raises RequestRefused if a listener has
-        meanwhile reported the opposite outcome.
+        Messages with the same `order_key` share a queue, which each enters when its transaction commits, not when it
+        begins. A block that repeats a recent `message_id` and body joins that transaction, unless it was rolled back.
+
+        Entering the block raises the same errors as `Client.send`. Exiting raises RequestRefused if a listener, or
+        another block with this `message_id`, has reported the opposite outcome.
         """
         if not 0 <= max_duration < math.inf:
             raise InvalidArgument(f"max_duration must be a number of seconds, not {max_duration!r}")
         transactions = self._transactions
         producer = transactions.producer
-        message = producer.message(topic, body, tag, key, keys, properties, 0, 0)
+        message = producer.message(topic, body, tag, key, keys, properties, message_id=message_id)
         message.properties[PROPERTY_TRAN_MSG] = "true"
         message.properties[PROPERTY_PGROUP] = self.group
         message.properties["CHECK_IMMUNITY_TIME_IN_SECONDS"] = str(math.ceil(max_duration))
-        receipt = await producer.send(message, timeout=timeout)
+        selector = by_key(order_key) if order_key is not None else None if message_id is None else by_message_id
+        receipt = await producer.send(message, selector=selector, timeout=timeout)
         transaction = Transaction(receipt)
         transactions.open_ids.add(receipt.message_id)
         try:

@@ -25,6 +25,8 @@ PROPERTY_KEYS: Final = "KEYS"
 PROPERTY_TAGS: Final = "TAGS"
 PROPERTY_WAIT: Final = "WAIT"
 PROPERTY_UNIQ_KEY: Final = "UNIQ_KEY"
+PROPERTY_CHOSEN_ID: Final = "__CHOSEN_ID"
+"""Marks a UNIQ_KEY that the application chose, and a batch that contains one. A repeat of it is never new."""
 PROPERTY_DELAY: Final = "DELAY"
 PROPERTY_TIMER_DELAY_MS: Final = "TIMER_DELAY_MS"
 PROPERTY_TIMER_DELIVER_MS: Final = "TIMER_DELIVER_MS"
@@ -77,6 +79,7 @@ RESERVED_PROPERTIES: Final = frozenset(
         PROPERTY_MSG_REGION,
         PROPERTY_TRACE_ON,
         PROPERTY_UNIQ_KEY,
+        PROPERTY_CHOSEN_ID,
         "EXTEND_UNIQ_INFO",
         PROPERTY_MAX_RECONSUME_TIMES,
         PROPERTY_CONSUME_START_TIME,

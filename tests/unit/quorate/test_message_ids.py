@@ -1,0 +1,128 @@
+"""A message with an id of the caller's choice is stored once, and transactions take an order key."""
+
+import pytest
+import trio
+
+import quorate
+from quorate._admin.message_trace import MessageTracer
+from tests.support.client.jobs import finish_all
+from tests.support.client.whole_cluster import second_raft_group, whole_cluster
+
+
+async def stored(mq, topic="jobs"):
+    return await finish_all(mq, f"reading-{topic}", topic, start="first", orderly=True)
+
+
+def place(receipt):
+    return receipt.message_id, receipt.queue, receipt.queue_offset
+
+
+async def test_a_repeat_is_stored_once_on_any_connection_and_under_a_new_leader(tmp_path):
+    async with whole_cluster(tmp_path, 3) as (mq, namesrv, cluster):
+        first = await mq.send("jobs", "once", message_id="row-1")
+        assert first.message_id == "row-1"
+        assert place(await mq.send("jobs", "once", message_id="row-1")) == place(first)
+        async with quorate.connect(namesrv, env=mq.env) as restarted:
+            for _ in range(2):
+                assert place(await restarted.send("jobs", "once", message_id="row-1")) == place(first)
+        await cluster.kill(await cluster.leader())
+        assert place(await mq.send("jobs", "once", message_id="row-1", timeout=10)) == place(first)
+        assert await stored(mq) == [b"once"]
+
+
+async def test_another_body_or_a_repeat_after_the_window_is_stored(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, _, _cluster):
+        await mq.send("jobs", "first", message_id=7)
+        await mq.send("jobs", "second", message_id=7)
+        await trio.sleep(62)
+        await mq.send("jobs", "first", message_id=7)
+        assert await stored(mq) == [b"first", b"second", b"first"]
+
+
+@pytest.mark.parametrize(
+    "repeated", [range(10, 20), range(15, 30), range(30), range(10, 15), [25, 25, 26], [12, 27, 14]], ids=str
+)
+async def test_batches_that_overlap_store_each_message_once_and_in_order(tmp_path, repeated):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        await mq.send("jobs", "plain", order_key="k")  # later sends can take the C extension's path
+        await mq.send("jobs", "plain", order_key="k")
+        receipts = []
+        for rows in (range(10, 20), repeated):
+            receipts += [await mq.send_soon("jobs", str(row), order_key="k", message_id=row) for row in rows]
+            before = cluster.nodes["n0"].group.statistics().last_index
+            await mq.flush()
+            if len(receipts) == 10:
+                assert cluster.nodes["n0"].group.statistics().last_index == before + 1, "new messages share a batch"
+        rows = list(dict.fromkeys([*range(10, 20), *repeated]))
+        assert await stored(mq) == [b"plain", b"plain", *(b"%d" % row for row in rows)]
+        for receipt in [await each for each in receipts]:
+            assert receipt.queue_offset == 2 + rows.index(int(receipt.message_id))
+
+
+async def test_an_id_chooses_one_queue_among_all_raft_groups_and_large_bodies_match(tmp_path):
+    body = "compressible " * 1000
+    async with whole_cluster(tmp_path) as (mq, namesrv, _), second_raft_group(tmp_path, namesrv):
+        await mq.admin.create_topic("jobs", queues=2)
+        first = [await mq.send("jobs", body, message_id=row) for row in range(12)]
+        assert len({receipt.queue for receipt in first}) == 4
+        async with quorate.connect(namesrv, env=mq.env, compress=False) as other:
+            again = [await other.send_soon("jobs", body, message_id=row) for row in range(12)]
+        assert [place(await each) for each in again] == list(map(place, first))
+
+
+async def test_delayed_messages_and_transactions_are_deduplicated_per_topic(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, _, _cluster):
+        shop = mq.transaction_producer("shop", lambda _message: None)
+        for topic in ("jobs", "audit") * 2:
+            await mq.send(topic, "delayed", message_id="d", delay=1)
+            async with shop.transaction(topic, "committed", message_id="t") as transaction:
+                assert transaction.message_id == "t"
+        for topic in ("jobs", "audit"):
+            assert sorted(await stored(mq, topic)) == [b"committed", b"delayed"]
+
+
+async def test_a_transaction_that_was_rolled_back_can_be_repeated(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, _, _cluster):
+        shop = mq.transaction_producer("shop", lambda _message: None)
+        async with shop.transaction("jobs", "order", message_id="t") as transaction:
+            transaction.roll_back()
+        for _ in range(2):
+            async with shop.transaction("jobs", "order", message_id="t"):
+                pass
+        assert await stored(mq) == [b"order"]
+
+
+async def test_transactions_with_an_order_key_join_its_queue_in_the_order_of_their_commits(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, _, _cluster):
+        shop = mq.transaction_producer("shop", lambda _message: None)
+        async with shop.transaction("jobs", "3", order_key="k", message_id="a"):
+            async with shop.transaction("jobs", "1", order_key="k"):
+                pass
+            queue = (await mq.send("jobs", "2", order_key="k")).queue
+        messages = (await mq.pull_consumer("g").pull(queue, 0)).messages
+        assert [(each.body, each.properties["__SHARDINGKEY"]) for each in messages] == [
+            (body, "k") for body in (b"1", b"2", b"3")
+        ]
+
+
+# The last two have the length of generated ids. Read as one, the first would have been made in the future.
+@pytest.mark.parametrize("chosen", ["7", 'a"b\\c/<d>', "x" * 128, "f" * 32, "7f000001000000010000000000000000"])
+async def test_a_message_is_received_retried_and_found_under_its_id(tmp_path, chosen):
+    async with whole_cluster(tmp_path) as (mq, _, _cluster):
+        await mq.send("jobs", "body", message_id=chosen)
+        (found,) = await mq.admin.query_by_key("jobs", chosen, unique=True)
+        assert found.body == (await MessageTracer(mq.admin, {}).locate(chosen)).body == b"body"
+        assert await mq.recall(await mq.send("later", "body", message_id=chosen, delay=60))
+        async with mq.subscribe("jobs", group="g", start="first") as inbox:
+            (await inbox.receive()).nak(1)
+            await inbox.send_back(await inbox.receive(), -1)
+            await trio.sleep(1)  # the dead-letter topic gets its route
+            assert await mq.admin.resend_dead_letters("g") == 1
+            assert (await inbox.receive()).message_id == chosen
+
+
+@pytest.mark.parametrize("chosen", ["", "x" * 129, "a b", "é", "a\x02", "a\n", 1.5, b"a"], ids=repr)
+async def test_an_invalid_id_is_rejected(tmp_path, chosen):
+    async with whole_cluster(tmp_path) as (mq, _, _cluster):
+        with pytest.raises(quorate.InvalidArgument, match=r"message.id must be"):
+            await mq.send("jobs", "body", message_id=chosen)
