@@ -351,6 +351,7 @@ class _ClientPortal(SendingPortal):
 
     def begun(self) -> None:
         buffer = self.value.buffer
+        self.exit_wait_s = max(self.exit_wait_s, buffer.client.shutdown.timeout + 1)
         self.intake = ThreadIntake(buffer, PendingReceipt, SendQueue(self, buffer).put, self.check_fork)
         buffer.on_completed = self.intake.on_completed
 

@@ -44,10 +44,12 @@ from quorate._session.filters import Sql, check_subscription
 from quorate._session.heartbeats import HEARTBEAT_S, BrokerRequests, Heartbeats
 from quorate._session.instance import RETRY_PAUSE_S, SETTLE_PAUSE_MAX_S, TRY_ANOTHER_MEMBER, ClientInstance
 from quorate._session.lifetime import connecting, joining
+from quorate._session.readiness import check_topics
 from quorate.access.credentials import Credentials, resolve_credentials
-from quorate.errors import InvalidArgument, NoRoute, RequestRefused, Unavailable
+from quorate.errors import InvalidArgument, NoRoute, QuorateError, RequestRefused, Unavailable
 from quorate.hooks import Hooks
 from quorate.producer import Producer
+from quorate.remoting.codes import RETRY_TOPIC_PREFIX
 from quorate.remoting.message import Message, MessageExt, MessageQueue
 from quorate.runtime.env import Env
 
@@ -97,6 +99,7 @@ class Client:
         hooks: Sequence[Hooks] = (),
         compress: bool = True,
         credentials: Credentials | None = None,
+        shutdown_timeout: float | None = None,
     ) -> None:
         instance = ClientInstance(
             env,
@@ -107,6 +110,7 @@ class Client:
             hooks=hooks,
             compress=compress,
             credentials=credentials,
+            shutdown_timeout=shutdown_timeout,
         )
         self._instance = instance
         self.inboxes: dict[str, Inbox] = {}
@@ -137,6 +141,36 @@ class Client:
             nursery.start_soon(self._heartbeats.run)
             await nursery.start(self.buffer.run)
             task_status.started()
+
+    async def is_ready(self, *topics: str, timeout: float = 2.0) -> bool:
+        """Return whether this client can do its work now, for a readiness probe. Takes at most `timeout` seconds.
+
+        Each subscription must have joined its group, and not be stopped. For `topics` and the subscribed topics, the
+        leader of every Raft group must respond. One of `topics` need not exist yet, if a send would create it.
+
+        An outage or a denied permission gives False, and the reason is logged. Raises InvalidArgument for an invalid
+        topic name.
+        """
+        for topic in topics:
+            self.producer.check_topic(text_of("a topic", topic))
+        inboxes = list(self.inboxes.values())
+        subscribed = {each.topic for inbox in inboxes for each in inbox.heartbeat_data().subscription_data_set}
+        subscribed -= {RETRY_TOPIC_PREFIX + inbox.group for inbox in inboxes}  # it may not exist yet
+        reason = "no response in time"
+        with self.clock.move_on_after(timeout):
+            try:
+                await check_topics(self._instance, topics, subscribed, timeout)
+                for inbox in inboxes:
+                    reason = f"group {inbox.group} is not joined, or its inbox is stopped"
+                    await inbox.assigned.wait()
+                    if inbox.is_stopped:
+                        break
+                else:
+                    return True
+            except QuorateError as error:
+                reason = str(error)
+        self.log.info("the client is not ready", reason=reason)
+        return False
 
     # ---------------------------------------------------------------------------------------------------------- sending
 
@@ -410,6 +444,7 @@ class Client:
     async def _joined(self, inbox: Inbox) -> AsyncIterator[None]:
         self._check_not_joined(inbox.group)  # another task may have joined while a broker checked the subscription
         self.inboxes[inbox.group] = inbox
+        self._instance.shutdown.restart()
         failure: BaseException | None = None
         try:
             async with _served_by(inbox.run):
@@ -420,7 +455,8 @@ class Client:
                     failure = error
                     raise
                 else:
-                    await inbox.finish_open_messages()
+                    with self._instance.shutdown.step():
+                        await inbox.finish_open_messages()
                 finally:
                     await inbox.leave(failure)
         finally:
@@ -517,6 +553,7 @@ async def connect(
     ca: str | PurePath | None = None,
     cert: str | PurePath | None = None,
     key: str | PurePath | None = None,
+    shutdown_timeout: float | None = None,
 ) -> AsyncIterator[Client]:
     """Open a client for the duration of a `with` block. Connections are made on first use.
 
@@ -531,6 +568,9 @@ async def connect(
     - `ca` is the path of the CA certificate to trust, and turns TLS on. It defaults to QUORATE_CA. `tls=True` without a
       CA uses the system's trust store, and `tls=False` turns TLS off. Certificates and host names are always verified.
     - `cert` and `key` are the paths of a client certificate and its private key, for clusters that require one.
+    - `shutdown_timeout` is how many seconds all of closing may wait for brokers: rolling back transactions, leaving
+      consumer groups and sending buffered messages. Without it, the limit is 6 s, except that a normal exit waits for
+      each buffered message until that message's own `timeout`.
 
     Raises InvalidArgument for an invalid address, an incomplete pair of keys, or a file that cannot be used. Later
     calls raise AccessDenied if the cluster rejects the keys or a permission is missing, and CertificateError if the
@@ -568,6 +608,7 @@ async def connect(
         hooks=hooks,
         compress=compress,
         credentials=resolved,
+        shutdown_timeout=shutdown_timeout,
     )
     async with _served_by(client.run), client.buffer.flushed():
         yield client

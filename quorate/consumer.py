@@ -27,6 +27,7 @@ from quorate._consume.pop_member import PopMember
 from quorate._consume.rebalancing import PullMember
 from quorate._consume.redelivery import Redelivery
 from quorate._session.arguments import MAX_PAUSE_S, Start, concurrency_of, level_of
+from quorate._session.shutdown import LEAVE_S as LEAVE_S
 from quorate.producer import Producer
 from quorate.rebalance import Strategy, average
 from quorate.remoting.message import MessageExt, MessageQueue
@@ -38,7 +39,6 @@ if TYPE_CHECKING:
     from quorate.remoting.bodies import ConsumerData
 
 REDELIVER_S = 5.0
-LEAVE_S = 6.0
 GIVE_BACK_S = 1.5
 LOOK_S = 0.001
 """Minimum timeout of `receive`, so that even `timeout=0` has time to return a buffered message or start a fetch."""
@@ -544,7 +544,7 @@ class Inbox:
             await self._finish(message)
 
     async def leave(self, failure: BaseException | None) -> None:
-        """Leave the consumer group. Takes at most 6 s, and completes even if cancelled.
+        """Leave the consumer group. Takes at most the `shutdown_timeout`, and completes even if cancelled.
 
         `failure` is the exception that ended the `subscribe` block, or None.
 
@@ -556,9 +556,11 @@ class Inbox:
         """
         self.stop()
         self._leaving = True
-        with trio.CancelScope(shield=True), self._clock.move_on_after(LEAVE_S):
+        shutdown = self._client.shutdown
+        with trio.CancelScope(shield=True), shutdown.step():
             if not self.orderly:
-                with self._clock.move_on_after(GIVE_BACK_S):  # the offsets have to be stored in any case
+                # The offsets have to be stored in any case.
+                with self._clock.move_on_after(min(GIVE_BACK_S, shutdown.timeout / 4)):
                     for settled in list(self._returning):
                         await settled
                     async with trio.open_nursery() as nursery:

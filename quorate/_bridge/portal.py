@@ -35,7 +35,7 @@ MIN_WAIT_S = 0.01
 """Minimum timeout of a receive call. Even with a timeout of 0, the trio thread needs time to pass on ready messages."""
 BATCH = 256
 _AT_EXIT_S = 10.0
-"""How long interpreter shutdown waits for the background thread of a client that the program did not close."""
+"""How long interpreter shutdown waits by default for the thread of a client that the program did not close."""
 
 Ending = Literal["done", "failed", "cancelled"]
 """How a `with` block exited: normally, with an `Exception`, or with another `BaseException`."""
@@ -123,6 +123,7 @@ class Portal(ABC, Generic[T]):
         self.failure: BaseException | None = None
         """The exception that ended the trio loop before `stop` was called."""
         self._failed_at: TracebackType | None = None
+        self.exit_wait_s = _AT_EXIT_S
         self.calls: set[Call] = set()
         self.nursery: trio.Nursery
         """Nursery for the tasks of the trio thread, which end before `context()` is exited. Other threads must not use
@@ -502,7 +503,7 @@ def _stop_all() -> None:
     for portal in running:
         portal.stop()
     for portal in running:
-        portal.join(_AT_EXIT_S)
+        portal.join(portal.exit_wait_s)
 
 
 def _lose_threads() -> None:

@@ -129,6 +129,7 @@ class EventProxy(Proxy[trio.Event]):
 class ClientMethods:
     """The `Client` methods that the asyncio and blocking clients forward to the trio thread."""
 
+    is_ready = forwarded(Client.is_ready)
     flush = forwarded(Client.flush)
     send_batch = forwarded(Client.send_batch)
     send_oneway = forwarded(Client.send_oneway)

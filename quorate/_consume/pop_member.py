@@ -584,12 +584,13 @@ class PopMember(Member):
             with self._clock.move_on_after(LAST_POPS_S):
                 while self._running_pollers:
                     await self._progress.park()
-            with self._clock.move_on_after(ELECTION_S):
+            commit_s = self._client.shutdown.commit_s(ELECTION_S)
+            with self._clock.move_on_after(commit_s):
                 async with trio.open_nursery() as releases:
                     for batch in self._batches:
                         for lease in batch.leases:
                             releases.start_soon(self._release, batch, lease)
-                    releases.start_soon(self.persist_now)
+                    await self.persist_now(timeout=commit_s)
         self._has_left = True
         self._warn_unacknowledged(sum(map(len, self._done.values())), "no broker responded")
 

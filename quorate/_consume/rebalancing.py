@@ -431,7 +431,7 @@ class PullMember(Member):
     async def leave(self) -> None:
         """Commit the offsets, release the locks and unregister."""
         try:
-            await self.persist_now(timeout=ELECTION_S)
+            await self.persist_now(timeout=self._client.shutdown.commit_s(ELECTION_S))
             for is_over in list(self._revoked.values()):
                 await is_over.wait()
         finally:  # the caller's deadline may have passed

@@ -10,12 +10,13 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Hashable, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from typing import TYPE_CHECKING, Any
 
 import trio
 
 from quorate._produce.receipt import BufferedMessage, Stored
+from quorate._session.shutdown import LEAVE_S as LEAVE_S
 from quorate.errors import AccessDenied, CertificateError, FlushFailed, SendFailed
 from quorate.producer import Producer, is_without_queue
 from quorate.remoting.message import PROPERTY_PRIORITY, WAITING_PROPERTIES, MessageQueue
@@ -35,8 +36,6 @@ DELAYED_PER_TOPIC = 64
 It is higher than for other messages, because each delayed message needs a request of its own.
 """
 
-LEAVE_S = 5.0
-"""How long a client keeps sending its buffered messages when it is closed by cancellation or an error."""
 SILENT_S = 1.0
 """How long closing may take before the client logs that it is waiting for buffered messages."""
 UNSEEN_MAX = 1_000
@@ -444,23 +443,28 @@ class SendBuffer:
             raise error
 
     def hurry(self) -> None:
-        """Make the client wait only a few seconds (`LEAVE_S`) for its buffered messages when it closes.
+        """Make the client wait for its buffered messages only until the shutdown deadline, even if none was set.
 
         The asyncio and blocking clients call this when the body of their `connect` block raises an exception.
         """
         self._is_hurried = True
 
     async def _send_the_rest(self) -> None:
-        with self._clock.move_on_after(SILENT_S):
-            await self._all_settled()
-        if self._flush_groups:
-            self.client.log.info("waiting until buffered messages are acknowledged", count=self._count())
+        shutdown = self.client.shutdown
+        with shutdown.step() if shutdown.is_set else nullcontext():
+            with self._clock.move_on_after(SILENT_S):
+                await self._all_settled()
+            if self._flush_groups:
+                self.client.log.info("waiting until buffered messages are acknowledged", count=self._count())
+                await self._all_settled()
+        if self._flush_groups and self._nursery is not None:
+            self._nursery.cancel_scope.cancel()  # fails the remaining messages, so that the caller learns of them
             await self._all_settled()
 
     async def _leave_soon(self) -> None:
-        """Close the buffer, and give its messages a few seconds (`LEAVE_S`) to be sent. Shielded from cancellation."""
+        """Close the buffer, and send its messages until the shutdown deadline. Shielded from cancellation."""
         self._close()
-        with trio.CancelScope(shield=True), self._clock.move_on_after(LEAVE_S):
+        with trio.CancelScope(shield=True), self.client.shutdown.step():
             await self._all_settled()
         if self._flush_groups:
             self.client.log.warning("closed with messages that were not acknowledged", count=self._count())

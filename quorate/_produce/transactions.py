@@ -227,6 +227,8 @@ class TransactionProducer:
         message.properties["CHECK_IMMUNITY_TIME_IN_SECONDS"] = str(math.ceil(max_duration))
         selector = by_key(order_key) if order_key is not None else None if message_id is None else by_message_id
         receipt = await producer.send(message, selector=selector, timeout=timeout)
+        shutdown = transactions.client.shutdown
+        shutdown.restart()
         transaction = Transaction(receipt)
         transactions.open_ids.add(receipt.message_id)
         try:
@@ -234,7 +236,8 @@ class TransactionProducer:
                 yield transaction
             except Exception:  # any error means that the local transaction failed
                 transaction.roll_back()
-                await self._end(receipt, is_committed=False)
+                with shutdown.step():  # the error may be about to end the program
+                    await self._end(receipt, is_committed=False)
                 raise
             await self._end(receipt, is_committed=not transaction.is_rolled_back)
         finally:

@@ -13,6 +13,7 @@ from attrs import evolve
 from quorate._session.attachments import Attachments
 from quorate._session.hedging import NEXT_AFTER_S, Attempts
 from quorate._session.routes import RouteCache
+from quorate._session.shutdown import Shutdown
 from quorate.access.credentials import Credentials
 from quorate.errors import InvalidArgument, NoRoute, RequestRefused, Unavailable, is_access_denied, refusal
 from quorate.hooks import HookChain, Hooks
@@ -77,6 +78,7 @@ class ClientInstance:
         hooks: Sequence[Hooks] = (),
         compress: bool = True,
         credentials: Credentials | None = None,
+        shutdown_timeout: float | None = None,
     ) -> None:
         self.env = env
         self.clock = env.clock
@@ -86,6 +88,7 @@ class ClientInstance:
         self.client_id = client_id or f"{env.ids.host}@{env.ids.pid}#{self._salt.hex()}"
         self.producer_group = producer_group
         self.compress = compress
+        self.shutdown = Shutdown(env.clock, shutdown_timeout)
         self.hooks = HookChain(hooks, self.client_id, log) if hooks else None
         """The user's instrumentation hooks, which run for every message sent or received. None if there are none."""
         self.handlers: dict[int, Handler] = {}

@@ -11,7 +11,6 @@ import trio
 
 import quorate
 from quorate import aio, blocking
-from quorate._produce import buffer as buffered
 from quorate._produce import intake
 from quorate.remoting.codes import RequestCode, ResponseCode
 from tests.support.client.fake_cluster import FakeCluster, fake_cluster
@@ -119,7 +118,7 @@ async def test_several_threads_share_one_send_buffer() -> None:
 
 async def test_threads_that_wait_are_told_when_the_client_closes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(intake, "MESSAGES", 3)
-    monkeypatch.setattr(buffered, "LEAVE_S", 0.2)
+    monkeypatch.setattr("quorate._session.shutdown.LEAVE_S", 0.2)
     async with fake_cluster(make_env()) as cluster:
         node = cluster.groups["broker-a"].nodes[0]
         node.is_frozen = True

@@ -14,9 +14,8 @@ import pytest
 from tests.support.env import HANG_S
 
 LIMITS = (
-    "quorate._produce.buffer.LEAVE_S",
+    "quorate._session.shutdown.LEAVE_S",
     "quorate.consumer.GIVE_BACK_S",
-    "quorate.consumer.LEAVE_S",
     "quorate._admin.topics.REGISTERED_WITHIN_S",
     "quorate._produce.transactions.END_S",
 )

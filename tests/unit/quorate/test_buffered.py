@@ -230,7 +230,7 @@ async def test_leaving_the_block_flushes_and_raises_once(env: Env) -> None:
             await mq.send_soon("t", b"x")
 
 
-async def test_a_cancelled_block_sends_what_it_has_buffered(env: Env, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_cancelled_block_sends_what_it_has_buffered(env: Env) -> None:
     async with fake_cluster(env) as cluster:
         with trio.CancelScope() as scope:
             async with quorate.connect(cluster.namesrv, env=env) as mq:
@@ -238,10 +238,9 @@ async def test_a_cancelled_block_sends_what_it_has_buffered(env: Env, monkeypatc
                 scope.cancel()
                 await trio.lowlevel.checkpoint()
         assert (await pending).queue_offset == 0
-        monkeypatch.setattr(buffered, "LEAVE_S", 0.2)
         cluster.groups["broker-a"].nodes[0].is_frozen = True
         with trio.fail_after(4), trio.CancelScope() as scope:
-            async with quorate.connect(cluster.namesrv, env=env) as mq:
+            async with quorate.connect(cluster.namesrv, env=env, shutdown_timeout=0.2) as mq:
                 pending = await mq.send_soon("t", b"x")
                 scope.cancel()
         with pytest.raises(quorate.SendFailed, match="closed") as failed:

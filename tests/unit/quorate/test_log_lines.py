@@ -38,7 +38,7 @@ async def test_offsets_that_cannot_be_stored_are_reported_at_the_end(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(membership, "PERSIST_S", 0.01)
-    monkeypatch.setattr("quorate.consumer.LEAVE_S", 1.0)  # The client retries for this long before it gives up.
+    monkeypatch.setattr("quorate._session.shutdown.LEAVE_S", 1.0)  # the client retries for this long
     async with fake_client() as (cluster, mq):
         fill(cluster, 8)
         async with mq.subscribe("t", group="g", start="first") as inbox:
