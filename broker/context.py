@@ -30,6 +30,7 @@ from broker.consume.pull import COLD_READERS, PullService
 from broker.consume.rates import ConsumeRates
 from broker.consume.sessions import SessionTable
 from broker.consume.topic_retention import TopicRetention
+from broker.consume.windows import WindowService
 from broker.counters import PathCounts, SendCounters
 from broker.jobs import Jobs
 from broker.loop import NodeLoop
@@ -165,6 +166,7 @@ class BrokerContext:
         self.sessions = SessionTable(state, loop, groups, access)
         self.lost_pulls = LostPulls(state, groups, self.registration.route)
         self.offsets = OffsetService(state, settings, self.clients, self.long_poll, self.pop_waits, self.jobs)
+        self.windows = WindowService(state, self.offsets)
         host, stats = self.config.advertised[0], self.stats
         self.pulls = PullService(
             state, loop, settings, groups, self.offsets, self.long_poll, self.rates, self.forwarder, stats, access, host

@@ -38,6 +38,9 @@ FLOORS_SINCE: Final = 5  # the tables of floors and purges
 OWNERS_SINCE: Final = 6  # leases with an owner, and the reports about owners
 WORK_QUEUES_SINCE: Final = 6  # the tables of moves and of known subscribers
 
+# Release 0.6.0
+WINDOWS_SINCE: Final = 7  # the table of windows, and queue locks with an owner
+
 
 def upgrade_problem(raft: RaftGroup, version: int, action: str) -> str | None:
     """Return an error message if a member is too old to do `action`, which needs the protocol `version`."""

@@ -43,6 +43,8 @@ class ErrorCode(Enum):
     FILTER_NOT_FOUND = auto()
     FILTER_OUTDATED = auto()
     TOO_MANY_POLLS = auto()
+    NOT_SUPPORTED = auto()
+    """A member of the Raft group is too old for the request."""
     OVERLOADED = auto()
     """A limit or quota is exhausted. The client should back off and retry."""
     UNAVAILABLE = auto()

@@ -53,9 +53,13 @@ NAME_CHARS: Final = 512
 ATTEMPT_ID_CHARS: Final = 128
 """The attempt id of a POP request or a gRPC receive."""
 OWNER_TOKEN_CHARS: Final = 64
-"""The token with which a Python POP consumer owns its messages."""
+"""The token with which a Python consumer owns its messages, its queue locks or a window."""
 POP_OWNERS: Final = 100_000
 """The Python POP consumers that are attached to one broker. Further ones keep their messages only while they run."""
+WINDOW_MESSAGES: Final = 2_048
+"""The unfinished messages that one window lists, for a group that consumes in order by key."""
+WINDOW_ROWS: Final = 1_000_000
+"""The unfinished messages and retries in all windows of a Raft group. Beyond that, a commit stores only its offset."""
 FILTER_CHARS: Final = 65_536
 """A subscription's filter expression, with all its tags."""
 SQL92_CHARS: Final = 8_192

@@ -69,6 +69,7 @@ from quorate._consume.message import Settled as _Settled
 from quorate._produce.intake import TaskIntake
 from quorate._produce.receipt import PendingReceipt as _PendingReceipt
 from quorate._produce.transactions import TransactionProducer as _TransactionProducer
+from quorate._session.arguments import handler_timeout_of
 from quorate._session.lifetime import connecting, joining
 from quorate.client import Client as _Client
 from quorate.client import connect as _connect
@@ -193,9 +194,13 @@ class Inbox(InboxProxy[ReceivedMessage], InboxMethods, Async):
         self._before_receive()
         return await self._prefetch.get_batch(max_messages, timeout)
 
+    async def _extend(self, batch: list[Any], max_messages: int) -> bool:
+        return await self._portal.call(self._inner._extend, batch, max_messages)
+
     async def send_back(self, message: ReceivedMessage, delay_level: int = 0) -> None:
         """Send a message back to the broker for later redelivery. See `ReceivedMessage.retry` for `delay_level`."""
         message._decide()
+        message._level = delay_level
         await self._portal.call(self._inner.send_back, message, delay_level)
 
     async def _finish(self, message: ReceivedMessage, *, has_failed: bool = False) -> None:
@@ -208,13 +213,15 @@ class Inbox(InboxProxy[ReceivedMessage], InboxMethods, Async):
         *,
         concurrency: int = 16,
         order_by: OrderBy[ReceivedMessage] | None = None,
+        timeout: float | timedelta | None = None,
     ) -> None:
         """Call `handler` for each message until `stop` is called, with up to `concurrency` calls at a time.
 
         See `quorate.Inbox.run_handler` for details. This call also returns if another task exits the `subscribe` block.
         Running handlers are then cancelled, unless `stop` was called first.
         """
-        handlers = Handlers(self._inner._client, self, cancelled_alone(awaitable(handler)), order_by)
+        handle = cancelled_alone(awaitable(handler), handler_timeout_of(timeout))
+        handlers = Handlers(self._inner._client, self, handle, order_by)
         await self._run(handlers, handlers.work, concurrency)
 
     async def run_batches(
@@ -224,13 +231,15 @@ class Inbox(InboxProxy[ReceivedMessage], InboxMethods, Async):
         max_messages: int = 100,
         max_wait: float = 1.0,
         concurrency: int = 1,
+        timeout: float | timedelta | None = None,
     ) -> None:
         """Call `handler` with batches of messages until `stop` is called. See `quorate.Inbox.run_batches` for details.
 
         This call also returns if another task exits the `subscribe` block. Running handlers are then cancelled, unless
         `stop` was called first.
         """
-        handlers = Handlers(self._inner._client, self, cancelled_alone(awaitable(handler)))
+        handle = cancelled_alone(awaitable(handler), handler_timeout_of(timeout))
+        handlers = Handlers(self._inner._client, self, handle)
         await self._run(handlers, partial(handlers.work_on_batches, max_messages, max_wait), concurrency)
 
     async def _run(

@@ -21,13 +21,14 @@ acknowledged offsets on `close` or at interpreter exit.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Coroutine, Iterator
+import math
+from collections.abc import Callable, Coroutine, Iterator
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, contextmanager
 from datetime import timedelta
 from functools import partial, wraps
 from inspect import iscoroutinefunction
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar
 
 from quorate._bridge.detect import check_monkey_patches, expect_loop
 from quorate._bridge.exports import *
@@ -55,11 +56,11 @@ from quorate._bridge.proxies import (
 )
 from quorate._bridge.sends import SendQueue
 from quorate._bridge.thread_side import ThreadContextProxy, ThreadPortal, ThreadPrefetchBuffer, this_thread
-from quorate._consume.handlers import Handlers, OrderBy
+from quorate._consume.handlers import Handlers, OrderBy, timed_out
 from quorate._consume.iteration import is_loop
 from quorate._produce.intake import BlockingReceipt, ThreadIntake
 from quorate._produce.transactions import TransactionProducer as _TransactionProducer
-from quorate._session.arguments import Body, Text
+from quorate._session.arguments import Body, Text, handler_timeout_of
 from quorate._session.lifetime import joining_blocking
 from quorate.client import Client as _Client
 from quorate.client import connect as _connect
@@ -87,8 +88,7 @@ class ReceivedMessage(BridgedMessage):
         """Ask for the message to be redelivered after `delay` seconds. The maximum delay is 40 days.
 
         Without `delay`, the broker waits 10 s before the first redelivery and longer before each later one, until the
-        message becomes a dead letter. If you subscribed with `orderly=True`, the message's whole queue pauses instead,
-        for `delay` seconds (1 by default). Any other message of a broadcast is skipped.
+        message becomes a dead letter. See `quorate.ReceivedMessage.nak` for the other ways of consuming.
 
         The message is sent back to the broker in the background. Raises ValueError if the message was already
         acknowledged or sent back.
@@ -179,13 +179,16 @@ class Inbox(InboxProxy[ReceivedMessage], InboxMethods, Blocking):
         *,
         concurrency: int = 16,
         order_by: OrderBy[ReceivedMessage] | None = None,
+        timeout: float | timedelta | None = None,
     ) -> None:
         """Call `handler` for each message, in `concurrency` threads, until `stop` is called or Ctrl-C is pressed.
 
-        See `quorate.Inbox.run_handler` for details.
+        See `quorate.Inbox.run_handler` for details. A thread cannot be cancelled, so a call that takes longer than
+        `timeout` seconds only causes a warning.
         """
-        handlers = Handlers(self._inner._client, _BlockingSource(self), _coroutine_of(handler), order_by)
-        self._run(handlers, handlers.work, concurrency)
+        calls = _Calls(self, handler, timeout)
+        handlers = Handlers(self._inner._client, _BlockingSource(self), calls.handle, order_by)
+        self._run(handlers, handlers.work, concurrency, calls)
 
     def run_batches(
         self,
@@ -194,21 +197,29 @@ class Inbox(InboxProxy[ReceivedMessage], InboxMethods, Blocking):
         max_messages: int = 100,
         max_wait: float = 1.0,
         concurrency: int = 1,
+        timeout: float | timedelta | None = None,
     ) -> None:
         """Call `handler` with batches of messages, in `concurrency` threads, until `stop` is called or Ctrl-C is
         pressed.
 
-        See `quorate.Inbox.run_batches` for details.
+        See `quorate.Inbox.run_batches` for details, and `run_handler` for `timeout`.
         """
-        handlers = Handlers(self._inner._client, _BlockingSource(self), _coroutine_of(handler))
-        self._run(handlers, lambda: handlers.work_on_batches(max_messages, max_wait), concurrency)
+        calls = _Calls(self, handler, timeout)
+        handlers = Handlers(self._inner._client, _BlockingSource(self), calls.handle)
+        self._run(handlers, lambda: handlers.work_on_batches(max_messages, max_wait), concurrency, calls)
 
     def _run(
-        self, handlers: Handlers[ReceivedMessage], work: Callable[[], Coroutine[Any, Any, None]], concurrency: int
+        self,
+        handlers: Handlers[ReceivedMessage],
+        work: Callable[[], Coroutine[Any, Any, None]],
+        concurrency: int,
+        calls: _Calls[Any],
     ) -> None:
         expect_loop(None)
         try:
-            self._portal.call_until(self.stop, self._host.work, lambda: _run_to_completion(work()), concurrency)
+            self._portal.call_until(
+                self.stop, self._host.work, lambda: _run_to_completion(work()), concurrency, calls.watch
+            )
         finally:
             handlers.close()
 
@@ -247,6 +258,7 @@ class _BlockingSource:
         self._order_lock: AbstractContextManager[object] = inbox._prefetch.lock
         self._interrupt = inbox._interrupt
         self._put_back = inbox._put_back
+        self._in_order, self._keep_keys_apart = inbox._in_order, inbox._keep_keys_apart
 
     @property
     def _stopped_at(self) -> float:
@@ -260,18 +272,42 @@ class _BlockingSource:
     async def _next_batch(self, max_messages: int, timeout: float | None) -> list[ReceivedMessage]:
         return self._inbox._next_batch(max_messages, timeout)
 
+    async def _extend(self, batch: list[Any], max_messages: int) -> bool:
+        return self._inbox._portal.call(self._inbox._inner._extend, batch, max_messages)
+
     async def _finish(self, message: ReceivedMessage, *, has_failed: bool = False) -> None:
         self._inbox._finish(message, has_failed=has_failed)
 
 
-def _coroutine_of(handler: Callable[[M], object]) -> Callable[[M], Awaitable[object]]:
-    if iscoroutinefunction(handler):
-        raise InvalidArgument("a blocking handler must be a plain function: leave out `async`")
+class _Calls(Generic[M]):
+    """Calls a blocking handler, and warns of calls that take longer than their timeout."""
 
-    async def handle(messages: M) -> None:
-        handler(messages)
+    def __init__(self, inbox: Inbox, handler: Callable[[M], object], timeout: object) -> None:
+        if iscoroutinefunction(handler):
+            raise InvalidArgument("a blocking handler must be a plain function: leave out `async`")
+        self._inbox = inbox
+        self._handler = handler
+        self._timeout_s = handler_timeout_of(timeout) or math.inf
+        self._due_at: dict[ReceivedMessage, float] = {}
+        """When each running call is late, by its first message."""
 
-    return handle
+    async def handle(self, argument: M) -> None:
+        message: Any = argument[0] if isinstance(argument, list) else argument
+        self._due_at[message] = self._inbox._now() + self._timeout_s
+        try:
+            self._handler(argument)
+        finally:
+            self._due_at.pop(message, None)
+
+    async def watch(self) -> None:
+        """Look for late calls, in the client's thread."""
+        inbox, client = self._inbox, self._inbox._inner._client
+        while True:
+            await client.clock.sleep(max(0.05, self._timeout_s / 4))
+            for message, due_at in self._due_at.copy().items():
+                if due_at <= inbox._now() and self._due_at.pop(message, None) is not None:
+                    text = f"{timed_out(self._timeout_s)}, and its thread cannot be cancelled"
+                    client.log.warning(text, group=inbox.group, message_id=message.message_id)
 
 
 def _run_to_completion(coroutine: Coroutine[Any, Any, None]) -> None:

@@ -16,7 +16,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mappin
 from contextlib import asynccontextmanager
 from datetime import datetime, timedelta
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal
 
 import trio
 
@@ -27,20 +27,17 @@ from quorate._produce.receipt import PendingReceipt, SendReceipt
 from quorate._produce.request_reply import Requests
 from quorate._produce.transactions import TransactionProducer, Transactions
 from quorate._session.arguments import (
-    MAX_PAUSE_S,
     Body,
     Start,
     Text,
     addresses_of,
     filters_of,
-    invisible_time_of,
+    mode_of,
     path_of,
-    pop_time_of,
-    strategy_of,
     text_of,
 )
 from quorate._session.compression import BODY_LIMIT_BYTES, inflate
-from quorate._session.filters import Sql, check_subscription
+from quorate._session.filters import Filter, Sql, check_subscription
 from quorate._session.heartbeats import HEARTBEAT_S, BrokerRequests, Heartbeats
 from quorate._session.instance import RETRY_PAUSE_S, SETTLE_PAUSE_MAX_S, TRY_ANOTHER_MEMBER, ClientInstance
 from quorate._session.lifetime import connecting, joining
@@ -373,6 +370,9 @@ class Client:
         broadcast: bool = False,
         strategy: str | Strategy | None = None,
         max_pause: float | timedelta | None = None,
+        order_by: Literal["key"] | None = None,
+        backoff: float | timedelta | Sequence[float | timedelta] | None = None,
+        max_buffered_bytes: int | None = None,
     ) -> AsyncIterator[Inbox]:
         """Join a consumer group for the duration of the block, and yield an `Inbox` of its messages.
 
@@ -385,14 +385,19 @@ class Client:
         - `start` applies only to queues in which the group has no stored offset. "latest" (or "last") starts with new
           messages, "earliest" (or "first") with the oldest retained one, and a datetime or Unix time in milliseconds
           with the first message stored from then on. If you send right after joining, wait for `inbox.assigned` first.
+        - `order_by="key"` delivers the messages with the same `order_key` one at a time and in order, in the whole
+          group. A failed message is retried before any later one with its key, while other keys go on.
         - `orderly` delivers one message per queue at a time, while holding the broker's lock on the queue.
         - `max_reconsume_times` overrides the group's number of redeliveries before the dead-letter queue.
+        - `backoff` is the delay before a retry, in seconds, or a list of delays of which the last one is repeated.
+        - `max_buffered_bytes` (default 64 MiB) limits the bodies that are pulled and unfinished, over all queues.
         - `rebalance_interval` is the time between periodic rebalances, in seconds.
         - `pop` makes the broker hand each message to whichever member asks next, so that any number of members can
           share a queue. All members of a group must use the same mode. Only this mode follows message priorities.
         - Popped messages stay with this process while it lives, and go to other members within 2 s if it dies.
           `invisible_time` (default 30 s) is how long they stay if its host vanishes. `max_pause` (default 1 hour) is
-          how long they stay while it runs no Python code, because it is stopped or a C call holds the GIL.
+          how long they stay while it runs no Python code, because it is stopped or a C call holds the GIL. Both times
+          also apply to the queues of a member with `order_by`.
         - `broadcast` gives every member every message. Each subscription begins at `start`, stores no offsets, and
           skips a failed message unless it is `orderly`. No message that is sent after entering the block is missed.
         - `strategy` divides the queues among the members, which must all use the same: "average" (the default),
@@ -407,34 +412,38 @@ class Client:
         consumer logs a warning, and resumes once the permission is back.
         """
         from quorate.consumer import Inbox
-        from quorate.runtime.system.signals import stopping_on_signals
 
-        group = text_of("a group", group)
-        self._check_not_joined(group)
-        if not self._instance.is_running:
-            raise RuntimeError("the client is closed")
-        filters = filters_of(topic, filter)
+        group, filters = text_of("a group", group), filters_of(topic, filter)
         inbox = Inbox(
             self._instance,
             group,
             filters,
-            orderly=orderly,
             start=start,
             batch_size=batch_size,
             max_reconsume_times=max_reconsume_times,
             consume_retries=consume_retries,
             rebalance_interval=rebalance_interval,
-            strategy=strategy_of(strategy, broadcast=broadcast, pop=pop),
             producer=self.producer,
-            invisible_s=invisible_time_of(invisible_time, pop=pop),
-            max_pause_s=pop_time_of("max_pause", max_pause, MAX_PAUSE_S, pop=pop),
-            broadcast=broadcast,
+            max_buffered_bytes=max_buffered_bytes,
+            **mode_of(order_by, orderly, pop, broadcast, strategy, invisible_time, max_pause, backoff),
         )
-        await check_subscription(self._instance, group, filters)
+        async with self._subscribed(inbox, filters, stop_on_signals):
+            yield inbox
+
+    @asynccontextmanager
+    async def _subscribed(
+        self, inbox: Inbox, filters: Mapping[str, Filter], stop_on_signals: bool
+    ) -> AsyncIterator[None]:
+        from quorate.runtime.system.signals import stopping_on_signals
+
+        self._check_not_joined(inbox.group)
+        if not self._instance.is_running:
+            raise RuntimeError("the client is closed")
+        await check_subscription(self._instance, inbox.group, filters)
         wake = partial(trio.lowlevel.current_trio_token().run_sync_soon, inbox.stop)
         with stopping_on_signals(wake if stop_on_signals else None):
             async with self._joined(inbox):
-                yield inbox
+                yield
 
     def _check_not_joined(self, group: str) -> None:
         if group in self.inboxes:

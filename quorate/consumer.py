@@ -14,19 +14,23 @@ import math
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from typing import TYPE_CHECKING, Any
+from datetime import timedelta
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import trio
 
 from quorate._consume.broadcast import BroadcastMember
-from quorate._consume.handlers import Handlers, OrderBy, awaitable
+from quorate._consume.handlers import Handlers, OrderBy, awaitable, timed_out
 from quorate._consume.iteration import how_left, is_loop
+from quorate._consume.keyed_member import KeyedMember
+from quorate._consume.keyed_queue import KeySource
 from quorate._consume.member import MemberOptions
-from quorate._consume.message import DEAD_LETTER, ORDERLY_RETRY_S, ReceivedMessage, Settled
+from quorate._consume.message import DEAD_LETTER, KEYED_RETRIES_S, ORDERLY_RETRY_S, ReceivedMessage, Settled
 from quorate._consume.pop_member import PopMember
-from quorate._consume.rebalancing import PullMember
+from quorate._consume.queue_puller import QueuePuller
+from quorate._consume.rebalancing import MEMBER_S, PullMember
 from quorate._consume.redelivery import Redelivery
-from quorate._session.arguments import MAX_PAUSE_S, Start, concurrency_of, level_of
+from quorate._session.arguments import INVISIBLE_S, MAX_PAUSE_S, Start, concurrency_of, handler_timeout_of, level_of
 from quorate._session.shutdown import LEAVE_S as LEAVE_S
 from quorate.producer import Producer
 from quorate.rebalance import Strategy, average
@@ -38,6 +42,8 @@ if TYPE_CHECKING:
     from quorate._session.instance import ClientInstance
     from quorate.remoting.bodies import ConsumerData
 
+T = TypeVar("T")
+
 REDELIVER_S = 5.0
 GIVE_BACK_S = 1.5
 LOOK_S = 0.001
@@ -45,6 +51,8 @@ LOOK_S = 0.001
 INTERRUPTED = 1
 """RocketMQ's shortest delay level. Used to redeliver a message whose handling was interrupted by shutdown."""
 INTERRUPTED_S = 1.0
+STUCK_S = 30.0
+"""A warning names a message that user code has had for this long, if other messages have to wait for it."""
 
 
 class Inbox:
@@ -71,21 +79,29 @@ class Inbox:
         invisible_s: float | None = None,
         broadcast: bool = False,
         max_pause_s: float = MAX_PAUSE_S,
+        by_key: bool = False,
+        backoff: Sequence[float] = (),
+        max_buffered_bytes: int | None = None,
     ) -> None:
         """Create an inbox that has not joined its consumer group yet.
 
         Setting `invisible_s` selects POP mode, in which the broker hides each delivered message from other consumers
-        for that many seconds.
+        for that many seconds. With `by_key`, the time applies to the consumer's queues instead.
         """
         self._client = client
         self._clock = client.clock
         self.group = group
         self.orderly = orderly
         self.broadcast = broadcast
+        self._in_order = orderly or by_key
+        """Whether each source of messages, which is a queue or a key, waits for its messages in flight."""
+        self._is_locking = self._in_order
+        self._backoff = backoff or (KEYED_RETRIES_S if by_key else (ORDERLY_RETRY_S,) if orderly else ())
         self._consume_retries = consume_retries and not broadcast
         self._receivers = trio.lowlevel.ParkingLot()
-        self._redelivery = Redelivery(client, producer or Producer(client), group, max_reconsume_times, orderly=orderly)
-        self._membership: PullMember | PopMember
+        self._redelivery = Redelivery(
+            client, producer or Producer(client), group, max_reconsume_times, orderly=self._in_order
+        )
         options = MemberOptions(
             group=group,
             filters=filters,
@@ -94,25 +110,13 @@ class Inbox:
             batch_size=batch_size,
             consume_retries=self._consume_retries,
             rebalance_interval=rebalance_interval,
+            max_buffered_bytes=max_buffered_bytes,
         )
-        if broadcast:
-            self._membership = BroadcastMember(client, options, offer=self._offer)
-        elif invisible_s is None:
-            self._membership = PullMember(client, options, strategy=strategy, offer=self._offer)
-        else:
-            self._membership = PopMember(
-                client,
-                options,
-                invisible_s=invisible_s,
-                max_pause_s=max_pause_s,
-                max_reconsume_times=max_reconsume_times,
-                receivers=self._receivers,
-                offer=self._offer,
-            )
+        self._membership = self._new_member(options, by_key, strategy, invisible_s, max_pause_s, max_reconsume_times)
         self.assigned = self._membership.assigned
         """Event that is set after the first complete rebalance, whether or not this consumer was assigned a queue."""
         self._ready: deque[MessageSource] = deque()
-        """Buffers with a message to deliver, served round-robin. There is one buffer per queue or POP response."""
+        """Buffers with a message to deliver, served round-robin. There is one per queue, key or POP response."""
         self._is_waking = False
         self._has_receivers = False
         """False if no task is waiting for a message. This is cheaper to check for each message than `_receivers`."""
@@ -132,6 +136,33 @@ class Inbox:
         """In-flight background requests that send a message back to the broker."""
         self._failed = 0
 
+    def _new_member(
+        self,
+        options: MemberOptions,
+        by_key: bool,
+        strategy: Strategy,
+        invisible_s: float | None,
+        max_pause_s: float,
+        max_reconsume_times: int | None,
+    ) -> PullMember | PopMember:
+        if self.broadcast:
+            return BroadcastMember(self._client, options, offer=self._offer)
+        if by_key:
+            member = KeyedMember(self._client, options, strategy=strategy, offer=self._offer)
+            member.lock_queues(invisible_s or INVISIBLE_S, max_pause_s)
+            return member
+        if invisible_s is None:
+            return PullMember(self._client, options, strategy=strategy, offer=self._offer)
+        return PopMember(
+            self._client,
+            options,
+            invisible_s=invisible_s,
+            max_pause_s=max_pause_s,
+            max_reconsume_times=max_reconsume_times,
+            receivers=self._receivers,
+            offer=self._offer,
+        )
+
     # ------------------------------------------------------------------------------------------------------- public API
 
     def __aiter__(self) -> _Iterator:
@@ -145,6 +176,11 @@ class Inbox:
     def queues(self) -> list[MessageQueue]:
         """The queues currently assigned to this consumer, sorted. Includes the queues of the retry topic."""
         return self._membership.queues
+
+    @property
+    def buffered_bytes(self) -> int:
+        """The size of the bodies that this consumer has fetched and not finished."""
+        return self._membership.buffered_bytes
 
     async def receive(self, timeout: float | None = None) -> ReceivedMessage | None:
         """Return the next message. Return None after `timeout` seconds, or once `stop` has been called.
@@ -163,7 +199,8 @@ class Inbox:
         """Wait for at least one message, and return up to `max_messages` messages. Call `ack` or `nak` on each.
 
         Returns an empty list after `timeout` seconds, or once `stop` has been called. If you subscribed with
-        `orderly=True`, a batch has at most one message per queue. In other respects this behaves like `receive`.
+        `orderly=True` or `order_by`, a batch has at most one message per queue or key. In other respects this behaves
+        like `receive`.
         """
         if self._leaving:
             raise RuntimeError("the inbox is closed")
@@ -197,7 +234,7 @@ class Inbox:
         self._close(message)
         assignment = message._assignment
         assignment.state.last_consumed_at = self._slice_ms
-        if self.orderly:
+        if self._in_order:
             self._finished(assignment, message.raw.queue_offset)
         else:
             assignment.acknowledge(message.raw.queue_offset)
@@ -209,12 +246,14 @@ class Inbox:
         assigned its queue.
         """
         self._close(message)
+        message._level = delay_level
         await self._return(message, delay_level)
 
     def _return_soon(self, message: ReceivedMessage, delay_level: int, delay_s: float | None = None) -> Settled:
         if self._nursery is None or self._leaving:
             raise ValueError(f"the inbox of {message!r} is closed")
         self._close(message)
+        message._level = delay_level
         settled = Settled()
         self._returning[settled] = None
 
@@ -231,8 +270,8 @@ class Inbox:
     async def _return(self, message: ReceivedMessage, delay_level: int, delay_s: float | None = None) -> None:
         """Send a message back to the broker for redelivery.
 
-        An orderly consumer instead pauses the message's queue and then redelivers the message itself. A
-        broadcast has no retry topic and no dead letters, so a message that would go there is skipped.
+        A consumer that keeps an order instead pauses the message's queue or key, and then redelivers the message
+        itself. A broadcast has no retry topic and no dead letters, so a message that would go there is skipped.
         """
         self._failed += 1
         raw, assignment, redelivery = message.raw, message._assignment, self._redelivery
@@ -242,29 +281,37 @@ class Inbox:
             )
             self._finished(assignment, raw.queue_offset)
             return
-        if self._client.hooks is not None:
-            is_dead_letter = redelivery.becomes_dead_letter(raw, delay_level)
-            self._client.hooks.sent_back(self.group, raw, is_dead_letter=is_dead_letter)
+        if delay_s is None and self._backoff and (self._in_order or not delay_level):
+            delay_s = self._backoff[min(raw.reconsume_times, len(self._backoff) - 1)]
+            delay_level = delay_level or level_of(delay_s)
         due_at = self._now() + (delay_s or 0.0)
         done = False
         try:
+            if self._in_order and not self.broadcast and delay_level != DEAD_LETTER:
+                await redelivery.refresh_limit(message.queue)
+            if self._client.hooks is not None:
+                is_dead_letter = redelivery.becomes_dead_letter(raw, delay_level)
+                self._client.hooks.sent_back(self.group, raw, is_dead_letter=is_dead_letter)
             if redelivery.stays(raw, delay_level):
                 await trio.lowlevel.checkpoint()
             else:
-                done = await redelivery.send_back(raw, assignment, delay_level, delay_s)
+                done = await redelivery.send_back(raw, assignment, delay_level, delay_s, message._error)
         finally:
             if done:
                 self._finished(assignment, raw.queue_offset)
                 self._membership.expect_retry()
             elif (
-                self._nursery is not None and not (self.orderly or self._leaving) and due_at > self._now() + REDELIVER_S
+                self._nursery is not None
+                and not (self._in_order or self._leaving)
+                and due_at > self._now() + REDELIVER_S
             ):
                 self._nursery.start_soon(self._return_later, raw, assignment, due_at)
             else:
                 raw.reconsume_times += 1
+                if isinstance(assignment, KeySource):
+                    assignment.error = ": ".join(message._error or ())
                 assignment.state.put_back(raw)
-                wait_s = ORDERLY_RETRY_S if delay_s is None else delay_s
-                self._pause(assignment, wait_s if self.orderly else REDELIVER_S)
+                self._pause(assignment, (delay_s or 0.0) if self._in_order else REDELIVER_S)
 
     async def _return_later(self, raw: MessageExt, assignment: MessageSource, due_at: float) -> None:
         """Keep trying to send the message `raw` back to the broker, for redelivery at the monotonic time `due_at`.
@@ -291,6 +338,7 @@ class Inbox:
         *,
         concurrency: int = 16,
         order_by: OrderBy[ReceivedMessage] | None = None,
+        timeout: float | timedelta | None = None,
     ) -> None:
         """Call `handler` for each message until `stop` is called, with up to `concurrency` calls at a time.
 
@@ -299,14 +347,15 @@ class Inbox:
         ```
 
         A message is acknowledged when the handler returns. If the handler raises an Exception, that is logged and the
-        message is redelivered. An orderly inbox handles one message per queue at a time.
+        message is redelivered. A call that takes longer than `timeout` seconds is cancelled, and fails with
+        TimeoutError. Each call has its own copy of the context variables.
 
         `order_by` is a function of a message. Messages for which it returns the same value are handled one at a time,
         in queue order, unless that value is None. With `order_by="key"`, the value is the `order_key` that the message
-        was sent with, or else the first of its `keys`. Later messages can overtake one that failed; use an orderly
-        inbox to prevent that.
+        was sent with, or else the first of its `keys`. Later messages overtake one that failed, and with `pop=True` the
+        order holds only within this process. `subscribe(..., order_by="key")` has neither limit.
         """
-        handlers = Handlers(self._client, self, awaitable(handler), order_by)
+        handlers = Handlers(self._client, self, self._limited(handler, timeout), order_by)
         await self._run(handlers, handlers.work, concurrency)
 
     async def run_batches(
@@ -316,6 +365,7 @@ class Inbox:
         max_messages: int = 100,
         max_wait: float = 1.0,
         concurrency: int = 1,
+        timeout: float | timedelta | None = None,
     ) -> None:
         """Call `handler` with batches of messages until `stop` is called.
 
@@ -329,9 +379,38 @@ class Inbox:
         A batch is passed on when it has `max_messages` messages, or `max_wait` seconds after its first one. The whole
         batch is acknowledged when the handler returns. If the handler raises an Exception, that is logged and the batch
         is redelivered. Call `message.ack()` or `message.nak()` in the handler to decide for individual messages.
+        `timeout` is as in `run_handler`.
+
+        If you subscribed with `orderly=True` or `order_by`, a batch has the messages of each queue or key in order.
+        A message that has failed is then retried in a batch of its own, so that it takes no others to the dead letters.
         """
-        handlers = Handlers(self._client, self, awaitable(handler))
+        handlers = Handlers(self._client, self, self._limited(handler, timeout))
         await self._run(handlers, lambda: handlers.work_on_batches(max_messages, max_wait), concurrency)
+
+    def _limited(self, handler: Callable[[T], object], timeout: object) -> Callable[[T], Awaitable[object]]:
+        """Return an async function that calls `handler`, and cancels it after `timeout` seconds."""
+        seconds, handle = handler_timeout_of(timeout), awaitable(handler)
+        if seconds is None:
+            return handle
+
+        async def limited(argument: T) -> None:
+            with self._clock.move_on_after(seconds):
+                await handle(argument)
+                return
+            raise timed_out(seconds)
+
+        return limited
+
+    def _keep_keys_apart(self) -> None:
+        """Keep other members from handling a key at the same time as this one, for `run_handler(order_by=...)`."""
+        if self._in_order or self.broadcast:
+            return
+        if isinstance(self._membership, PopMember):
+            text = 'with pop=True, order_by keeps no order between members: use subscribe(order_by="key") instead'
+            self._client.log.warning(text, group=self.group)
+        else:
+            self._is_locking = True
+            self._membership.lock_queues(INVISIBLE_S, MEMBER_S)
 
     async def _run(
         self, handlers: Handlers[ReceivedMessage], work: Callable[[], Awaitable[object]], concurrency: int
@@ -385,6 +464,23 @@ class Inbox:
             message = self._take() if len(messages) < max_messages else None
         return messages
 
+    async def _extend(self, batch: list[ReceivedMessage], max_messages: int) -> bool:
+        """Append the messages that wait behind those of `batch` in their queues or keys, which only it can get.
+
+        Returns False if no message can arrive before the batch is finished.
+        """
+        await trio.lowlevel.checkpoint_if_cancelled()
+        sources = dict.fromkeys(message._assignment for message in batch)
+        for source in sources:
+            state = source.state
+            while len(batch) < max_messages and state.waiting and not (state.is_lost or self.is_stopped):
+                batch.append(self._message_type(state.take(), source, self))
+                self._open[batch[-1]] = None
+        if isinstance(self._membership, PopMember):  # an ordered pop blocks its queue
+            self._membership.demand.per_receiver = max_messages
+            return False
+        return True
+
     def _mark_delivered(self, message: ReceivedMessage) -> None:
         """Mark the message as delivered to user code, and start the user's hooks (`Hooks.handling`) for it."""
         message._is_taken = True
@@ -405,7 +501,7 @@ class Inbox:
                 state = assignment.state
                 message = self._message_type(state.take(), assignment, self)
                 self._open[message] = None
-                if state.waiting and not self.orderly:
+                if state.waiting and not self._in_order:
                     assignment.queued = True
                     ready.append(assignment)
                     if assignment.priority:
@@ -435,6 +531,7 @@ class Inbox:
         for message in reversed(messages):
             if message in self._open:
                 del self._open[message]
+                message._finished = True
                 message._assignment.state.put_back(message.raw)
                 self._offer(message._assignment)
 
@@ -457,11 +554,11 @@ class Inbox:
 
     def _deliverable(self, assignment: MessageSource) -> bool:
         state = assignment.state
-        if not state.waiting or state.dropped or state.is_withheld or self._stopped_at != math.inf:
+        if not state.waiting or state.is_lost or self._stopped_at != math.inf:
             return False
         if state.paused_until and self._now() < state.paused_until:
             return False
-        return not self.orderly or (state.in_flight == 0 and self._now() < state.locked_until)
+        return not self._is_locking or (not (self._in_order and state.in_flight) and self._now() < state.locked_until)
 
     def _offer(self, assignment: MessageSource) -> None:
         if not assignment.queued and self._deliverable(assignment):
@@ -481,9 +578,9 @@ class Inbox:
 
     def _finished(self, assignment: MessageSource, offset: int) -> None:
         assignment.acknowledge(offset)
-        if self.orderly:
+        if self._in_order:
             self._offer(assignment)
-            if assignment.state.is_withheld:  # another member may be waiting for the queue
+            if assignment.state.is_lost:  # another member may be waiting for the queue
                 self._membership.rebalance_soon()
 
     async def _finish(self, message: ReceivedMessage, *, has_failed: bool = False) -> None:
@@ -499,14 +596,38 @@ class Inbox:
         self._abandoned.append(message)
 
     def _pause(self, assignment: MessageSource, seconds: float) -> None:
-        assignment.state.paused_until = self._clock.monotonic() + seconds
+        state = assignment.state
+        until = state.paused_until = max(state.paused_until, self._now() + seconds)
         if self._nursery is not None and not self._leaving:
-            self._nursery.start_soon(self._resume, assignment, seconds)
+            self._nursery.start_soon(self._resume, assignment, until)
 
-    async def _resume(self, assignment: MessageSource, seconds: float) -> None:
-        await self._clock.sleep(seconds)
-        assignment.state.paused_until = 0.0
-        self._offer(assignment)
+    async def _resume(self, assignment: MessageSource, until: float) -> None:
+        await self._clock.sleep_until(until)
+        if assignment.state.paused_until <= until:
+            assignment.state.paused_until = 0.0
+            self._offer(assignment)
+
+    async def _warn_of_stuck_messages(self) -> None:
+        """Name the oldest message of each queue or key that has been holding it up for `STUCK_S`, once."""
+        since: dict[ReceivedMessage, float] = {}
+        while True:
+            await self._clock.sleep(STUCK_S / 6)
+            now, seen = self._now(), set()
+            since = {message: since.get(message, now) for message in self._open if message._is_taken}
+            for message, began in since.items():
+                source = message._assignment
+                is_waited_for = self._in_order or (isinstance(source, QueuePuller) and source.is_full)
+                if source not in seen and is_waited_for and now >= began + STUCK_S:
+                    since[message] = math.inf
+                    self._client.log.warning(
+                        "a message is taking long, and later ones wait for it: consider a timeout for the handler",
+                        group=self.group,
+                        message_id=message.message_id,
+                        queue=str(message.queue),
+                        offset=message.queue_offset,
+                        seconds=round(now - began),
+                    )
+                seen.add(source)
 
     # ---------------------------------------------------------------------------------------------- joining and leaving
 
@@ -514,6 +635,7 @@ class Inbox:
         """Run the inbox's background tasks until cancelled. `Client.subscribe` calls this for you."""
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
+            nursery.start_soon(self._warn_of_stuck_messages)
             task_status.started()
             await self._membership.run()
 
@@ -558,17 +680,16 @@ class Inbox:
         self._leaving = True
         shutdown = self._client.shutdown
         with trio.CancelScope(shield=True), shutdown.step():
-            if not self.orderly:
-                # The offsets have to be stored in any case.
-                with self._clock.move_on_after(min(GIVE_BACK_S, shutdown.timeout / 4)):
-                    for settled in list(self._returning):
-                        await settled
-                    async with trio.open_nursery() as nursery:
-                        for message in list(self._open):
-                            if failure is not None and message._is_taken:
-                                nursery.start_soon(self.send_back, message, message._level or 0)
-                            elif message._is_passed:
-                                nursery.start_soon(self._send_back_interrupted, message)
+            # The offsets have to be stored in any case.
+            with self._clock.move_on_after(min(GIVE_BACK_S, shutdown.timeout / 4)):
+                for settled in list(self._returning):
+                    await settled
+                async with trio.open_nursery() as nursery:
+                    for message in () if self._in_order else list(self._open):
+                        if failure is not None and message._is_taken:
+                            nursery.start_soon(self.send_back, message, message._level or 0)
+                        elif message._is_passed:
+                            nursery.start_soon(self._send_back_interrupted, message)
             await self._membership.leave()
         for message in self._open:
             if message._handling is not None:

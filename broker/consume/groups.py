@@ -11,16 +11,18 @@ from broker.consume.heartbeats import ClientInfo, ConsumerInfo, validate_client_
 from broker.consume.offsets import validate_queue
 from broker.consume.pop_waits import PopWaits
 from broker.consume.subscribers import Subscribers
+from broker.peer_versions import WINDOWS_SINCE
 from broker.service import OUTCOME_UNKNOWN, Callback, Caller, Done, ErrorCode, Failure
 from broker.settings import BrokerSettings
 from broker.sql92.errors import InvalidExpression
 from broker.sql92.filters import Filter, filter_of
 from broker.state.groups import retry_topic_config
+from broker.state.locks import Holder
 from broker.state.machine import BrokerState
-from quorate._limits import REQUEST_LOCKS
+from quorate._limits import OWNER_TOKEN_CHARS, REQUEST_LOCKS
 from quorate.remoting.bodies import SubscriptionGroupConfig
 from quorate.remoting.message import MessageQueue
-from quorate.remoting.names import GROUP_NAME_LIMIT, validate_group
+from quorate.remoting.names import GROUP_NAME_LIMIT, validate_group, validate_size
 from quorate.runtime.logs import Logger
 
 CREATING_MAX: Final = 1_000
@@ -187,15 +189,17 @@ class GroupService:
     # -------------------------------------------------------------------------------------------------- queue locks
 
     def lock(
-        self, caller: Caller, group: str, client_id: str, queues: Sequence[MessageQueue], done: Callback[Locks]
+        self, caller: Caller, group: str, holder: Holder, queues: Sequence[MessageQueue], done: Callback[Locks]
     ) -> None:
         """Acquire or renew queue locks for ordered consumption. Queues that do not exist are not locked.
 
         The caller must first confirm that this node is still the leader, because a renewal is not written to the Raft
         log.
         """
+        client_id = holder.client_id
         failure = _validate_locks(group, client_id, queues)
-        if failure is None and (problem := validate_client_id(client_id)) is not None:
+        problem = validate_client_id(client_id) or validate_size("the owner", len(holder.owner), OWNER_TOKEN_CHARS)
+        if failure is None and problem is not None:
             failure = Failure(ErrorCode.INVALID_ARGUMENT, problem)  # an earlier release's longer id may still unlock
         if failure is not None:
             done(failure)
@@ -214,7 +218,8 @@ class GroupService:
         def logged(granted: list[MessageQueue] | Failure) -> None:
             done(OUTCOME_UNKNOWN if isinstance(granted, Failure) else Locks(granted, problems))
 
-        self._state.locks.lock(group, client_id, wanted, logged)
+        owner = holder[1:] if holder.owner and not self._state.raft.older_members(WINDOWS_SINCE) else ()
+        self._state.locks.lock(group, client_id, wanted, logged, *owner)
 
     def unlock(self, caller: Caller, group: str, client_id: str, queues: Sequence[MessageQueue], done: Done) -> None:
         """Release the client's own locks on these queues."""

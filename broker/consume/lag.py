@@ -75,7 +75,9 @@ def topic_lag(state: BrokerState, group: str, topic: str, queue_ids: Iterable[in
 
 
 def _acknowledged_ahead(state: BrokerState, queue: QueueKey, resume: int, high: int) -> int:
-    """Count the finished messages from `resume` on. An ordered pop keeps the offset at its first unacknowledged one."""
+    """Count the finished messages from `resume` on. A window keeps the offset at its first unfinished one."""
+    if (by_key := state.tables.windows.get(queue)) is not None:
+        return by_key.count_finished(resume, high)
     window = state.tables.pop_order.get(queue)
     if window is None:
         return 0
@@ -87,6 +89,8 @@ def message_state(state: BrokerState, group: str, topic: str, queue_id: int, off
 
     Only popped messages are in flight. A pull consumer's message is waiting until the group's offset has passed it.
     """
+    if (by_key := state.tables.windows.get((group, topic, queue_id))) is not None:
+        return "consumed" if by_key.count_finished(offset, offset + 1) else "waiting"
     window = state.tables.pop_order.get((group, topic, queue_id))
     delivery = None if window is None else window.find(offset)
     if delivery is not None:

@@ -34,6 +34,7 @@ _STATUS_CODES: Final = {
     ErrorCode.OFFSET_NOT_FOUND: pb.Code.OFFSET_NOT_FOUND,
     ErrorCode.TOO_MANY_POLLS: pb.Code.TOO_MANY_REQUESTS,
     ErrorCode.OVERLOADED: pb.Code.TOO_MANY_REQUESTS,
+    ErrorCode.NOT_SUPPORTED: pb.Code.UNSUPPORTED,
     ErrorCode.UNAVAILABLE: pb.Code.HA_NOT_AVAILABLE,
     ErrorCode.NOT_LEADER: pb.Code.HA_NOT_AVAILABLE,
     ErrorCode.DISK_FULL: pb.Code.HA_NOT_AVAILABLE,

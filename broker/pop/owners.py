@@ -8,6 +8,8 @@ A pop that names an owner is logged with an endless invisible time, and the lead
   example because a member has died, the owner has the invisible time that it asked for to show a sign of life.
 - A running owner regularly confirms which messages it has. Any others, such as those of a lost response, are released.
 
+Queue locks that name an owner end in the same way (see `broker.state.locks`).
+
 Only the leases are replicated. A new leader learns the rest from the members' reports.
 """
 
@@ -28,7 +30,6 @@ from broker.service import ErrorCode, Failure, ignore_result
 from broker.state.changes import IdleWait
 from broker.state.machine import BrokerState
 from broker.state.pop_batches import bits_of
-from broker.state.pop_leases import Lease
 from quorate._limits import POP_OWNERS
 from quorate.remoting.fastjson import DECODE_ERRORS
 from quorate.remoting.pop_owners import Attachment, Confirmation, Offsets
@@ -158,7 +159,7 @@ class OwnerPresence:
 
 
 class OwnerService:
-    """Releases the messages of owners that have gone, and those that their owners do not have."""
+    """Releases the messages and locks of owners that have gone, and the messages that their owners do not have."""
 
     def __init__(self, state: BrokerState, presence: OwnerPresence, acks: AckService) -> None:
         self._state = state
@@ -166,8 +167,9 @@ class OwnerService:
         self._presence = presence
         self._acks = acks
         self._leases = state.tables.pop_leases
+        self._locks = state.locks
         self._missing_since: dict[str, float] = {}
-        """Since when this leader has had no sign of life of each owner that has messages."""
+        """Since when this leader has had no sign of life of each owner that has messages or locks."""
 
     def confirm(self, group: str, confirmation: Confirmation) -> Offsets:
         """Release the owner's messages that it does not list, and return the listed ones that are no longer its own.
@@ -195,30 +197,28 @@ class OwnerService:
         return [(*queue, sorted(offsets)) for queue, offsets in lost.items() if offsets]
 
     async def run(self) -> None:
-        """Report and check the owners that have messages. Runs until cancelled."""
+        """Report and check the owners that have messages or locks. Runs until cancelled."""
         state = self._state
         idle = IdleWait(state.changes, self._clock)
         while True:
-            if not self._leases.owners():
+            if not self._leases.owners() and not self._locks.owned:
                 await idle.until_change()
             await self._clock.sleep_until(next_tick(self._clock, SCAN_INTERVAL_S))
-            now, tokens = self._clock.monotonic(), list(self._leases.owners())
+            now, tokens = self._clock.monotonic(), [*self._leases.owners(), *self._locks.owned]
             self._presence.report(tokens, now)
             missing, self._missing_since = self._missing_since, {}
             for token in tokens if state.is_ready_leader else ():
                 is_present = self._presence.is_present(token, now)
                 if not is_present:
-                    self._check(token, missing.get(token, now), now, has_gone=is_present is False)
+                    self._check(token, -math.inf if is_present is False else missing.get(token, now), now)
 
-    def _check(self, token: str, missing_since: float, now: float, *, has_gone: bool) -> None:
+    def _check(self, token: str, missing_since: float, now: float) -> None:
         leases = self._leases.of_owner(token)
-        if has_gone or now >= missing_since + max(REPORT_VALID_S, _invisible_s(leases[0])):
+        first = leases[0].owner if leases else next(iter(self._locks.owned.get(token, {}).values()), None)
+        self._missing_since[token] = missing_since
+        if first is not None and now >= missing_since + max(REPORT_VALID_S, first.invisible_ms / 1000):
             for lease in leases:
                 self._acks.expire(lease)
-        else:
-            self._missing_since[token] = missing_since
-
-
-def _invisible_s(lease: Lease) -> float:
-    assert lease.owner is not None
-    return lease.owner.invisible_ms / 1000
+            self._locks.release_expired(token)
+            if leases:
+                del self._missing_since[token]  # its later pops get the whole time again

@@ -143,6 +143,8 @@ class SendBack:
     """The message's original topic, used only for statistics."""
     unit_mode: bool = False
     client_version: int = VERSION_READS_LONG_TOPICS
+    local_retries: int = 0
+    """How often the consumer has retried the message itself, which the stored record does not show."""
     error_type: str = ""
     error_text: str = ""
     """The consumer's exception, which is stored if the message becomes a dead letter."""
@@ -270,6 +272,7 @@ class SendBackService:
             done(denied)
             return
         self._stats.count_send_back(request.origin_topic, name)
+        record = record._replace(reconsume_times=max(record.reconsume_times, request.local_retries))
         limit = group.retry_max_times if request.max_reconsume_times is None else request.max_reconsume_times
         dead = record.reconsume_times >= limit or request.delay_level < 0
         topic = one_queue_topic(dlq_topic(name)) if dead else retry_topic_config(group, unit_mode=request.unit_mode)

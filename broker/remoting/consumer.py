@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+import msgspec
+
 from broker.consume.groups import Locks
 from broker.consume.heartbeats import ClientInfo, ConsumerInfo
 from broker.consume.subscriptions import Subscription, is_tag_type
@@ -15,18 +17,22 @@ from broker.remoting.responses import (
     respond_with,
 )
 from broker.service import Caller, Failure
+from broker.state.locks import Holder
+from broker.state.pop_batches import QueueKey
 from quorate.remoting.bodies import (
     CheckClientRequestBody,
     HeartbeatData,
     LockBatchRequestBody,
     LockBatchResponseBody,
     decode_request,
+    decode_strict_request,
     encode_body,
     encode_names,
 )
 from quorate.remoting.codes import RequestCode, ResponseCode
 from quorate.remoting.command import Command, encode_response
-from quorate.remoting.headers import require
+from quorate.remoting.headers import optional, require
+from quorate.remoting.windows import Window
 
 if TYPE_CHECKING:
     from broker.context import BrokerContext
@@ -39,6 +45,7 @@ class ConsumerProcessor:
         self._loop = broker.loop
         self._groups = broker.consumers
         self._offsets = broker.offsets
+        self._windows = broker.windows
         self._lost_pulls = broker.lost_pulls
         broker.consumers.on_rebalance.append(_notify_rebalance)
 
@@ -97,8 +104,7 @@ class ConsumerProcessor:
     def update_offset(self, request: Command, conn: Client) -> None:
         """Handle UPDATE_CONSUMER_OFFSET. One-way updates are batched; others are written to the log at once."""
         ext = request.ext
-        queue = require(ext, "consumerGroup", str), require(ext, "topic", str), require(ext, "queueId", int, bits=32)
-        offset = require(ext, "commitOffset", int)
+        queue, offset = _queue_of(request), require(ext, "commitOffset", int)
 
         def encode(is_stored: bool) -> bytes:
             remark = None if is_stored else "Offset has been previously reset"
@@ -107,11 +113,32 @@ class ConsumerProcessor:
         done = None if request.is_oneway else respond_with(self._loop, request, conn, encode, {})
         self._offsets.commit(conn, *queue, offset, done)
 
+    def open_window(self, request: Command, conn: Client) -> None:
+        """Handle OPEN_WINDOW. The response body is the window."""
+        ext = request.ext
+        opening = require(ext, "clientID", str), require(ext, "writer", str), require(ext, "startOffset", int)
+
+        def encode(window: Window) -> bytes:
+            return encode_response(request, ResponseCode.SUCCESS, body=msgspec.json.encode(window))
+
+        self._windows.open(conn, _queue_of(request), *opening, respond_with(self._loop, request, conn, encode, {}))
+
+    def commit_window(self, request: Command, conn: Client) -> None:
+        """Handle COMMIT_WINDOW."""
+        ext = request.ext
+        commit = require(ext, "writer", str), require(ext, "serial", int), decode_strict_request(request.body, Window)
+
+        def encode(outcome: str) -> bytes:
+            return encode_response(request, ResponseCode.SUCCESS, {"outcome": outcome})
+
+        self._windows.commit(_queue_of(request), *commit, respond_with(self._loop, request, conn, encode, {}))
+
     # -------------------------------------------------------------------------------------------------------- locks
 
     def lock(self, request: Command, conn: Client) -> None:
         """Handle LOCK_BATCH_MQ. The response lists the queues that the client now holds."""
-        data = decode_request(request.body, LockBatchRequestBody)
+        data, ext = decode_request(request.body, LockBatchRequestBody), request.ext
+        holder = Holder(data.client_id, ext.get("owner") or "", optional(ext, "invisibleTime", int, 0, bits=32))
 
         def encode(locks: Locks) -> bytes:
             body = encode_body(LockBatchResponseBody(lock_ok_mq_set=locks.granted))
@@ -119,13 +146,18 @@ class ConsumerProcessor:
             return encode_response(request, ResponseCode.SUCCESS, body=body, remark=remark)
 
         done = respond_with(self._loop, request, conn, encode, {})
-        self._groups.lock(conn, data.consumer_group, data.client_id, data.mq_set, done)
+        self._groups.lock(conn, data.consumer_group, holder, data.mq_set, done)
 
     def unlock(self, request: Command, conn: Client) -> None:
         """Handle UNLOCK_BATCH_MQ, which is often one-way."""
         data = decode_request(request.body, LockBatchRequestBody)
         done = respond_when_logged(self._loop, request, conn)
         self._groups.unlock(conn, data.consumer_group, data.client_id, data.mq_set, done)
+
+
+def _queue_of(request: Command) -> QueueKey:
+    ext = request.ext
+    return require(ext, "consumerGroup", str), require(ext, "topic", str), require(ext, "queueId", int, bits=32)
 
 
 def _notify_rebalance(member: Caller, group: str) -> None:

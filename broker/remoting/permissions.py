@@ -272,6 +272,9 @@ SUBSCRIBE: Final = WRITE_OFFSET.audited("consumerGroup", "topic")
 HEARTBEAT: Final = _any_user("Sub on each G and T")
 UNREGISTER: Final = Permission("Sub on G", _unregister)
 LOCK: Final = Permission("Sub on G and each T", _lock)
+WINDOW: Final = Permission(
+    "Sub on G and T", lambda a: a.access.check_consume(a.principal, a.field("consumerGroup"), [a.field("topic")])
+)
 CLIENT_CONFIG: Final = Permission("Sub on G and T", _client_config)
 ASSIGNMENT: Final = Permission("Sub on G and T", _assignment)
 

@@ -41,6 +41,7 @@ RESPONSE_CODES: Final[dict[ErrorCode, ResponseCode]] = {
     ErrorCode.FILTER_OUTDATED: ResponseCode.FILTER_DATA_NOT_LATEST,
     ErrorCode.TOO_MANY_POLLS: ResponseCode.POLLING_FULL,
     ErrorCode.OVERLOADED: ResponseCode.SYSTEM_BUSY,
+    ErrorCode.NOT_SUPPORTED: ResponseCode.REQUEST_CODE_NOT_SUPPORTED,
     ErrorCode.UNAVAILABLE: ResponseCode.SERVICE_NOT_AVAILABLE,
     ErrorCode.NOT_LEADER: ResponseCode.SERVICE_NOT_AVAILABLE,
     ErrorCode.DISK_FULL: ResponseCode.SERVICE_NOT_AVAILABLE,

@@ -274,6 +274,9 @@ def _clients(consumer: ConsumerProcessor, assignment: AssignmentProcessor, calls
         RequestCode.UPDATE_CONSUMER_OFFSET: Route(
             consumer.update_offset, LEADER, ASSUMED, LOG, CHANGES, needs.WRITE_OFFSET
         ),
+        # An ignored commit of a window is not logged, so leadership must be confirmed.
+        RequestCode.OPEN_WINDOW: Route(consumer.open_window, LEADER, CONFIRMED, LOG, CHANGES, needs.WINDOW),
+        RequestCode.COMMIT_WINDOW: Route(consumer.commit_window, LEADER, CONFIRMED, LOG, CHANGES, needs.WINDOW),
         # The renewal of a lock is not logged, so leadership must be confirmed.
         RequestCode.LOCK_BATCH_MQ: Route(consumer.lock, LEADER, CONFIRMED, LOG, CHANGES, needs.LOCK),
         RequestCode.UNLOCK_BATCH_MQ: Route(consumer.unlock, LEADER, ASSUMED, LOG, CHANGES, needs.LOCK),

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from broker.produce.retries import SendBack, SendBackService
 from broker.remoting.responses import Client, failure_response, respond_later
@@ -14,6 +14,9 @@ from quorate.remoting.headers import optional, require
 
 if TYPE_CHECKING:
     from broker.loop import NodeLoop
+
+RETRIES_MAX: Final = (1 << 31) - 2
+"""A record counts its deliveries in 32 bits."""
 
 
 class SendBackProcessor:
@@ -54,6 +57,7 @@ def _decode(request: Command) -> SendBack:
         delay_ms=delay_ms,
         origin_topic=ext.get("originTopic") or "",
         client_version=request.version,
+        local_retries=min(optional(ext, "reconsumeTimes", int, 0), RETRIES_MAX),
         error_type=ext.get("errorType") or "",
         error_text=ext.get("errorText") or "",
     )

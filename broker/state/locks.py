@@ -1,7 +1,10 @@
 """Queue locks, which give one orderly consumer exclusive use of a queue.
 
-A lock expires unless its owner renews it within the lease time. The owner is replicated through the log. The expiry
+A lock expires unless its holder renews it within the lease time. The holder is replicated through the log. The expiry
 time exists only in the leader's memory, so a renewal needs no log entry.
+
+A lock that names an owner (see `broker.pop.owners`) has a short lease, but does not expire by itself. It is released
+once the lease is over and the owner has gone, or renews its other locks without this one.
 
 A new leader does not know the expiry times, so it gives every lock a new lease. A failover therefore never lets two
 clients hold one lock. These leases last at most 35 s (`CLIENT_LEASE_S`), so that the locks of dead clients expire soon.
@@ -10,37 +13,55 @@ clients hold one lock. These leases last at most 35 s (`CLIENT_LEASE_S`), so tha
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from broker.service import Callback, Done, Failure, ignore_result
 from broker.state.table import Operation, PendingTable
 from quorate.remoting.message import MessageQueue
+from quorate.remoting.pop_owners import OWNED_LOCK_S
 
 LockKey = tuple[str, str, int]
 """Identifies a lock: (group, topic, queue id)."""
 LockRow = list[Any]
-"""A change of owner as stored in the log: [group, topic, queue id, client id or None]."""
+"""A change of holder as stored in the log: [group, topic, queue id, *holder], or None in place of the holder."""
 CLIENT_LEASE_S: Final = 35.0
-"""How long a queue lock stays valid after a failover unless its owner renews it.
+"""How long a queue lock stays valid after a failover unless its holder renews it.
 
 A client relies on its lock for 30 s after a renewal. The extra 5 s allow for a delayed response to that renewal.
 """
 ProposeLocks = Callable[[list[LockRow], Done], None]
 
 
-class QueueLocks:
-    """Tracks which client owns each queue lock. Owners are replicated, but only the leader knows when locks expire.
+class Holder(NamedTuple):
+    """The client that has a lock."""
 
-    `propose` writes changes of owner to the log and calls back after the commit. A lock expires `lease_s` seconds after
-    its last renewal, measured on the `monotonic` clock.
+    client_id: str
+    owner: str = ""
+    """The token of the consumer to which the lock is tied, if any."""
+    invisible_ms: int = 0
+    """How long the owner keeps the lock if nothing is known about it."""
+
+    @property
+    def fields(self) -> list[Any]:
+        """The holder's part of a row. Without an owner, it has the form that releases before 0.6.0 read."""
+        return list(self) if self.owner else [self.client_id]
+
+
+class QueueLocks:
+    """Tracks which client holds each queue lock. Holders are replicated, but only the leader knows when locks expire.
+
+    `propose` writes changes of holder to the log and calls back after the commit. A lock expires `lease_s` seconds
+    after its last renewal, measured on the `monotonic` clock.
     """
 
     def __init__(self, propose: ProposeLocks, monotonic: Callable[[], float], lease_s: float) -> None:
         self._propose = propose
         self._monotonic = monotonic
         self._lease_s = lease_s
-        self._owners: PendingTable[LockKey, str] = PendingTable()
+        self._holders: PendingTable[LockKey, Holder] = PendingTable()
         self._leases: dict[LockKey, float] = {}
+        self.owned: dict[str, dict[LockKey, Holder]] = {}
+        """The committed locks of each owner."""
 
     def lock(
         self,
@@ -48,56 +69,66 @@ class QueueLocks:
         client_id: str,
         queues: Sequence[MessageQueue],
         done: Callback[list[MessageQueue]],
+        owner: str = "",
+        invisible_ms: int = 0,
     ) -> None:
         """Acquire or renew locks, on the leader only. `done` gets the queues that the client now holds, or a Failure.
 
-        `done` is called immediately if no owner changes, and otherwise after the commit.
+        `done` is called immediately if no holder changes, and otherwise after the commit.
         """
         now = self._monotonic()
+        asking, until = Holder(client_id, owner, invisible_ms), now + (OWNED_LOCK_S if owner else self._lease_s)
         granted: list[MessageQueue] = []
-        renewed: list[LockKey] = []
         changes: list[LockRow] = []
         for queue in queues:
             key = (group, queue.topic, queue.queue_id)
-            owner = self._owners.get_pending(key)
-            if owner == client_id:
-                renewed.append(key)
-                if self._owners.is_pending(key):
-                    # The ownership is not committed yet. Log it again, so that the response waits for the commit.
-                    changes.append([*key, client_id])
-            elif owner is None or self._leases.get(key, 0.0) <= now:
-                changes.append([*key, client_id])
+            holder = self._holders.get_pending(key)
+            if holder == asking:
+                self._leases[key] = until
+                if self._holders.is_pending(key):
+                    # The lock is not committed yet. Log it again, so that the response waits for the commit.
+                    changes.append([*key, *asking.fields])
+            elif holder is None or (not holder.owner and self._is_free_for(client_id, key, holder, now)):
+                changes.append([*key, *asking.fields])
             else:
                 continue
             granted.append(queue)
-        for key in renewed:
-            self._leases[key] = now + self._lease_s
-        if not changes:
-            done(granted)
-            return
         leases = self._leases
         before = {key: leases.get(key, 0.0) for key in [(row[0], row[1], row[2]) for row in changes]}
         for key in before:
-            leases[key] = now + self._lease_s
+            leases[key] = until
 
         def logged(failure: Failure | None) -> None:
             if failure is not None:
-                # The proposal failed, so it must not extend the previous owner's lease.
-                for key, until in before.items():
-                    if not self._owners.is_pending(key):
-                        leases[key] = until
+                # The proposal failed, so it must not extend the previous holder's lease.
+                for key, earlier in before.items():
+                    if not self._holders.is_pending(key):
+                        leases[key] = earlier
             done(granted if failure is None else failure)
 
-        self._propose(changes, logged)
+        self.release_expired(owner)  # an owner lists all of its queues in each request
+        if changes:
+            self._propose(changes, logged)
+        else:
+            done(granted)
+
+    def _is_free_for(self, client_id: str, key: LockKey, holder: Holder, now: float) -> bool:
+        return holder.client_id == client_id or self._leases.get(key, 0.0) <= now
+
+    def release_expired(self, owner: str) -> None:
+        """Release those locks of an owner whose lease is over. Has an effect only on the leader."""
+        now, owned = self._monotonic(), self.owned.get(owner, ())
+        expired = [key for key in owned if self._leases.get(key, 0.0) <= now and not self._holders.is_pending(key)]
+        if expired:
+            self._propose([[*key, None] for key in expired], ignore_result)
 
     def unlock(self, group: str, client_id: str, queues: Sequence[MessageQueue], done: Done) -> None:
         """Release those of `queues` that the client holds. `done` is called after the commit."""
         changes: list[LockRow] = []
         for queue in queues:
             key = (group, queue.topic, queue.queue_id)
-            owner = self._owners.get_pending(key)
             # An uncommitted unlock is logged again, so that the response waits for the commit.
-            if owner == client_id or (owner is None and self._owners.is_pending(key)):
+            if self.is_holder(key, client_id) or self._holders.is_being_deleted(key):
                 changes.append([*key, None])
         if not changes:
             done(None)
@@ -110,46 +141,53 @@ class QueueLocks:
         The broker cannot rely on the client to unlock its queues. The unlock request may be lost, and RocketMQ's C++
         client can omit a queue from it.
         """
-        locked = dict.fromkeys([*self._owners.committed, *self._owners.pending_keys()])
-        held = [key for key in locked if key[0] == group and self._owners.get_pending(key) == client_id]
-        changes: list[LockRow] = [[*key, None] for key in held]
+        locked = dict.fromkeys([*self._holders.committed, *self._holders.pending_keys()])
+        changes: list[LockRow] = [[*key, None] for key in locked if key[0] == group and self.is_holder(key, client_id)]
         if changes:
             self._propose(changes, ignore_result)
+
+    def is_holder(self, key: LockKey, client_id: str) -> bool:
+        """Return whether the client has the lock once the log is committed, even if the lease is over."""
+        holder = self._holders.get_pending(key)
+        return holder is not None and holder.client_id == client_id
 
     def is_locked_by(self, group: str, queue: MessageQueue, client_id: str) -> bool:
         """Return whether the client holds the lock with an unexpired lease. Valid only on the leader."""
         key = (group, queue.topic, queue.queue_id)
-        return self._owners.get(key) == client_id and self._leases.get(key, 0.0) > self._monotonic()
+        return self.holder(group, queue) == client_id and self._leases.get(key, 0.0) > self._monotonic()
 
     def is_ordered(self, group: str) -> bool:
         """Return whether any member of the consumer group holds an unexpired queue lock. Valid only on the leader."""
         now = self._monotonic()
-        return any(key[0] == group and self._leases.get(key, 0.0) > now for key in self._owners.committed)
+        return any(key[0] == group and self._leases.get(key, 0.0) > now for key in self._holders.committed)
 
     def ordered_groups(self) -> set[str]:
         """Return all consumer groups for which `is_ordered` is true."""
         now = self._monotonic()
-        return {key[0] for key in self._owners.committed if self._leases.get(key, 0.0) > now}
+        return {key[0] for key in self._holders.committed if self._leases.get(key, 0.0) > now}
 
     def holder(self, group: str, queue: MessageQueue) -> str | None:
-        """Return the id of the client that owns a queue's lock in the committed state, even if the lock has expired."""
-        return self._owners.get((group, queue.topic, queue.queue_id))
+        """Return the id of the client that has a queue's lock in the committed state, even if the lock has expired."""
+        holder = self._holders.get((group, queue.topic, queue.queue_id))
+        return None if holder is None else holder.client_id
 
     def leading(self) -> None:
         """Renew all locks when this node becomes the leader.
 
         The previous leader may have just renewed any of them, and renewals are not replicated.
         """
-        until = self._monotonic() + min(self._lease_s, CLIENT_LEASE_S)
-        self._leases = dict.fromkeys([*self._owners.committed, *self._owners.pending_keys()], until)
+        now, lease_s = self._monotonic(), min(self._lease_s, CLIENT_LEASE_S)
+        self._leases = {
+            key: now + (OWNED_LOCK_S if (holder := self._holders.get_pending(key)) and holder.owner else lease_s)
+            for key in (*self._holders.committed, *self._holders.pending_keys())
+        }
 
     # --------------------------------------------------------------------------------------------------- state machine
 
     def operations(self) -> dict[str, Operation]:
-        """Return the handlers of the log operations that change lock owners.
+        """Return the handlers of the log operations that change the holders of locks.
 
-        ["locks", rows] sets owners. Each row is [group, topic, queue id, client id], and a client id of None releases
-        the lock. Deleting a topic or consumer group removes its locks.
+        ["locks", rows] sets holders, and each row is a `LockRow`. Deleting a topic or consumer group removes its locks.
         """
         return {
             "locks": Operation(self.stage, lambda _term, rows: self.apply(rows), self.discard),
@@ -158,36 +196,51 @@ class QueueLocks:
         }
 
     def stage(self, rows: list[LockRow]) -> None:
-        for group, topic, queue_id, client_id in rows:
-            self._owners.stage((group, topic, queue_id), client_id)
+        for group, topic, queue_id, client_id, *owner in rows:
+            self._holders.stage((group, topic, queue_id), None if client_id is None else Holder(client_id, *owner))
 
     def apply(self, rows: list[LockRow]) -> None:
-        for group, topic, queue_id, client_id in rows:
-            self._owners.apply((group, topic, queue_id))
-            if client_id is None and not self._owners.is_pending((group, topic, queue_id)):
-                self._leases.pop((group, topic, queue_id), None)
+        for group, topic, queue_id, *_holder in rows:
+            key = group, topic, queue_id
+            self._unindex(key)
+            self._holders.apply(key)
+            self._index(key)
+
+    def _unindex(self, key: LockKey) -> None:
+        if (holder := self._holders.get(key)) is not None and holder.owner:
+            del self.owned[holder.owner][key]
+            if not self.owned[holder.owner]:
+                del self.owned[holder.owner]
+
+    def _index(self, key: LockKey) -> None:
+        if (holder := self._holders.get(key)) is None:
+            if not self._holders.is_pending(key):
+                self._leases.pop(key, None)
+        elif holder.owner:
+            self.owned.setdefault(holder.owner, {})[key] = holder
 
     def discard(self, rows: list[LockRow]) -> None:
-        for group, topic, queue_id, _client_id in reversed(rows):
-            self._owners.discard((group, topic, queue_id))
+        for group, topic, queue_id, *_holder in reversed(rows):
+            self._holders.discard((group, topic, queue_id))
 
     def remove_topic(self, topic: str) -> None:
-        self._remove([key for key in self._owners.committed if key[1] == topic])
+        self._remove([key for key in self._holders.committed if key[1] == topic])
 
     def remove_group(self, group: str) -> None:
-        self._remove([key for key in self._owners.committed if key[0] == group])
+        self._remove([key for key in self._holders.committed if key[0] == group])
 
     def _remove(self, keys: list[LockKey]) -> None:
         for key in keys:
-            del self._owners.committed[key]
-            if not self._owners.is_pending(key):
-                self._leases.pop(key, None)
+            self._unindex(key)
+            del self._holders.committed[key]
+            self._index(key)
 
     def snapshot(self) -> list[LockRow]:
-        return [[*key, client_id] for key, client_id in sorted(self._owners.committed.items())]
+        return [[*key, *holder.fields] for key, holder in sorted(self._holders.committed.items())]
 
     def restore(self, snapshot: list[LockRow] | None) -> None:
-        self._owners = PendingTable()
-        self._leases = {}
-        for group, topic, queue_id, client_id in snapshot or ():
-            self._owners.committed[group, topic, queue_id] = client_id
+        self._holders = PendingTable()
+        self._leases, self.owned = {}, {}
+        for group, topic, queue_id, *holder in snapshot or ():
+            self._holders.committed[group, topic, queue_id] = Holder(*holder)
+            self._index((group, topic, queue_id))

@@ -33,6 +33,7 @@ from broker.state.table import Operation, ReplicatedTable, materialized, nothing
 from broker.state.timers import DelayProgress, TimerTable
 from broker.state.topics import TopicTable
 from broker.state.transactions import TransactionTable
+from broker.state.windows import WindowTable
 from quorate.runtime.env import Files
 
 if TYPE_CHECKING:
@@ -106,6 +107,7 @@ class ReplicatedTables:
         self.floors = self.add("floors", TopicFloors(queues))
         self.purges = self.add("purges", TopicFences("topic_purge"))
         self.known = self.add("known_subscribers", KnownSubscribers())
+        self.windows = self.add("windows", WindowTable(self.moves, env.clock.monotonic))
 
         self.applied_index = 0
         """Index of the last entry that was applied to the tables."""

@@ -54,7 +54,7 @@ from dledger.core.messages import (
 from dledger.core.types import BODY_BYTES_MAX, BadFrame, Buffer, Entry, parse_entry
 from quorate._native import hot
 
-PROTOCOL_VERSION = 6
+PROTOCOL_VERSION = 7
 PROTOCOL_VERSION_MIN = 1
 FIXED_HEADERS_VERSION = 3
 NONCE_BYTES = 16

@@ -14,6 +14,7 @@ from typing import Any, Generic, ParamSpec, TypeVar
 import trio
 
 from quorate._bridge.portal import Call, Closed, HeldContext, Portal, PrefetchBuffer, ending_of
+from quorate._consume.handlers import timed_out
 from quorate.runtime.system import signals
 
 T = TypeVar("T")
@@ -356,8 +357,10 @@ def this_task() -> asyncio.Task[Any] | None:
         return None
 
 
-def cancelled_alone(function: Callable[[T], Awaitable[object]]) -> Callable[[T], Awaitable[object]]:
-    """Wrap a message handler so that a stray CancelledError is raised as a RuntimeError.
+def cancelled_alone(
+    function: Callable[[T], Awaitable[object]], timeout_s: float | None = None
+) -> Callable[[T], Awaitable[object]]:
+    """Wrap a message handler so that a stray CancelledError is raised as a RuntimeError, and a late call is cancelled.
 
     A stray CancelledError occurs when the handler awaits another task and only that task is cancelled. If the handler's
     own task is cancelled, the CancelledError propagates as usual.
@@ -371,7 +374,19 @@ def cancelled_alone(function: Callable[[T], Awaitable[object]]) -> Callable[[T],
                 raise
             raise RuntimeError("a task that the handler awaited was cancelled") from error
 
-    return call
+    if timeout_s is None:
+        return call
+
+    async def limited(argument: T) -> None:
+        try:
+            async with asyncio.timeout(timeout_s) as limit:
+                await call(argument)
+        except TimeoutError as error:
+            if not limit.expired():
+                raise
+            raise timed_out(timeout_s) from error.__cause__  # the cause shows where the handler was waiting
+
+    return limited
 
 
 def is_cancelled() -> bool:

@@ -7,10 +7,11 @@ order.
 from __future__ import annotations
 
 import math
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from datetime import timedelta
 from functools import partial, update_wrapper
+from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, TypeVar, cast, overload
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
@@ -21,6 +22,7 @@ from quorate._consume.iteration import Left, how_left
 from quorate._consume.message import ReceivedMessage, Settled
 from quorate._produce.transactions import TransactionProducer, Transactions
 from quorate._session.arguments import concurrency_of, level_of
+from quorate.client import background_nursery
 from quorate.consumer import Inbox
 from quorate.remoting.message import MessageExt, MessageQueue
 
@@ -92,6 +94,7 @@ class BridgedMessage(ReceivedMessage):
         if delay is not None:
             level_of(delay)  # validate now, so that the caller gets the error
         self._decide()
+        self._level = 0
         self._portal.post(self._nak_now, delay)
 
     # These run in the trio thread. Once the inbox is closing, unacknowledged messages are redelivered anyway.
@@ -119,6 +122,7 @@ class InboxHost(Generic[M]):
         self._message_type = message_type
         self.inbox: Inbox
         self.prefetch: PrefetchBuffer[M] = prefetch_type(portal, self.fetch, self.put_back)
+        self.prefetch.is_lost = attrgetter("_is_lost")
         self.stopped_at = math.inf
         self._is_open = False
         self._workers: dict[trio.CancelScope, trio.Event] = {}
@@ -147,17 +151,20 @@ class InboxHost(Generic[M]):
                         await ended.wait()
                 self.put_back([each for each in self.inbox._open if not each._is_taken])
 
-    async def work(self, worker: Callable[[], object], count: int) -> None:
+    async def work(
+        self, worker: Callable[[], object], count: int, watch: Callable[[], Awaitable[object]] = trio.sleep_forever
+    ) -> None:
         """Run `count` concurrent calls of `worker`, in the user's event loop or in threads.
 
-        The consumer does not close until these calls have ended.
+        The consumer does not close until these calls have ended. Until then, `watch` runs in the trio thread.
         """
         count = concurrency_of(count)
         scope, ended = trio.CancelScope(), trio.Event()
         self._workers[scope] = ended
         try:
             with scope:
-                async with trio.open_nursery() as nursery:
+                async with background_nursery() as background, trio.open_nursery() as nursery:
+                    background.start_soon(watch)
                     for _ in range(count):
                         nursery.start_soon(self._portal.call_out, worker)
         finally:
@@ -211,6 +218,7 @@ class InboxProxy(Generic[M]):
         self.group = host.inbox.group
         self.orderly = host.inbox.orderly
         self.broadcast = host.inbox.broadcast
+        self._in_order = host.inbox._in_order
         self._loops: WeakValueDictionary[int, InboxIterator[M]] = WeakValueDictionary()
         """The latest iterator of each task or thread, keyed by the `id` of the task or thread."""
         self._last: WeakKeyDictionary[Any, M] = WeakKeyDictionary()
@@ -225,6 +233,11 @@ class InboxProxy(Generic[M]):
     def queues(self) -> list[MessageQueue]:
         """The queues currently assigned to this consumer, sorted. Includes the queues of the retry topic."""
         return self._inner.queues
+
+    @property
+    def buffered_bytes(self) -> int:
+        """The size of the bodies that this consumer has fetched and not finished."""
+        return self._inner.buffered_bytes
 
     @property
     def is_stopped(self) -> bool:
@@ -293,6 +306,9 @@ class InboxProxy(Generic[M]):
         """Requeue messages that user code never saw."""
         if messages:
             self._portal.post(self._host.put_back, messages)
+
+    def _keep_keys_apart(self) -> None:
+        self._portal.post(self._inner._keep_keys_apart)
 
     def _interrupt(self, message: M) -> None:
         """Record that the handler of `message` was cancelled."""

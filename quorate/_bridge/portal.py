@@ -407,6 +407,10 @@ class PrefetchBuffer(ABC, Generic[T]):
         self._fetched_at = (0.0, 0.0)
         self._scope: trio.CancelScope | None = None
         """Cancel scope of the fetch in flight, if there is one."""
+        self._is_overtaking = False
+        """Whether the fetch in flight may bring items that come after some that were handed back meanwhile."""
+        self.is_lost: Callable[[T], bool] = lambda _item: False
+        """Returns whether an item must be handed back, because it is no longer this consumer's."""
         self.is_closed = False
 
     def close(self) -> None:
@@ -427,9 +431,12 @@ class PrefetchBuffer(ABC, Generic[T]):
         if now[0] - fetched_at[0] > MAX_AGE_S or now[1] - fetched_at[1] > MAX_AGE_S:
             self._portal.post(self._put_back, list(self._items))
             self._items.clear()
-            self._limit = 1
-            return None
-        return self._items.popleft()
+            self._limit, self._is_overtaking = 1, self._is_fetching
+        while self._items:
+            if not self.is_lost(item := self._items.popleft()):
+                return item
+            self._portal.post(self._put_back, [item])
+        return None
 
     def effective_timeout(self, timeout: float) -> float:
         """Return `timeout`, extended if necessary so that the background thread has time to refill this buffer.
@@ -452,8 +459,11 @@ class PrefetchBuffer(ABC, Generic[T]):
     def arrive(self, items: Sequence[T]) -> None:
         """Buffer the `items` fetched by the trio thread, and wake the waiting receivers."""
         self._fetched_at = _both_clocks()
-        self._items.extend(items)
-        self._is_fetching = False
+        if self._is_overtaking:
+            self._portal.post(self._put_back, items)
+        else:
+            self._items.extend(items)
+        self._is_fetching = self._is_overtaking = False
         self.notify(len(items))
 
     @abstractmethod

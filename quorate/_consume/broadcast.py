@@ -17,13 +17,16 @@ from quorate.remoting.bodies import ConsumerData
 from quorate.remoting.message import MessageQueue
 
 if TYPE_CHECKING:
+    from quorate._consume.source import MessageSource
     from quorate._session.instance import ClientInstance
 
 
 class BroadcastMember(PullMember):
     """A member that pulls every queue. It keeps its offsets in memory, and needs no locks."""
 
-    def __init__(self, client: ClientInstance, options: MemberOptions, *, offer: Callable[[QueuePuller], None]) -> None:
+    def __init__(
+        self, client: ClientInstance, options: MemberOptions, *, offer: Callable[[MessageSource], None]
+    ) -> None:
         super().__init__(client, options, strategy=lambda _client_id, queues, _members: list(queues), offer=offer)
         self._offsets: dict[MessageQueue, int] = {}
         """Where to continue in a queue that returns to the route, as it does after an outage of its Raft group."""

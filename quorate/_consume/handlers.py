@@ -7,15 +7,18 @@ handler. In a plain thread those calls block instead of suspending, so no event 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Awaitable, Callable, Hashable, Sequence
-from contextlib import AbstractContextManager
+from collections.abc import Awaitable, Callable, Coroutine, Generator, Hashable, Sequence
+from contextlib import AbstractContextManager, suppress
+from contextvars import Context, copy_context
 from inspect import isawaitable, iscoroutinefunction
+from types import coroutine
 from typing import TYPE_CHECKING, Any, Generic, Literal, Protocol, TypeVar
 
-from quorate._consume.message import ReceivedMessage
+from quorate._consume.keyed_queue import order_key_of
+from quorate._consume.message import DEAD_LETTER, ReceivedMessage
+from quorate._limits import ERROR_TEXT_CHARS, ERROR_TYPE_CHARS
 from quorate.errors import InvalidArgument
 from quorate.hooks import in_hooks
-from quorate.remoting.message import PROPERTY_SHARDING_KEY
 
 if TYPE_CHECKING:
     from quorate._session.instance import ClientInstance
@@ -30,6 +33,8 @@ OVERTAKEN_S = 5.0
 If they stayed unacknowledged, the committed offset could not pass them. Later messages that were already handled would
 then be redelivered.
 """
+EXTEND_S = 0.01
+"""How often an ordered batch that is not full looks for further messages of its own queues or keys."""
 
 
 def awaitable(handler: Callable[[T], object]) -> Callable[[T], Awaitable[object]]:
@@ -44,6 +49,35 @@ def awaitable(handler: Callable[[T], object]) -> Callable[[T], Awaitable[object]
     return handle
 
 
+def timed_out(seconds: float) -> TimeoutError:
+    return TimeoutError(f"the handler did not return within {seconds:g} s")
+
+
+@coroutine
+def _in_context(context: Context, steps: Coroutine[Any, Any, T]) -> Generator[Any, Any, T]:
+    """Await a coroutine in `context`, under any event loop or none. This is much cheaper than a task."""
+    resume: Callable[[Any], Any] = steps.send
+    value: object = None
+    while True:
+        try:
+            request = context.run(resume, value)
+        except StopIteration as stop:
+            result: T = stop.value
+            return result
+        try:
+            resume, value = steps.send, (yield request)
+        except BaseException as error:
+            resume, value = steps.throw, error
+
+
+def _describe(error: Exception) -> tuple[str, str]:
+    """Return the type and the text of an exception, for a dead letter."""
+    kind, text = type(error), ""
+    with suppress(Exception):  # its `__str__` is user code
+        text = str(error)[:ERROR_TEXT_CHARS].encode(errors="replace").decode()
+    return f"{kind.__module__}.{kind.__qualname__}".removeprefix("builtins.")[-ERROR_TYPE_CHARS:], text
+
+
 class Source(Protocol[M]):
     """The methods that `Handlers` needs from a consumer (a trio, asyncio or blocking `Inbox`)."""
 
@@ -51,6 +85,10 @@ class Source(Protocol[M]):
     def group(self) -> str: ...
     @property
     def broadcast(self) -> bool: ...
+
+    @property
+    def _in_order(self) -> bool:
+        """Whether the consumer itself keeps the messages of each queue or key in order."""
 
     @property
     def _now(self) -> Callable[[], float]:
@@ -72,6 +110,12 @@ class Source(Protocol[M]):
 
     async def _next_batch(self, max_messages: int, timeout: float | None) -> list[M]:
         """Return up to `max_messages` ready messages. The list is empty on timeout or once the consumer is stopped."""
+
+    async def _extend(self, batch: list[M], max_messages: int) -> bool:
+        """Append the next messages of the batch's own queues or keys. Return False if no more can arrive."""
+
+    def _keep_keys_apart(self) -> None:
+        """Keep other members of the group from handling a key at the same time as this one."""
 
     async def _finish(self, message: M, *, has_failed: bool = False) -> None:
         """Acknowledge the message, or send it back to the broker if it failed.
@@ -104,6 +148,8 @@ class Handlers(Generic[M]):
         self._source = source
         self._handler = in_hooks(client.hooks, source.group, handler)
         self._lanes = None if order_by is None else Lanes(order_by)
+        if order_by is not None:
+            source._keep_keys_apart()
 
     async def work(self) -> None:
         """Handle one message after another, until the consumer is stopped."""
@@ -121,7 +167,35 @@ class Handlers(Generic[M]):
     async def work_on_batches(self, max_messages: int, max_wait: float) -> None:
         """Handle one batch after another, until the consumer is stopped."""
         while batch := await self._gather(max_messages, max_wait):
-            await self._handle(batch, batch)
+            if self._source._in_order:
+                await self._handle_in_order(batch)
+            else:
+                await self._handle(batch, batch)
+
+    async def _handle_in_order(self, batch: list[M]) -> None:
+        """Pass each retry to the handler alone, and the other messages together. None overtakes one that has failed."""
+        source = self._source
+        parts: deque[list[M]] = deque()
+        together: list[M] = []
+        begun: set[object] = set()
+        for message in batch:
+            if message.reconsume_times and message._assignment not in begun:
+                parts.append([message])
+            else:
+                together.append(message)
+                begun.add(message._assignment)
+        parts.append(together)
+        failed: set[object] = set()
+        skipped: list[M] = []
+        try:
+            while parts and source._now() < source._stopped_at:
+                part: list[M] = []
+                for message in parts.popleft():
+                    (skipped if message._assignment in failed or message._is_lost else part).append(message)
+                if part:
+                    await self._handle(part, list(part), failed)
+        finally:
+            source._put_back(skipped + [message for part in parts for message in part])
 
     def close(self) -> None:
         """Requeue the messages that are still waiting for an earlier message with the same key.
@@ -131,18 +205,36 @@ class Handlers(Generic[M]):
         if self._lanes is not None:
             self._source._put_back(self._lanes.clear())
 
-    async def _handle(self, messages: list[M], argument: M | list[M]) -> None:
-        source = self._source
+    async def _handle(self, messages: list[M], argument: M | list[M], failed: set[object] | None = None) -> None:
+        """Call the handler, and finish the messages. `failed` collects the queues or keys that await a retry."""
+        source, context = self._source, copy_context()
         has_failed = None
         for message in messages:
             message._is_taken = True
         try:
-            has_failed = await self.call_handler(messages[0], argument)
+            has_failed = await _in_context(context, self.call_handler(messages[0], argument))
         finally:
             if has_failed is None:
                 self._interrupt(messages)
-        for message in messages:
-            await source._finish(message, has_failed=has_failed)
+        finished = 0
+        try:
+            for message in messages:
+                finished += 1
+                if failed is not None:
+                    if has_failed or message._level not in (None, DEAD_LETTER):
+                        failed.add(message._assignment)
+                    elif message._assignment in failed and message._level is None:
+                        source._put_back([message])  # it comes again after the earlier one, unless it is acknowledged
+                        continue
+                if has_failed:
+                    message._error = messages[0]._error
+                if has_failed or message._level is not None:
+                    await _in_context(context, source._finish(message, has_failed=has_failed))
+                else:  # the task that sends acknowledgements must not inherit this context
+                    await source._finish(message)
+        finally:
+            if finished < len(messages):
+                self._interrupt(messages[finished:])
 
     async def call_handler(self, message: M, argument: M | list[M]) -> bool:
         """Call the handler with `argument`, a message or a batch. Return True if the handler raised an exception.
@@ -153,7 +245,8 @@ class Handlers(Generic[M]):
             if isinstance(message._key, Exception):
                 raise message._key
             await self._handler(argument)
-        except Exception:
+        except Exception as error:
+            message._error = _describe(error)
             outcome = ": its messages are redelivered, or become dead letters after the last attempt"
             self._client.log.exception(
                 "handler failed" + ("" if self._source.broadcast else outcome),
@@ -182,7 +275,7 @@ class Handlers(Generic[M]):
             return None
         with source._order_lock:
             following = lanes.leave(message)
-            while following is not None and following._assignment.state.is_lost:
+            while following is not None and following._is_lost:
                 source._put_back([following])
                 following = lanes.leave(following)
         return following
@@ -194,7 +287,13 @@ class Handlers(Generic[M]):
         is_whole = False
         try:
             until = source._now() + max_wait
-            while batch and len(batch) < max_messages and (remaining := until - source._now()) > 0:
+            while batch and len(batch) < max_messages:
+                remaining = until - source._now()
+                if source._in_order:
+                    may_grow = await source._extend(batch, max_messages)
+                    remaining = min(remaining, EXTEND_S) if may_grow else 0.0
+                if remaining <= 0 or len(batch) == max_messages:
+                    break
                 batch += await source._next_batch(max_messages - len(batch), remaining)
                 if source._stopped_at <= source._now():
                     return []
@@ -221,7 +320,7 @@ class Lanes(Generic[M]):
         Otherwise, queue `message` behind the earlier messages with that key, and return False.
         """
         try:
-            message._key = key = self._key_of(message)
+            message._key = key = copy_context().run(self._key_of, message)
             lane = self._lanes.get(key)
         except Exception as error:
             message._key = error  # raised later, as if by the handler
@@ -252,6 +351,4 @@ class Lanes(Generic[M]):
 
 
 def _sent_key(message: ReceivedMessage) -> str | None:
-    """Return the `order_key` that the message was sent with. Without one, return the first of `message.keys`, or
-    None."""
-    return message.properties.get(PROPERTY_SHARDING_KEY) or next(iter(message.keys), None)
+    return order_key_of(message.raw)

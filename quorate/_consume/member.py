@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING
 
 import trio
@@ -43,6 +43,14 @@ With `start="last"`, a queue that appears after this member joined is read from 
 """
 
 
+def by_raft_group(queues: Iterable[MessageQueue]) -> dict[str, list[MessageQueue]]:
+    """Return the queues by their broker names."""
+    found: dict[str, list[MessageQueue]] = {}
+    for queue in queues:
+        found.setdefault(queue.broker_name, []).append(queue)
+    return found
+
+
 @frozen(kw_only=True)
 class MemberOptions:
     """The subscription options that pull and POP consumers have in common."""
@@ -54,6 +62,7 @@ class MemberOptions:
     batch_size: int
     consume_retries: bool
     rebalance_interval: float
+    max_buffered_bytes: int | None = None
 
     def check(self) -> None:
         """Validate the options. Raises InvalidArgument."""
@@ -68,6 +77,9 @@ class MemberOptions:
         interval = self.rebalance_interval
         if not isinstance(interval, int | float) or not interval >= 0:
             raise InvalidArgument(f"rebalance_interval must be a number of seconds, not {interval!r}")
+        limit = self.max_buffered_bytes
+        if limit is not None and (not isinstance(limit, int) or limit < 1):
+            raise InvalidArgument(f"max_buffered_bytes must be a whole number above 0, not {limit!r}")
 
 
 class Member(ABC):
@@ -210,55 +222,41 @@ class Member(ABC):
         return self._ends[queue]
 
     async def _lock(self, queues: list[MessageQueue]) -> dict[MessageQueue, float]:
-        """Ask the brokers to lock `queues` for this consumer.
+        """Ask the brokers to lock `queues`, which are all in one Raft group, for this consumer.
 
         Returns a mapping from each locked queue to the monotonic time until which the consumer may rely on the lock.
         """
-        granted: dict[MessageQueue, float] = {}
-        asked_at = self._clock.monotonic()
+        return await self._request_locks(queues[0], queues, {}, LOCK_VALID_S)
 
-        async def ask(name: str, topic: str, body: bytes) -> None:
-            try:
-                response = await self._client.call_group(name, topic, RequestCode.LOCK_BATCH_MQ, None, body)
-                for queue in decode_body(response.body, LockBatchResponseBody).lock_ok_mq_set:
-                    granted[queue] = asked_at + LOCK_VALID_S
-            except (RequestRefused, Unavailable, BodyError) as error:
-                self._client.log.debug("locks not granted", broker=name, reason=str(error))
-
-        async with trio.open_nursery() as nursery:
-            for each in self._lock_bodies(queues):
-                nursery.start_soon(ask, *each)
-        return granted
+    async def _request_locks(
+        self, via: MessageQueue, queues: list[MessageQueue], fields: Mapping[str, object], valid_s: float
+    ) -> dict[MessageQueue, float]:
+        """Send LOCK_BATCH_MQ with the header `fields` to the Raft group of the queue `via`."""
+        until, body = self._clock.monotonic() + valid_s, self._lock_body(queues)
+        try:
+            response = await self._client.call_group(
+                via.broker_name, via.topic, RequestCode.LOCK_BATCH_MQ, fields, body
+            )
+            return dict.fromkeys(decode_body(response.body, LockBatchResponseBody).lock_ok_mq_set, until)
+        except (RequestRefused, Unavailable, BodyError) as error:
+            self._client.log.debug("locks not granted", broker=via.broker_name, reason=str(error))
+            return {}
 
     async def _unlock(self, queues: list[MessageQueue]) -> None:
-        async def send_to(name: str, topic: str, body: bytes) -> None:
+        async def send_to(name: str, held: list[MessageQueue]) -> None:
+            body = self._lock_body(held)
             try:
-                await self._client.call_group(name, topic, RequestCode.UNLOCK_BATCH_MQ, None, body, timeout=1.0)
+                await self._client.call_group(name, held[0].topic, RequestCode.UNLOCK_BATCH_MQ, None, body, timeout=1.0)
             except (RequestRefused, Unavailable) as error:
                 self._client.log.debug("locks not released", broker=name, reason=str(error))
 
         async with trio.open_nursery() as nursery:
-            for each in self._lock_bodies(queues):
-                nursery.start_soon(send_to, *each)
+            for name, held in by_raft_group(queues).items():
+                nursery.start_soon(send_to, name, held)
 
-    def _lock_bodies(self, queues: list[MessageQueue]) -> list[tuple[str, str, bytes]]:
-        """Build one lock or unlock request body for each Raft group that hosts some of `queues`.
-
-        Returns (broker name, topic, encoded body) tuples. The topic's route gives the Raft group's addresses.
-        """
-        by_group: dict[str, list[MessageQueue]] = {}
-        for queue in sorted(queues):
-            by_group.setdefault(queue.broker_name, []).append(queue)
-        return [
-            (
-                name,
-                held[0].topic,
-                encode_body(
-                    LockBatchRequestBody(consumer_group=self.group, client_id=self._client.client_id, mq_set=held)
-                ),
-            )
-            for name, held in by_group.items()
-        ]
+    def _lock_body(self, queues: list[MessageQueue]) -> bytes:
+        client_id = self._client.client_id
+        return encode_body(LockBatchRequestBody(consumer_group=self.group, client_id=client_id, mq_set=sorted(queues)))
 
     # ----------------------------------------------------------------------------------------------- reports to brokers
 

@@ -20,6 +20,8 @@ if TYPE_CHECKING:
     from quorate.hooks import Handling, Interceptor
 
 ORDERLY_RETRY_S = 1.0
+KEYED_RETRIES_S = (1, 2, 4, 8, 16, 32, 64, 128, 256, 300)
+"""The default back-off of a key."""
 DEAD_LETTER = -1
 """Delay level that sends a message to the dead-letter queue."""
 
@@ -83,6 +85,7 @@ class ReceivedMessage:
 
     __slots__ = (
         "_assignment",
+        "_error",
         "_finished",
         "_handling",
         "_how_left",
@@ -100,6 +103,8 @@ class ReceivedMessage:
         self._inbox = inbox
         self._level: int | None = None
         self._finished = False
+        self._error: tuple[str, str] | None = None
+        """The type and the text of the exception that the handler raised."""
         self._is_taken = False
         """Whether the message has been passed to user code, or is about to be."""
         self._how_left: Left | None = None
@@ -167,6 +172,11 @@ class ReceivedMessage:
     def _is_passed(self) -> bool:
         return self._assignment.state.is_passed(self.raw.queue_offset)
 
+    @property
+    def _is_lost(self) -> bool:
+        """Whether the message must not be given to user code, because another member may have its queue."""
+        return self._assignment.state.is_lost
+
     def ack(self) -> Settled:
         """Acknowledge the message. Raises ValueError if it was already acknowledged or returned for redelivery."""
         self._owner.acknowledge(self)
@@ -176,8 +186,8 @@ class ReceivedMessage:
         """Have the message redelivered after `delay` seconds. The maximum is 40 days.
 
         Without `delay`, the broker waits 10 s at first and longer each time, until the message becomes a dead letter.
-        If you subscribed with `orderly=True`, the message's whole queue pauses instead, for `delay` or by default 1 s.
-        Any other message of a broadcast is skipped.
+        If you subscribed with `orderly=True` or `order_by="key"`, the message's queue or key pauses instead, by default
+        for 1 s at first. `backoff` replaces these defaults. Any other message of a broadcast is skipped.
 
         The message is sent back to the broker in the background. To wait for that, use `await message.nak()`. Raises
         ValueError if the message was already acknowledged or sent back.
@@ -206,8 +216,8 @@ class ReceivedMessage:
         """Mark the message for redelivery. This takes effect when your handler or the body of your `for` loop ends.
 
         With `delay_level` 0, the broker chooses the delay (by default 10 s at first, and longer each time). Any other
-        level selects a delay from the broker's `delay_levels` setting. If you subscribed with `orderly=True`, the queue
-        pauses for 1 s and then redelivers this message.
+        level selects a delay from the broker's `delay_levels` setting. If you subscribed with `orderly=True` or
+        `order_by="key"`, the level is ignored, and this has the effect of `nak()`.
         """
         if delay_level < 0:
             raise ValueError("a delay level must be 0 or higher")

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Final, Protocol
 import trio
 from attrs import define, evolve
 
+from quorate._consume.process_queue import insert_in_order
 from quorate._consume.source import Demand
 from quorate.errors import PullFailed, RequestRefused, refusal
 from quorate.pull import GRACE_S, prepare
@@ -267,7 +268,7 @@ class PopBatch:
         "topic",
         "waiting",
     )
-    dropped = is_withheld = is_lost = False
+    is_lost = False
 
     def __init__(self, member: LeaseOwner, topic: str, leases: Sequence[Lease]) -> None:
         """Create a batch of the popped messages in `leases`, which `member` will acknowledge.
@@ -315,8 +316,7 @@ class PopBatch:
         if self._member.is_stopped:
             self._member.release(self, [lease])
             return
-        place = sum(each.queue_offset < message.queue_offset for each in self.waiting)
-        self.waiting.insert(place, message)
+        insert_in_order(self.waiting, message)
         self._member.demand.ready += 1
 
     @property

@@ -13,14 +13,14 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
-from quorate._consume.member import Member, MemberOptions
+from quorate._consume.member import Member, MemberOptions, by_raft_group
 from quorate._consume.owner import Owner
 from quorate._consume.pop import Lease, PopBatch, Popped, acknowledge, change_invisible_time, pop
 from quorate._consume.queue_puller import REFUSED_PULL_S, SUSPEND_S, UNKNOWN_MEMBER, is_group_paused
 from quorate._consume.source import Demand
 from quorate._session.hedging import LeaderChanged
 from quorate._session.instance import TRY_ANOTHER_MEMBER
-from quorate.errors import AccessDenied, NoRoute, PullFailed, RequestRefused, Unavailable
+from quorate.errors import AccessDenied, InvalidArgument, NoRoute, PullFailed, RequestRefused, Unavailable
 from quorate.pull import matches, query_offset, update_offset
 from quorate.remoting.bodies import GetConsumerStatusBody, SubscriptionData, encode_body
 from quorate.remoting.errors import ConnectFailed, ConnectionLost, RequestTimeout
@@ -206,6 +206,8 @@ class PopMember(Member):
         offer: Callable[[MessageSource], None],
     ) -> None:
         super().__init__(client, options)
+        if options.max_buffered_bytes is not None:
+            raise InvalidArgument("with pop=True, a member takes only what it can handle: leave out max_buffered_bytes")
         self._invisible_s = invisible_s
         self.owner = Owner(client, options.group, invisible_s, max_pause_s)
         self._max_reconsume_times = max_reconsume_times
@@ -236,6 +238,10 @@ class PopMember(Member):
             route = self._client.routes.known(topic)
             found |= {queue for queue in (route.readable if route else ()) if queue.broker_name == broker_name}
         return sorted(found)
+
+    @property
+    def buffered_bytes(self) -> int:
+        return sum(len(lease.popped.message.body) for batch in list(self._batches) for lease in list(batch.leases))
 
     def on_receive_waiting(self) -> None:
         """Record that a task is about to wait for a message."""
@@ -284,9 +290,7 @@ class PopMember(Member):
             self._report_missing_route(topic, error)
             wanted |= {key for key in self._pollers if key[0] == topic}
             return topic == self.retry_topic
-        by_broker: dict[str, list[MessageQueue]] = {}
-        for queue in route.readable:
-            by_broker.setdefault(queue.broker_name, []).append(queue)
+        by_broker = by_raft_group(route.readable)
         async with trio.open_nursery() as nursery:
             for broker_name, queues in by_broker.items():
                 nursery.start_soon(self._pop_from, topic, broker_name, queues)
@@ -492,10 +496,19 @@ class PopMember(Member):
                 self._lose(batch, lease, "the broker no longer keeps it for this consumer")
             elif lease.popped.is_owned:
                 lease.ends_at = ends_at
+        for batch in dict.fromkeys(batch for batch, _lease in held):
+            self._offer(batch)  # an ordered batch delivers nothing while its time seems to be over
 
     def _lose(self, batch: PopBatch, lease: Lease, reason: str) -> None:
-        batch.forget(lease)
+        self._give_up(batch, [lease])
         self._client.log.info("lease lost, the message will be redelivered", queue=str(batch.queue), reason=reason)
+
+    def _give_up(self, batch: PopBatch, leases: list[Lease]) -> None:
+        """Forget messages that may be visible to others. In an ordered batch, no later message may overtake them."""
+        for lease in leases:
+            batch.forget(lease)
+        if self.orderly:
+            self.release(batch, batch.withhold())
 
     def detect_pause(self) -> None:
         """Drop undelivered messages whose invisible time has expired, for example while this process was suspended."""
@@ -505,14 +518,14 @@ class PopMember(Member):
         self._checked_at = now
         for batch in self._batches:
             over = [lease for lease in batch.unseen if _is_expired(lease, now)]
-            for lease in over:
-                batch.forget(lease)
             if over:
+                self._give_up(batch, over)
                 self._client.log.info("leases of popped messages expired", queue=str(batch.queue), count=len(over))
 
     async def _renew(self, batch: PopBatch, lease: Lease) -> None:
         try:
             await self._change(batch, lease, self._invisible_s)
+            self._offer(batch)
         except Unavailable as error:
             self._client.log.debug("lease not renewed yet", queue=str(batch.queue), reason=str(error))
         except RequestRefused as error:

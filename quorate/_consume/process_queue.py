@@ -2,12 +2,22 @@
 
 from __future__ import annotations
 
+import math
 from collections import deque
 
 from quorate.remoting.message import MessageExt, MessageQueue
 
 CACHE_MESSAGES = 1000
 CACHE_BYTES = 64 * 1024 * 1024
+"""The default limit on the bodies that one subscription caches, in all its queues together."""
+
+
+def insert_in_order(waiting: deque[MessageExt], message: MessageExt) -> None:
+    """Insert a message among messages that are sorted by offset, unless one of them has its offset."""
+    offset = message.queue_offset
+    place = next((place for place, each in enumerate(waiting) if each.queue_offset >= offset), len(waiting))
+    if place == len(waiting) or waiting[place].queue_offset != offset:  # otherwise it was pulled again after a jump
+        waiting.insert(place, message)
 
 
 class ProcessQueue:
@@ -54,7 +64,7 @@ class ProcessQueue:
         self.is_withheld = False
         """Whether delivery is suspended until this consumer's ownership of the queue is confirmed."""
         self.paused_until = 0.0
-        self.locked_until = 0.0
+        self.locked_until = math.inf
         self.last_pulled_at = 0
         self.last_consumed_at = 0
         self._order: deque[int] = deque()
@@ -68,7 +78,7 @@ class ProcessQueue:
 
     @property
     def has_room(self) -> bool:
-        return len(self._order) < CACHE_MESSAGES and self.bytes_cached < CACHE_BYTES
+        return len(self._order) < CACHE_MESSAGES
 
     @property
     def is_lost(self) -> bool:
@@ -99,15 +109,8 @@ class ProcessQueue:
         The message is dropped if the queue's offset was reset after the message was pulled.
         """
         self.in_flight -= 1
-        offset, waiting = message.queue_offset, self.waiting
-        if offset not in self._sizes:
-            return
-        before = []
-        while waiting and waiting[0].queue_offset < offset:
-            before.append(waiting.popleft())
-        if not waiting or waiting[0].queue_offset != offset:  # otherwise it was pulled again after a jump
-            waiting.appendleft(message)
-        waiting.extendleft(reversed(before))
+        if message.queue_offset in self._sizes:
+            insert_in_order(self.waiting, message)
 
     def acknowledge(self, offset: int) -> None:
         """Mark the in-flight message at `offset` as finished, because it was consumed or sent back to the broker."""

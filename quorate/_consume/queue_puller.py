@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Callable
+from itertools import accumulate
 from typing import TYPE_CHECKING
 
 import trio
 
-from quorate._consume.process_queue import CACHE_MESSAGES, ProcessQueue
+from quorate._consume.process_queue import CACHE_BYTES, CACHE_MESSAGES, ProcessQueue
 from quorate._session.hedging import LeaderChanged
 from quorate.errors import AccessDenied, NoRoute, NoTopic, PullFailed, RequestRefused
 from quorate.pull import pull_from
@@ -17,6 +19,7 @@ from quorate.remoting.errors import ConnectFailed, ConnectionLost, RequestTimeou
 
 if TYPE_CHECKING:
     from quorate._session.instance import ClientInstance
+    from quorate.remoting.message import MessageExt
 
 SUSPEND_S = 15.0
 FLOW_CONTROL_S = 0.02
@@ -48,8 +51,8 @@ class QueuePuller:
         "_capacity_freed",
         "_client",
         "_commit",
+        "_free_bytes",
         "_group",
-        "_is_full",
         "_is_paused",
         "_offer",
         "_pull_scope",
@@ -60,6 +63,7 @@ class QueuePuller:
         "_subscription",
         "_suggested_id",
         "_wanted",
+        "is_full",
         "queued",
         "state",
     )
@@ -76,6 +80,7 @@ class QueuePuller:
         register: Callable[[], None],
         commit: Callable[[ProcessQueue], int | None],
         report_pause: Callable[[bool], None],
+        free_bytes: Callable[[ProcessQueue], int] = lambda _state: CACHE_BYTES,
     ) -> None:
         """Prepare to pull the queue whose messages and offsets `state` tracks.
 
@@ -83,6 +88,7 @@ class QueuePuller:
         - `register` is called when a broker does not know this consumer.
         - `commit` returns the consumer offset to commit with the next pull request, or None.
         - `report_pause` is called with True while the consumer group is paused, and then once with False.
+        - `free_bytes` returns how many more bytes of bodies the queue may cache.
         """
         self.state = state
         self.queued = False
@@ -95,25 +101,39 @@ class QueuePuller:
         self._register = register
         self._commit = commit
         self._report_pause = report_pause
+        self._free_bytes = free_bytes
         self._is_paused = False
         self._scope = trio.CancelScope()
         self._pull_scope: trio.CancelScope | None = None
         self._capacity_freed = trio.Event()
-        self._is_full = False
+        self.is_full = False
         self._suggested_id = MASTER_ID
         self._rejections = 0
         """Consecutive pulls that were rejected or had an unreadable response."""
 
     def acknowledge(self, offset: int) -> None:
-        """Mark the message at `offset` as finished. Resume pulling if this frees space in a full prefetch buffer."""
+        """Mark the message at `offset` as finished."""
         self.state.acknowledge(offset)
-        if self._is_full and self.state.has_room:
-            self._is_full = False
+        if self.is_full:
+            self.resume()
+
+    def resume(self) -> None:
+        """Resume pulling if the prefetch buffer was full, and has space again."""
+        if self.is_full and self._has_room:
+            self.is_full = False
             self._capacity_freed.set()
+
+    @property
+    def _has_room(self) -> bool:
+        return self.state.has_room and self._free_bytes(self.state) > 0
 
     def jump(self, offset: int) -> None:
         """Drop the cached messages and continue pulling at `offset`."""
         self.state.jump(offset)
+        self.restart()
+
+    def restart(self) -> None:
+        """Abandon the current pull, because the offset to pull has changed."""
         self._capacity_freed.set()
         if self._pull_scope is not None:
             self._pull_scope.cancel()
@@ -129,11 +149,11 @@ class QueuePuller:
                     await self._pull()
 
     async def _pull(self) -> None:
-        while not self.state.has_room:
+        while not self._has_room:
             self._capacity_freed = trio.Event()
-            self._is_full = True
+            self.is_full = True
             await self._capacity_freed.wait()
-        self._is_full = False
+        self.is_full = False
         client, topic = self._client, self.state.queue.topic
         address = self._address()
         pause = client.retry_pause() if address is None else await self._pull_from(address)
@@ -198,6 +218,8 @@ class QueuePuller:
             self._report_pause(False)
         self._rejections = 0
         self._suggested_id = result.suggested_broker_id
+        if state.next_pull != offset:
+            return None  # the response arrived together with a jump
         state.last_pulled_at = client.clock.wall_ms()
         if result.status == "OFFSET_ILLEGAL":
             if result.next_offset != offset:
@@ -208,9 +230,17 @@ class QueuePuller:
             # A response may be short despite a backlog, because brokers also limit its size in bytes.
             has_backlog = len(result.messages) >= self._wanted or result.next_offset < result.max_offset
             self._wanted = min(2 * self._wanted, GROWS_TO * self._batch_size) if has_backlog else self._batch_size
-            state.add(result.messages, result.next_offset)
-            self._offer(self)
+            self._add(result.messages, result.next_offset)
         return None
+
+    def _add(self, messages: list[MessageExt], next_offset: int) -> None:
+        """Cache the messages that fit, and at least one. A small response can be large once it is decompressed."""
+        sizes = list(accumulate(len(message.body) for message in messages))
+        count = max(1, bisect_right(sizes, self._free_bytes(self.state)))
+        if count < len(messages):
+            self._wanted, next_offset = count, messages[count].queue_offset
+        self.state.add(messages[:count], next_offset)
+        self._offer(self)
 
     async def _pause_after(self, error: RequestRefused) -> float | None:
         if error.code == ResponseCode.FLOW_CONTROL:

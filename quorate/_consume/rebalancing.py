@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING
 
 import trio
 
-from quorate._consume.member import LOCK_VALID_S, Member, MemberOptions
-from quorate._consume.process_queue import ProcessQueue
+from quorate._consume.member import LOCK_VALID_S, Member, MemberOptions, by_raft_group
+from quorate._consume.process_queue import CACHE_BYTES, ProcessQueue
 from quorate._consume.queue_puller import QueuePuller
 from quorate._session.routes import TopicRoute
 from quorate.errors import NoRoute, RequestRefused, Unavailable
@@ -24,14 +25,19 @@ from quorate.remoting.bodies import (
 from quorate.remoting.codes import RequestCode, ResponseCode
 from quorate.remoting.errors import BodyError
 from quorate.remoting.message import MessageQueue
+from quorate.remoting.pop_owners import OWNED_LOCK_S
 
 if TYPE_CHECKING:
+    from quorate._consume.source import MessageSource
     from quorate._session.instance import ClientInstance
 
 PERSIST_S = 5.0
 ELECTION_S = 3.5
 """How long a closing consumer waits for its final offset commit. Allows for a leader election."""
 LOCK_RENEW_S = 20.0
+OWNED_RENEW_S = 1.0
+OWNED_VALID_S = OWNED_LOCK_S - 2.0
+"""How long the client relies on a lock with an owner. A message can start up to a second later in another thread."""
 MEMBER_S = 90.0
 """How long this process can be suspended without being dropped from its consumer group.
 
@@ -49,7 +55,7 @@ class PullMember(Member):
         options: MemberOptions,
         *,
         strategy: Strategy,
-        offer: Callable[[QueuePuller], None],
+        offer: Callable[[MessageSource], None],
     ) -> None:
         super().__init__(client, options)
         self._batch_size = options.batch_size
@@ -65,12 +71,34 @@ class PullMember(Member):
         self._awake_at = (self._clock.monotonic(), self._clock.wall_ms())
         """When this process last ran, as (monotonic, wall-clock) time. The monotonic clock stops during suspend."""
         self._pauses = 0
-        self._is_stopped = False
+        self._is_stopped = self._is_leaving = False
+        self._max_buffered_bytes = options.max_buffered_bytes or CACHE_BYTES
+        self._owner: dict[str, object] = {}
+        """The header fields that tie this member's locks to its process. Empty until `lock_queues` is called."""
+        self._owner_times = 0.0, 0.0
+        self._renewers: dict[str, trio.CancelScope] = {}
+        """The tasks that renew locks, by Raft group."""
 
     @property
     def queues(self) -> list[MessageQueue]:
         """The queues currently assigned to this member, sorted. Includes the queues of the retry topic."""
         return sorted(self._assignments)
+
+    @property
+    def buffered_bytes(self) -> int:
+        return sum(assignment.state.bytes_cached for assignment in list(self._assignments.values()))  # any thread
+
+    def _free_bytes(self, state: ProcessQueue) -> int:
+        """Return how many more bytes a queue may cache. Each has an equal share, so that none can starve another."""
+        share = self._max_buffered_bytes // max(1, len(self._assignments))
+        free = share - state.bytes_cached
+        if free >= share // 4:
+            free = min(free, self._max_buffered_bytes - self.buffered_bytes)
+        # Less space is not worth a pull. An empty queue takes a message of any size.
+        return max(1, free) if not state.bytes_cached else free if free >= share // 4 else 0
+
+    def _offer_queue(self, assignment: QueuePuller) -> None:
+        self._offer(assignment)
 
     def on_receive_waiting(self) -> None:
         """Do nothing. Only POP mode needs to know that a task is waiting for a message."""
@@ -80,13 +108,14 @@ class PullMember(Member):
 
     async def run(self) -> None:
         """Rebalance, commit offsets and renew locks until cancelled."""
-        async with trio.open_nursery() as nursery:
-            self._nursery = nursery
-            nursery.start_soon(self._persist_offsets)
-            nursery.start_soon(self._watch_for_pauses)
-            if self.orderly:
-                nursery.start_soon(self._renew_locks)
-            await self._rebalance_forever()
+        try:
+            async with trio.open_nursery() as nursery:
+                self._nursery = nursery
+                nursery.start_soon(self._persist_offsets)
+                nursery.start_soon(self._watch_for_pauses)
+                await self._rebalance_forever()
+        finally:
+            self._client.attachments.detach(str(self._owner.get("owner")))
 
     # --------------------------------------------------------------------------------------------------- process pauses
 
@@ -94,6 +123,17 @@ class PullMember(Member):
         while True:
             await self._clock.sleep(PAUSE_CHECK_S)
             self.detect_pause()
+            now = self._clock.monotonic()
+            for assignment in self._assignments.values():
+                if now >= assignment.state.locked_until:
+                    self._withhold(assignment.state)
+                elif assignment.state.is_withheld:
+                    self.rebalance_soon()
+
+    def _withhold(self, state: ProcessQueue) -> None:
+        """Deliver nothing from a queue until a rebalance has confirmed its lock, and checked its stored offset."""
+        state.is_doubtful = state.is_withheld = True
+        self.rebalance_soon()
 
     def detect_pause(self) -> None:
         """Mark all queues as possibly reassigned if this process has just resumed from a long suspension.
@@ -104,7 +144,7 @@ class PullMember(Member):
         monotonic, wall_ms = self._awake_at
         now = self._awake_at = (self._clock.monotonic(), self._clock.wall_ms())
         away_s = max(now[0] - monotonic, (now[1] - wall_ms) / 1000)
-        if away_s <= (LOCK_VALID_S if self.orderly else MEMBER_S):
+        if away_s <= (OWNED_VALID_S if self._owner else LOCK_VALID_S if self.orderly else MEMBER_S):
             return
         self._client.log.warning(
             "process was paused, other members may own its queues", group=self.group, seconds=away_s
@@ -119,9 +159,9 @@ class PullMember(Member):
         """Handle a closed connection to the broker at `address`, by marking that broker's queues as possibly
         reassigned.
 
-        A broker removes a consumer from its consumer group when the connection closes.
+        A broker removes a consumer from its consumer group when the connection closes. A lock with an owner stays.
         """
-        for queue, assignment in self._assignments.items():
+        for queue, assignment in self._assignments.items() if not self._owner else ():
             route = self._client.routes.known(queue.topic)
             if route is None or route.leader(queue.broker_name) in (None, address):
                 assignment.state.is_doubtful = True
@@ -217,11 +257,8 @@ class PullMember(Member):
                 nursery.start_soon(self._revoke, assignment)
         pauses = self._pauses
         new = [queue for queue in mine if not self._is_surely_held(queue)]
-        by_broker: dict[str, list[MessageQueue]] = {}
-        for queue in new:
-            by_broker.setdefault(queue.broker_name, []).append(queue)
         async with trio.open_nursery() as nursery:
-            for queues in by_broker.values():
+            for queues in by_raft_group(new).values():
                 nursery.start_soon(self._hold, queues, pauses)
         if self._pauses != pauses:
             return False
@@ -235,15 +272,16 @@ class PullMember(Member):
         may have been reassigned.
         """
         log = self._client.log.bind(group=self.group, topic=queues[0].topic)
-        granted_until = await self._lock(queues) if self.orderly else {}
-        starts: dict[MessageQueue, int] = {}
+        was_exclusive = self._is_exclusive
+        granted_until = await self._lock(queues) if was_exclusive else dict.fromkeys(queues, math.inf)
+        states: list[ProcessQueue] = []
         for queue in queues:
-            if self.orderly and queue not in granted_until:
-                continue
             held = self._assignments.get(queue)
+            if queue not in granted_until or (held is not None and not self._may_resume(held.state)):
+                continue
             try:
                 if held is None:
-                    starts[queue] = await self._start_offset(queue)
+                    states.append(await self._new_state(queue))
                 else:
                     await self._check_stored_offset(held, 5.0)
             except RequestRefused as error:
@@ -253,18 +291,26 @@ class PullMember(Member):
                 log.debug("offsets unknown", broker=queue.broker_name, reason=str(error))
                 break
             self.detect_pause()
-            if self._pauses != pauses:
+            if self._pauses != pauses or self._is_exclusive != was_exclusive:
                 return
-            if held is not None:
+            if held is not None and self._may_resume(held.state):
                 held.state.is_withheld = False
-                held.state.locked_until = granted_until.get(queue, 0.0)
-                self._offer(held)
+                self._offer_queue(held)
         self.detect_pause()
-        if starts and self._pauses == pauses:
+        if states and self._pauses == pauses and self._is_exclusive == was_exclusive:
             # All at once, so that a consumer that leaves after its first message commits where each queue starts.
-            for queue, offset in starts.items():
-                self._take(queue, offset, granted_until.get(queue, 0.0))
-            log.info("queues taken", queues=[str(queue) for queue in starts])
+            for state in states:
+                state.locked_until = granted_until[state.queue]
+                self._take(state)
+            log.info("queues taken", queues=[str(state.queue) for state in states])
+
+    async def _new_state(self, queue: MessageQueue) -> ProcessQueue:
+        """Return the state in which this member begins a queue. Raises RequestRefused or Unavailable."""
+        return ProcessQueue(queue, await self._start_offset(queue))
+
+    def _may_resume(self, state: ProcessQueue) -> bool:
+        """Return False while a withheld queue's messages are being put back, which later ones must not overtake."""
+        return not (self._owner and state.is_withheld and state.in_flight)
 
     def _is_worked_on(self, queue: MessageQueue) -> bool:
         """Return whether `queue` is consumed in order and one of its messages is still being handled.
@@ -273,7 +319,7 @@ class PullMember(Member):
         the same message concurrently.
         """
         state = self._assignments[queue].state
-        if not self.orderly or not state.in_flight:
+        if not self._is_exclusive or not state.in_flight:
             return False
         state.is_withheld = True
         return True
@@ -282,24 +328,22 @@ class PullMember(Member):
         assignment = self._assignments.get(queue)
         return assignment is not None and not assignment.state.is_doubtful and not assignment.state.is_withheld
 
-    def _take(self, queue: MessageQueue, offset: int, locked_until: float) -> None:
-        state = ProcessQueue(queue, offset)
-        state.locked_until = locked_until
-        subscription = self._subscriptions[queue.topic]
-        assignment = QueuePuller(
+    def _take(self, state: ProcessQueue) -> QueuePuller:
+        assignment = self._assignments[state.queue] = QueuePuller(
             self._client,
             self.group,
             state,
-            subscription,
+            self._subscriptions[state.queue.topic],
             self._batch_size,
-            self._offer,
+            self._offer_queue,
             self._register,
             self._offset_to_commit,
             self._report_pause,
+            self._free_bytes,
         )
-        self._assignments[queue] = assignment
         if self._nursery is not None and not self._is_stopped:
             self._nursery.start_soon(assignment.run)
+        return assignment
 
     async def _revoke(self, assignment: QueuePuller) -> None:
         """Release a queue to another member: stop pulling, commit the offset and unlock."""
@@ -308,7 +352,7 @@ class PullMember(Member):
         try:
             await self._persist(assignment, timeout=2.0)
             self._warn_uncommitted([assignment])
-            if self.orderly:
+            if self._is_exclusive:
                 await self._unlock([assignment.state.queue])
         finally:
             del self._revoked[assignment]
@@ -400,24 +444,55 @@ class PullMember(Member):
 
     # ------------------------------------------------------------------------------------------------------------ locks
 
-    async def _renew_locks(self) -> None:
-        while True:
-            await self._clock.sleep(LOCK_RENEW_S)
-            held = list(self._assignments)
-            asked_at = self._clock.monotonic()
-            granted = await self._lock(held)
-            self.detect_pause()
-            for queue in held:
-                assignment = self._assignments.get(queue)
-                if assignment is None or queue not in granted:
-                    continue
-                state = assignment.state
+    @property
+    def _is_exclusive(self) -> bool:
+        """Whether this member consumes a queue only while it has the queue's lock."""
+        return self.orderly or bool(self._owner)
+
+    def lock_queues(self, invisible_s: float, max_pause_s: float) -> None:
+        """From now on, consume queues only under locks that last for as long as this process lives. Idempotent."""
+        if not self._is_exclusive:
+            self._owner = {"owner": self._client.env.ids.salt(12).hex(), "invisibleTime": int(invisible_s * 1000)}
+            self._owner_times = invisible_s, max_pause_s
+            for assignment in self._assignments.values():
+                assignment.state.locked_until = 0.0
+                self._withhold(assignment.state)
+
+    async def _lock(self, queues: list[MessageQueue]) -> dict[MessageQueue, float]:
+        if self._is_leaving or self._nursery is None:
+            return {}
+        if self._owner:
+            self._client.attachments.attach(str(self._owner["owner"]), *self._owner_times)
+        name = queues[0].broker_name
+        if name not in self._renewers:
+            self._renewers[name] = trio.CancelScope()
+            self._nursery.start_soon(self._renew_locks, queues[0])
+        return await self._lock_with_held(queues[0], queues)
+
+    async def _lock_with_held(self, via: MessageQueue, queues: list[MessageQueue]) -> dict[MessageQueue, float]:
+        """Lock `queues`, and renew this member's other locks in the Raft group of the queue `via`."""
+        held = {queue: each.state for queue, each in self._assignments.items() if queue.broker_name == via.broker_name}
+        asked_at, valid_s = self._clock.monotonic(), OWNED_VALID_S if self._owner else LOCK_VALID_S
+        granted = await self._request_locks(next(iter(held), via), list({*queues, *held}), self._owner, valid_s)
+        self.detect_pause()
+        for queue, state in held.items():
+            if queue in granted and not state.dropped:
                 if asked_at >= state.locked_until:  # another member may have held the lock in between
                     state.is_doubtful = state.is_withheld = True
-                    self.rebalance_soon()
-                else:
-                    state.locked_until = granted[queue]
-                    self._offer(assignment)
+                state.locked_until = max(state.locked_until, granted[queue])
+                self._offer_queue(self._assignments[queue])
+        return granted
+
+    async def _renew_locks(self, via: MessageQueue) -> None:
+        """Renew the locks in one Raft group. A request without queues releases those whose grant got lost."""
+        name, interval_s = via.broker_name, OWNED_RENEW_S if self._owner else LOCK_RENEW_S
+        renew_at = self._clock.monotonic() + interval_s
+        with self._renewers[name]:
+            while self._client.routes.members_of(name) or name in by_raft_group(self._assignments):
+                await self._clock.sleep_until(renew_at)
+                renew_at = self._clock.monotonic() + interval_s
+                await self._lock_with_held(via, [])
+        del self._renewers[name]
 
     # ---------------------------------------------------------------------------------------------------------- leaving
 
@@ -436,7 +511,10 @@ class PullMember(Member):
                 await is_over.wait()
         finally:  # the caller's deadline may have passed
             self._warn_uncommitted(self._assignments.values())
-        if self.orderly:
+        self._is_leaving = True
+        for renewer in self._renewers.values():
+            renewer.cancel()
+        if self._is_exclusive:
             await self._unlock(list(self._assignments))
         await self._unregister()
 
@@ -453,7 +531,7 @@ class PullMember(Member):
         """
         now = self._clock.monotonic()
         queues = {
-            queue: _queue_info(assignment.state, locked=self.orderly and now < assignment.state.locked_until)
+            queue: _queue_info(assignment.state, locked=self._is_exclusive and now < assignment.state.locked_until)
             for queue, assignment in sorted(self._assignments.items())
         }
         return self._running_info(failed, queues)

@@ -5,6 +5,8 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING
 
+import trio
+
 from quorate._consume.message import DEAD_LETTER
 from quorate._consume.pop import PopBatch
 from quorate._session.arguments import DELAYS_S
@@ -29,6 +31,9 @@ if TYPE_CHECKING:
     from quorate._session.instance import ClientInstance
     from quorate.producer import Producer
 
+CONFIG_VALID_S = 5.0
+"""How long a consumer relies on the group's limit of retries."""
+
 
 class Redelivery:
     """Returns a consumer's failed messages to the broker for redelivery, in both pull and POP mode."""
@@ -48,13 +53,32 @@ class Redelivery:
         self._group = group
         self._limit = max_reconsume_times
         self._orderly = orderly
+        self._config: SubscriptionGroupConfig | None = None
+        """The group's settings, as far as `refresh_limit` has fetched them."""
+        self._config_due_at = -math.inf
+        self._fetching = trio.Lock()
+
+    async def refresh_limit(self, queue: MessageQueue) -> None:
+        """Learn the group's limit of retries, which a consumer that retries locally must apply itself."""
+        async with self._fetching:
+            if self._limit is None and self._client.clock.monotonic() >= self._config_due_at:
+                self._config = await self._fetch_config(queue) or self._config
+                self._config_due_at = self._client.clock.monotonic() + (CONFIG_VALID_S if self._config else 0.5)
+
+    async def _fetch_config(self, queue: MessageQueue) -> SubscriptionGroupConfig | None:
+        try:
+            response = await self._client.call_group(
+                queue.broker_name, queue.topic, RequestCode.GET_SUBSCRIPTIONGROUP_CONFIG, {"group": self._group}
+            )
+            return decode_body(response.body, SubscriptionGroupConfig)
+        except (RequestRefused, Unavailable, BodyError) as error:
+            self._client.log.debug("group's limit of retries unknown", group=self._group, reason=str(error))
+            return None
 
     def is_exhausted(self, message: MessageExt) -> bool:
-        """Return whether the message has reached the consumer's redelivery limit, `max_reconsume_times`.
-
-        Returns False if that option is not set.
-        """
-        return self._limit is not None and message.reconsume_times >= self._limit
+        """Return whether the message has reached `max_reconsume_times`, or else the group's limit if that is known."""
+        limit = self._config.retry_max_times if self._limit is None and self._config is not None else self._limit
+        return limit is not None and message.reconsume_times >= limit
 
     def becomes_dead_letter(self, message: MessageExt, delay_level: int) -> bool:
         """Return whether the failed `message` goes to the dead-letter queue instead of being redelivered."""
@@ -63,17 +87,23 @@ class Redelivery:
     def stays(self, message: MessageExt, delay_level: int) -> bool:
         """Return whether a failed message is retried locally instead of being sent back to the broker.
 
-        Orderly consumers retry locally to preserve the queue's order. They send back only dead letters.
+        Consumers retry locally to preserve the order of a queue or a key. They then send back only dead letters.
         """
         return self._orderly and not self.becomes_dead_letter(message, delay_level)
 
     async def send_back(
-        self, message: MessageExt, held: MessageSource, delay_level: int, delay_s: float | None = None
+        self,
+        message: MessageExt,
+        held: MessageSource,
+        delay_level: int,
+        delay_s: float | None = None,
+        error: tuple[str, str] | None = None,
     ) -> bool:
         """Send the message back to the broker for redelivery, and return whether that succeeded.
 
         `held` is the `QueuePuller` or `PopBatch` that delivered the message. `delay_s` is the redelivery delay in
-        seconds. It overrides `delay_level`, except on brokers that support only delay levels.
+        seconds. It overrides `delay_level`, except on brokers that support only delay levels. `error` has the type and
+        the text of the handler's exception.
         """
         if isinstance(held, PopBatch) and not held.holds(message):
             return True
@@ -97,15 +127,17 @@ class Redelivery:
                     "originTopic": message.topic,
                     "unitMode": False,
                     "maxReconsumeTimes": self._limit,
+                    "reconsumeTimes": message.reconsume_times if self._orderly else None,
+                    **({} if error is None else {"errorType": error[0], "errorText": error[1]}),
                 },
             )
             return True
-        except (RequestRefused, Unavailable) as error:
+        except (RequestRefused, Unavailable) as refusal:
             self._client.log.warning(
                 "send-back failed, sending to the retry topic",
                 group=self._group,
                 message_id=message.message_id,
-                reason=str(error),
+                reason=str(refusal),
             )
         return await self._send_to_retry_topic(message, delay_level, delay_ms)
 
@@ -142,13 +174,7 @@ class Redelivery:
         Returns False if the broker would drop it or make it a dead letter, or if the group's settings cannot be
         fetched.
         """
-        try:
-            response = await self._client.call_group(
-                queue.broker_name, queue.topic, RequestCode.GET_SUBSCRIPTIONGROUP_CONFIG, {"group": self._group}
-            )
-            config = decode_body(response.body, SubscriptionGroupConfig)
-        except (RequestRefused, Unavailable, BodyError) as error:
-            self._client.log.debug("group's limit of retries unknown", group=self._group, reason=str(error))
+        if (config := await self._fetch_config(queue)) is None:
             return False
         limit = config.retry_max_times if self._limit is None else self._limit
         return config.retry_queue_nums > 0 and message.reconsume_times < limit

@@ -30,10 +30,6 @@ class QueueState(Protocol):
         """The undelivered messages. Falsy if there are none."""
 
     @property
-    def dropped(self) -> bool: ...
-    @property
-    def is_withheld(self) -> bool: ...
-    @property
     def is_lost(self) -> bool:
         """Whether another consumer has probably taken over the queue. Always False in POP mode."""
 
@@ -41,7 +37,7 @@ class QueueState(Protocol):
     def in_flight(self) -> int: ...
     @property
     def locked_until(self) -> float:
-        """The monotonic time at which this consumer's exclusive access to the queue ends. For orderly consumers."""
+        """The monotonic time at which this consumer's exclusive access to the queue ends, if it keeps an order."""
 
     def take(self) -> MessageExt:
         """Return the next message to deliver, and count it as in flight."""
@@ -59,7 +55,7 @@ class QueueState(Protocol):
 class MessageSource(Protocol):
     """Supplies messages to a consumer, and accepts the consumer's acknowledgements.
 
-    Implemented by `QueuePuller` and `PopBatch`.
+    Implemented by `QueuePuller`, `KeySource` and `PopBatch`.
     """
 
     queued: bool
@@ -86,6 +82,8 @@ class Demand:
     def __init__(self, clock: Clock, receivers: trio.lowlevel.ParkingLot, batch_size: int) -> None:
         self.ready = 0
         """Number of popped messages that are ready for delivery."""
+        self.per_receiver = 1
+        """How many messages a waiting task wants."""
         self._clock = clock
         self._receivers = receivers
         self._batch_size = min(batch_size, MAX_PER_POP)
@@ -104,7 +102,7 @@ class Demand:
             self._window_start = now
         rate = max(self._finished, self._finished_before)
         was_missed, self._was_missed = self._was_missed, False
-        waiting = len(self._receivers) or int(was_missed and not self.ready)
+        waiting = len(self._receivers) * self.per_receiver or int(was_missed and not self.ready)
         # If tasks wait although messages are ready, those messages are blocked by an ordered or paused queue.
         return min(waiting + max(0, rate - self.ready), self._batch_size)
 

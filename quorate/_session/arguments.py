@@ -11,7 +11,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from datetime import datetime, timedelta
 from decimal import Decimal
 from functools import partial
-from typing import Literal
+from typing import Literal, TypedDict, cast
 
 from quorate._session.filters import Filter, Sql
 from quorate.errors import InvalidArgument
@@ -204,6 +204,68 @@ def level_of(delay: object) -> int:
     raise InvalidArgument(f"a delay must be 0 to {LONGEST_DAYS} days, in seconds or as a timedelta, not {delay!r}")
 
 
+class Mode(TypedDict):
+    """The arguments of `Inbox` that depend on the way of consuming."""
+
+    orderly: bool
+    broadcast: bool
+    by_key: bool
+    strategy: Strategy
+    invisible_s: float | None
+    max_pause_s: float
+    backoff: tuple[float, ...]
+
+
+def mode_of(
+    order_by: object,
+    orderly: bool,
+    pop: bool,
+    broadcast: bool,
+    strategy: str | Strategy | None,
+    invisible_time: object,
+    max_pause: object,
+    backoff: object,
+) -> Mode:
+    """Validate those arguments of `subscribe` that only some ways of consuming have."""
+    by_key = order_by is not None
+    if by_key and order_by != "key":
+        raise InvalidArgument(f'order_by must be "key", not {order_by!r}: send the messages with an order_key')
+    if by_key and (other := "pop" if pop else "orderly" if orderly else "broadcast" if broadcast else ""):
+        raise InvalidArgument(f'order_by="key" is a way of consuming of its own: leave out {other}')
+    if backoff is not None and broadcast and not orderly:
+        raise InvalidArgument("a broadcast skips a failed message: add orderly=True, or leave out backoff")
+    return Mode(
+        orderly=orderly,
+        broadcast=broadcast,
+        by_key=by_key,
+        strategy=strategy_of(strategy, broadcast=broadcast, pop=pop),
+        invisible_s=invisible_time_of(invisible_time, pop=pop or by_key),
+        max_pause_s=pop_time_of("max_pause", max_pause, MAX_PAUSE_S, pop=pop or by_key),
+        backoff=backoff_of(backoff),
+    )
+
+
+def backoff_of(given: object) -> tuple[float, ...]:
+    """Validate the `backoff` argument, one delay or several, and return the delays in seconds."""
+    if given is None:
+        return ()
+    rule = "backoff must be a delay in seconds, or a list of them"
+    delays = [given] if isinstance(given, int | float | timedelta) else _each(rule, given)
+    if not delays:
+        raise InvalidArgument(f"{rule}, not an empty list")
+    for delay in delays:
+        level_of(delay)
+    return tuple(each.total_seconds() if isinstance(each, timedelta) else cast(float, each) for each in delays)
+
+
+def handler_timeout_of(given: object) -> float | None:
+    """Validate the `timeout` of a handler, and return it in seconds."""
+    seconds = given.total_seconds() if isinstance(given, timedelta) else given
+    if seconds is None or (isinstance(seconds, int | float) and seconds > 0):
+        return seconds
+    raise InvalidArgument(f"timeout must be a number of seconds above 0, or a timedelta, not {given!r}")
+
+
 def invisible_time_of(given: object, *, pop: object) -> float | None:
     """Validate the `invisible_time` argument and return it in seconds, or None if `pop` is False."""
     seconds = pop_time_of("invisible_time", given, INVISIBLE_S, pop=pop)
@@ -211,11 +273,11 @@ def invisible_time_of(given: object, *, pop: object) -> float | None:
 
 
 def pop_time_of(name: str, given: object, default: float, *, pop: object) -> float:
-    """Validate the argument `name`, a time that only POP mode has, and return it in seconds."""
+    """Validate the argument `name`, a time that only POP mode and order by key have, and return it in seconds."""
     if given is None:
         return default
     if not pop:
-        raise InvalidArgument(f"{name} is for messages that are popped: add pop=True")
+        raise InvalidArgument(f'{name} is for messages that are popped: add pop=True, or order_by="key"')
     seconds = given.total_seconds() if isinstance(given, timedelta) else given
     if isinstance(seconds, int | float) and 1 <= seconds <= LONGEST_INVISIBLE_S:
         return float(seconds)

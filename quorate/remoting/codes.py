@@ -239,6 +239,8 @@ class RequestCode(IntEnum):
     LIST_CLIENTS = 90110
     ATTACH_OWNERS = 90150
     CONFIRM_OWNED = 90151
+    OPEN_WINDOW = 90152
+    COMMIT_WINDOW = 90153
 
 
 class ResponseCode(IntEnum):

@@ -1,6 +1,6 @@
 """The JSON bodies of ATTACH_OWNERS and CONFIRM_OWNED, the Quorate extensions that tie popped messages to a consumer.
 
-An owner is one POP consumer. It is identified by a random token that only it and the brokers know.
+An owner is one consumer that pops, or keeps keys in order. Only it and the brokers know its random token.
 `broker.pop.owners` describes the protocol.
 """
 
@@ -13,6 +13,8 @@ import msgspec
 from quorate._limits import CONNECTION_GROUPS, OWNER_TOKEN_CHARS
 
 LONGEST_S: Final = 86_400
+OWNED_LOCK_S: Final = 6.0
+"""The lease of a queue lock that names an owner."""
 
 Token = Annotated[str, msgspec.Meta(min_length=1, max_length=OWNER_TOKEN_CHARS)]
 Seconds = Annotated[float, msgspec.Meta(gt=0, le=LONGEST_S)]

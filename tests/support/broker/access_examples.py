@@ -117,6 +117,17 @@ async def _lock(rig: Secured, _who: str, _node: str) -> Request:
     return Request(Code.LOCK_BATCH_MQ, body={"consumerGroup": G, "clientId": f"c{rig.number()}", "mqSet": queues})
 
 
+async def _open_window(rig: Secured, who: str, node: str) -> Request:
+    lock = await _lock(rig, who, node)
+    await rig.ok("root", lock)
+    return Request(Code.OPEN_WINDOW, {**QUEUE, "clientID": lock.body["clientId"], "writer": "w", "startOffset": 0})
+
+
+async def _commit_window(rig: Secured, who: str, node: str) -> Request:
+    await rig.ok("root", await _open_window(rig, who, node))
+    return Request(0, {**QUEUE, "writer": "w", "serial": 1}, body={"end": 0})
+
+
 async def _unlock(rig: Secured, who: str, node: str) -> Request:
     request = await _lock(rig, who, node)
     await rig.ok(who if who == "consumer" else "root", request)
@@ -177,6 +188,8 @@ CONSUMING = {
     ),
     Code.QUERY_CONSUMER_OFFSET: Example("consumer viewer", fixed(QUEUE)),
     Code.UPDATE_CONSUMER_OFFSET: Example("consumer manager", fresh(lambda number: commit(offset=number)), True),
+    Code.OPEN_WINDOW: Example("consumer", _open_window, True),
+    Code.COMMIT_WINDOW: Example("consumer", _commit_window, True),
     Code.LOCK_BATCH_MQ: Example("consumer", _lock, True),
     Code.UNLOCK_BATCH_MQ: Example("consumer", _unlock, True),
 }

@@ -248,10 +248,10 @@ class Node:
     on_320 = on_310
 
     def on_90150(self, connection: Connection, frame: Frame, request: Command) -> bytes:
-        """Like an Apache broker, this one knows no owners."""
+        """Like an Apache broker, this one knows no owners and no windows."""
         return encode_response(request, ResponseCode.REQUEST_CODE_NOT_SUPPORTED)
 
-    on_90151 = on_90150
+    on_90151 = on_90152 = on_90150
 
     def on_34(self, connection: Connection, frame: Frame, request: Command) -> bytes:
         beat = decode_body(request.body, HeartbeatData)

@@ -88,6 +88,9 @@ async def play(folder: Path) -> Node:
     log("topic_floor", "Kept", [[1, 1], [2, 1]], False)
     log("topic_floor", "Kept", [[1, 2]], True)
     log("queue_moved", "Kept", 0, 2, 4, [3])
+    log("locks", [["G2", "Kept", 3, "client-2", "owner", 30_000]])
+    window = {"end": 3, "unfinished": [0], "retries": [[0, 2, 900]], "delayed": []}
+    log("window", "G2", "Kept", 3, "writer", 4, window)
     log("subscribers_known", ["Kept"])
     log("topic_purge", "Kept", 5_000)
     log("topic_put", TopicConfig(topic_name="Gone"))

@@ -98,7 +98,7 @@ async def test_messages_waiting_for_their_key_move_with_their_queue_to_another_m
     async with fake_client() as (cluster, mq), quorate.connect(cluster.namesrv, env=cluster.env) as other:
         fill_keys(cluster, "aabbaabb", queues=2)
         go_on = trio.Event()
-        done = []
+        done, theirs = [], []
 
         async def handle(message: quorate.ReceivedMessage) -> None:
             await go_on.wait()
@@ -108,14 +108,14 @@ async def test_messages_waiting_for_their_key_move_with_their_queue_to_another_m
             nursery.start_soon(lambda: inbox.run_handler(handle, order_by="key"))
             await wait_until(lambda: len(inbox._open) == 8, what="all to be taken")
             async with other.subscribe("t", group="g", start="first") as second:
-                await wait_until(lambda: len([q for q in inbox.queues if q.topic == "t"]) == 1, what="a queue to go")
-                theirs = await second.receive_batch(10)
+                nursery.start_soon(lambda: second.run_handler(theirs.append, order_by="key"))
+                await trio.sleep(10)
+                assert not theirs, "a queue stays while one of its keys is being handled"
                 go_on.set()
-                await wait_until(lambda: len(done) >= 4, what="the first member's own")
+                await wait_until(lambda: len(done) + len(theirs) == 8, what="all messages")
                 inbox.stop()
-        bodies = [message.body for message in theirs]
-        assert len(bodies) == 4
-        assert len(set(done) & set(bodies)) <= 2, "only what was being handled when the queue went"
+                second.stop()
+        assert len(theirs) == 2 and not set(done) & {message.body for message in theirs}
 
 
 async def test_a_message_without_the_key_goes_back_as_if_its_handler_had_failed(

@@ -15,6 +15,7 @@ from quorate.remoting.codes import RequestCode, ResponseCode
 from quorate.remoting.errors import ConnectionLost
 from tests.support.broker.processor_rig import ProcessorRig, RigConnection
 from tests.support.broker.trims import SHORT, pass_traffic
+from tests.support.client.events import Link
 from tests.support.client.jobs import HELD, declare, fill, receive
 from tests.support.client.whole_cluster import secured_cluster, whole_cluster
 from tests.support.env import wait_until
@@ -22,36 +23,13 @@ from tests.support.env import wait_until
 both_orders = pytest.mark.parametrize("orderly", [False, True], ids=["unordered", "ordered"])
 
 
-class Worker:
+class Worker(Link):
     """A consumer that has one message, and whose process can be paused or killed."""
 
     def __init__(self, client, inbox, message):
+        super().__init__(client)
         self.inbox, self.message = inbox, message
-        self.pools = client.remoting, client._instance.attachments._pool
         self.attachments = self.pools[1]
-        self._running = trio.Event()
-        self._running.set()
-        for pool in self.pools:
-            pool.invoke, pool.ask = self._gated(pool.invoke), self._gated(pool.ask)
-
-    def _gated(self, send):
-        async def gated(*arguments):
-            await self._running.wait()
-            return await send(*arguments)
-
-        return gated
-
-    def pause(self):
-        self._running = trio.Event()
-
-    def resume(self):
-        self._running.set()
-
-    def kill(self):
-        self.pause()
-        for pool in self.pools:
-            for address in pool.connected_addresses():
-                pool.close(address)
 
 
 @asynccontextmanager

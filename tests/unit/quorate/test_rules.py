@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import quorate
-from quorate._consume.process_queue import ProcessQueue
+from quorate._consume.process_queue import CACHE_MESSAGES, ProcessQueue
 from quorate._session.routes import route_of
 from quorate.rebalance import STRATEGIES
 from quorate.remoting.bodies import BrokerData, QueueData, TopicRouteData
@@ -103,7 +103,7 @@ def test_a_jump_forgets_the_cache_and_late_acknowledgements() -> None:
 
 def test_a_full_cache_has_no_space() -> None:
     state = ProcessQueue(MessageQueue("t", "b", 0), 0)
-    state.add([message(0, 64 * 1024 * 1024)], 1)
+    state.add([message(offset) for offset in range(CACHE_MESSAGES)], CACHE_MESSAGES)
     assert not state.has_room
     state.acknowledge(state.take().queue_offset)
     assert state.has_room

@@ -1,0 +1,93 @@
+"""The window service: stores the progress of groups that consume in order by key.
+
+Such a group pulls. The member that has a queue's lock opens the queue's window, continues from it, and commits it in
+place of an offset. A commit is ignored once another member has opened the window, or anything else has changed the
+group's offset, such as a reset. The member must then open the window again.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+from broker.consume.offsets import OffsetService, validate_queue
+from broker.peer_versions import WINDOWS_SINCE, upgrade_problem
+from broker.service import Callback, Caller, Done, ErrorCode, Failure
+from broker.state.machine import BrokerState
+from broker.state.pop_batches import QueueKey
+from quorate._limits import OWNER_TOKEN_CHARS, WINDOW_ROWS
+from quorate.remoting.names import validate_size
+from quorate.remoting.windows import Outcome, Window
+
+_CHANGING: Final = Failure(ErrorCode.UNAVAILABLE, "the group's offset in this queue is being changed: retry")
+
+
+class WindowService:
+    """Opens and commits windows. The caller must first confirm that this node is still the leader."""
+
+    def __init__(self, state: BrokerState, offsets: OffsetService) -> None:
+        self._state = state
+        self._offsets = offsets
+        self._table = state.tables.windows
+
+    def open(
+        self, caller: Caller, key: QueueKey, client_id: str, writer: str, start: int, done: Callback[Window]
+    ) -> None:
+        """Make `writer` the one that may commit a queue's window. A group without an offset begins at `start`."""
+        state = self._state
+        failure = self._validate(key, writer)
+        if failure is None and not state.locks.is_holder(key, client_id):
+            failure = Failure(ErrorCode.FAILED, "the client does not have the queue's lock")
+        if failure is not None:
+            done(failure)
+            return
+        row = self._table.committed(key)
+        if row is None:
+            window = Window(self._start(caller, key, start))
+        else:
+            passed_ms = int(1000 * (state.env.clock.monotonic() - row.at))
+            retries = [(offset, times, max(0, wait_ms - passed_ms)) for offset, times, wait_ms in row.window.retries]
+            window = msgspec.structs.replace(row.window, retries=retries)
+        self._offsets.resets.take(*key)  # the member starts at the new offset
+        serial = row.serial if row is not None and row.writer == writer else 0
+        self._log(key, writer, serial, window, lambda failed: done(failed or window))
+
+    def _start(self, caller: Caller, key: QueueKey, start: int) -> int:
+        low, high = self._state.queues.offsets_of(*key[1:])
+        offset = self._state.offsets.query(*key)
+        if offset is None:
+            offset = low if self._offsets.recreated.is_lost(*key, caller) else start
+        return max(low, offset) if offset <= high else self._offsets.resume_offset(*key, low, high)
+
+    def commit(self, key: QueueKey, writer: str, serial: int, window: Window, done: Callback[Outcome]) -> None:
+        """Store a window and its offset, unless `writer` has already committed a later one."""
+        row = self._table.committed(key)
+        if (failure := self._validate(key, writer)) is not None:
+            done(failure)
+        elif row is None or row.writer != writer or window.end > self._state.queues.max_offset(*key[1:]):
+            done("ignored")
+        elif serial <= row.serial:
+            done("stored")
+        elif window.size - row.window.size > max(0, WINDOW_ROWS - self._table.size):
+            self._log(key, writer, serial, Window(window.offset), lambda failed: done(failed or "offset only"))
+        else:
+            self._log(key, writer, serial, window, lambda failed: done(failed or "stored"))
+
+    def _validate(self, key: QueueKey, writer: str) -> Failure | None:
+        """Check the request, and that no uncommitted entry changes the queue's window."""
+        state, (group, topic, queue_id) = self._state, key
+        if (problem := upgrade_problem(state.raft, WINDOWS_SINCE, "keep windows")) is not None:
+            return Failure(ErrorCode.NOT_SUPPORTED, problem)
+        if state.groups.get_pending(group) is None or state.groups.is_being_deleted(group):
+            return Failure(ErrorCode.GROUP_NOT_FOUND, f"Group {group} not exist!")
+        if state.topics.get_pending(topic) is None or state.topics.is_being_deleted(topic):
+            return Failure(ErrorCode.TOPIC_NOT_FOUND, f"Topic {topic} not exist!")
+        problem = validate_size("the writer", len(writer), OWNER_TOKEN_CHARS) or validate_queue(state, topic, queue_id)
+        if problem is not None or not writer:
+            return Failure(ErrorCode.INVALID_ARGUMENT, problem or "the writer must not be empty")
+        return _CHANGING if state.offsets.has_unlogged(*key) or state.tables.moves.is_pending(key[1:]) else None
+
+    def _log(self, key: QueueKey, writer: str, serial: int, window: Window, done: Done) -> None:
+        ops = [("offsets", [[*key, window.offset]]), ("window", *key, writer, serial, msgspec.to_builtins(window))]
+        self._state.proposer.propose_ops(ops, done)

@@ -1,0 +1,88 @@
+"""The replicated table of windows, which record the progress of groups that consume in order by key."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from functools import partial
+from typing import Any, NamedTuple
+
+import msgspec
+
+from broker.state.moves import QueueMoves
+from broker.state.pop_batches import QueueKey
+from broker.state.table import Operation
+from quorate.remoting.windows import Window
+
+
+class Committed(NamedTuple):
+    """The latest commit of a window."""
+
+    writer: str
+    """Identifies the opening of the window. Only requests that name it may commit."""
+    serial: int
+    window: Window
+    at: float
+    """When this node applied the commit, on its monotonic clock. The times until the retries count from then."""
+
+
+class WindowTable:
+    """Holds a window for each (group, topic, queue id), until anything else changes the group's offset there."""
+
+    def __init__(self, moves: QueueMoves, monotonic: Callable[[], float]) -> None:
+        self._moves = moves
+        self._monotonic = monotonic
+        self._rows: dict[QueueKey, Committed] = {}
+        self.size = 0
+        """The sum of the windows' sizes."""
+
+    def get(self, key: QueueKey) -> Window | None:
+        row = self._rows.get(key)
+        return None if row is None else row.window
+
+    def committed(self, key: QueueKey) -> Committed | None:
+        return self._rows.get(key)
+
+    def operations(self) -> dict[str, Operation]:
+        """["window", group, topic, queue id, writer, serial, window] follows the "offsets" operation of its queue."""
+        forget = Operation(apply=lambda _term, rows: self._forget(rows))
+        return {
+            "window": Operation(apply=lambda _term, *row: self._put(*row)),
+            "offsets": forget,
+            "pop": forget,
+            "pop_ordered": Operation(apply=lambda _term, *row: self._forget([row])),
+            "queue_moved": Operation(apply=self._queue_moved),
+            "topic_del": Operation(apply=lambda _term, name, _wall_ms: self._remove(1, name)),
+            "group_del": Operation(apply=lambda _term, name, _clean, _wall_ms: self._remove(0, name)),
+        }
+
+    def _put(self, group: str, topic: str, queue_id: int, writer: str, serial: int, window: Any) -> None:
+        key = group, topic, queue_id
+        self._forget([key])
+        row = self._rows[key] = Committed(writer, serial, msgspec.convert(window, Window), self._monotonic())
+        self.size += row.window.size
+
+    def _forget(self, rows: Iterable[Any]) -> None:
+        for group, topic, queue_id, *_rest in rows if self._rows else ():
+            if (row := self._rows.pop((group, topic, queue_id), None)) is not None:
+                self.size -= row.window.size
+
+    def _remove(self, part: int, name: str) -> None:
+        self._forget([key for key in self._rows if key[part] == name])
+
+    def _queue_moved(self, _term: int, topic: str, queue_id: int, _first: int, _end: int, _dropped: list[int]) -> None:
+        """Translate a queue's windows. Their writers have the old offsets, and must open them again."""
+        translate = partial(self._moves.translate, topic, queue_id)
+        for key in [key for key in self._rows if key[1:] == (topic, queue_id)]:
+            window = self._rows[key].window
+            end = translate(window.end)
+            unfinished = sorted({offset for offset in map(translate, window.unfinished) if offset < end})
+            retries = [(translate(offset), *rest) for offset, *rest in window.retries]
+            self._put(*key, "", 0, {"end": end, "unfinished": unfinished, "retries": retries})
+
+    def snapshot(self) -> list[list[Any]]:
+        return [[*key, row.writer, row.serial, msgspec.to_builtins(row.window)] for key, row in self._rows.items()]
+
+    def restore(self, snapshot: list[list[Any]] | None) -> None:
+        self._rows, self.size = {}, 0
+        for row in snapshot or ():
+            self._put(*row)

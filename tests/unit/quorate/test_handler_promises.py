@@ -1,0 +1,179 @@
+"""What the user's function sees: order, attempts, context variables, deadlines and the limit on buffered bytes."""
+
+from __future__ import annotations
+
+import logging
+from contextvars import ContextVar
+from functools import partial
+from itertools import pairwise
+
+import pytest
+import trio
+
+import quorate
+from quorate.errors import Unavailable
+from tests.support.client.events import Seen, send_events, worker
+from tests.support.client.whole_cluster import whole_cluster
+from tests.support.env import wait_until
+
+PULL = {"group": "g", "start": "first"}
+ORDERLY = {"pull": {"orderly": True}, "pop": {"orderly": True, "pop": True}}
+both_orderly_modes = pytest.mark.parametrize("mode", ORDERLY.values(), ids=list(ORDERLY))
+
+
+async def test_no_key_skips_or_overlaps_when_a_second_worker_joins(tmp_path):
+    seen = Seen()
+    handle = partial(seen.handle, seconds=0.3)
+    async with whole_cluster(tmp_path) as (mq, namesrv, _):
+        await send_events(mq, "abcdefgh", 40, queues=4)
+        async with worker(namesrv, handle, PULL, order_by="key"):
+            await wait_until(lambda: seen.count > 40)
+            async with worker(namesrv, handle, PULL, order_by="key") as (_, second):
+                await wait_until(lambda: seen.count == 320, limit=30)
+                assert len([queue for queue in second.queues if queue.topic == "events"]) == 2
+    seen.check(40, may_repeat=True)
+
+
+async def test_order_by_with_pop_names_the_mode_that_keeps_the_order(tmp_path, caplog):
+    seen = Seen()
+    async with whole_cluster(tmp_path) as (mq, namesrv, _):
+        await send_events(mq, "a", 1)
+        async with worker(namesrv, seen.handle, PULL | {"pop": True}, order_by="key"):
+            await wait_until(lambda: seen.count == 1)
+    assert 'use subscribe(order_by="key")' in caplog.text
+
+
+@pytest.mark.parametrize("outage_s", range(24, 44, 2))
+async def test_an_orderly_pop_worker_continues_after_an_outage_of_any_length(tmp_path, outage_s):
+    seen = Seen()
+    async with whole_cluster(tmp_path) as (mq, namesrv, _):
+        await send_events(mq, "a", 20)
+        async with worker(namesrv, partial(seen.handle, seconds=3), PULL | ORDERLY["pop"]) as (client, inbox):
+            inbox._membership.demand.count = lambda: 32
+            await wait_until(lambda: seen.calls)
+            call_group, ends_at = client._instance.call_group, trio.current_time() + outage_s
+
+            async def cut_off(*arguments, **options):
+                if trio.current_time() < ends_at:
+                    await trio.sleep(0.5)
+                    raise Unavailable("no broker responded", maybe_done=False)
+                return await call_group(*arguments, **options)
+
+            client._instance.call_group = cut_off
+            await wait_until(lambda: seen.count == 20, limit=200)
+    seen.check(20, may_repeat=True)
+
+
+@both_orderly_modes
+async def test_an_orderly_consumer_applies_the_limit_of_its_group(tmp_path, mode):
+    calls = []
+
+    async def handle(message):
+        calls.append(message.body)
+        if message.body == b"a0":
+            raise ValueError
+
+    async with whole_cluster(tmp_path) as (mq, namesrv, _):
+        await send_events(mq, "a", 2)
+        await mq.admin.create_group("g", max_reconsume_times=3)
+        async with worker(namesrv, handle, PULL | mode):
+            await wait_until(lambda: b"a1" in calls, limit=10)
+        assert calls == [b"a0"] * 4 + [b"a1"]
+        assert [(letter.body, letter.reconsume_times) for letter in await mq.admin.dead_letters("g")] == [(b"a0", 4)]
+
+
+@both_orderly_modes
+async def test_an_orderly_consumer_gets_full_batches_at_once(tmp_path, mode):
+    seen, sizes = Seen(), []
+
+    async def handle(messages):
+        sizes.append(len(messages))
+        for message in messages:
+            await seen.handle(message, 0)
+
+    async with whole_cluster(tmp_path) as (mq, namesrv, _):
+        await send_events(mq, "abcdefgh", 125, queues=4)
+        async with worker(namesrv, handle, PULL | mode, max_messages=100, max_wait=10):
+            await wait_until(lambda: seen.count == 1000, limit=3)
+    assert max(sizes) >= 32 if "pop" in mode else sizes == [100] * 10
+    seen.check(125)
+
+
+@pytest.mark.parametrize("how", [{}, {"order_by": "key"}, {"max_messages": 2}], ids=["plain", "by key", "batches"])
+async def test_each_call_has_its_own_context_up_to_its_log_line(tmp_path, how):
+    tenant, before, logged = ContextVar("tenant", default=None), [], []
+
+    async def handle(got):
+        before.append(tenant.get())
+        tenant.set(body := (got[0] if isinstance(got, list) else got).body)
+        await trio.sleep(0.01)
+        assert tenant.get() == body
+        if body == b"a0":
+            raise ValueError
+
+    class Recorder(logging.Handler):
+        def emit(self, record):
+            logged.append(tenant.get())
+
+    logging.getLogger("quorate").addHandler(recorder := Recorder(logging.ERROR))
+    try:
+        async with whole_cluster(tmp_path) as (mq, namesrv, _):
+            await send_events(mq, "ab", 25)
+            tenant.set("program")
+            async with worker(namesrv, handle, PULL, concurrency=2, **how):
+                await trio.sleep(5)
+    finally:
+        logging.getLogger("quorate").removeHandler(recorder)
+    assert len(before) >= 25 and set(before) == {"program"}
+    assert logged == [b"a0"]
+
+
+@pytest.mark.parametrize("mode", [{}, {"order_by": "key"}, *ORDERLY.values()], ids=["plain", "by key", *ORDERLY])
+async def test_a_warning_names_a_message_that_holds_up_its_queue(tmp_path, caplog, mode):
+    go_on, hanging = trio.Event(), []
+
+    async def handle(message):
+        if message.body == b"a0":
+            hanging.append(message.message_id)
+            await go_on.wait()
+
+    async with whole_cluster(tmp_path) as (mq, namesrv, _):
+        await send_events(mq, "a", 1300)
+        async with worker(namesrv, handle, PULL | mode):
+            await trio.sleep(80)
+            go_on.set()
+    (warning,) = [record.getMessage() for record in caplog.records if "is taking long" in record.getMessage()]
+    assert hanging[0] in warning
+
+
+async def test_a_timeout_ends_a_call_as_a_failure(tmp_path):
+    calls = []
+
+    async def handle(message):
+        calls.append(trio.current_time())
+        await trio.sleep_forever()
+
+    async with whole_cluster(tmp_path) as (mq, namesrv, _):
+        await send_events(mq, "a", 1)
+        async with worker(namesrv, handle, PULL | {"backoff": [2, 7], "max_reconsume_times": 3}, timeout=5):
+            await trio.sleep(60)
+        (letter,) = await mq.admin.dead_letters("g")
+    assert [round(later - earlier) for earlier, later in pairwise(calls)] == [7, 12, 12]
+    assert (letter.error_type, letter.error_text) == ("TimeoutError", "the handler did not return within 5 s")
+
+
+@pytest.mark.parametrize("mode", [{}, {"order_by": "key"}], ids=["plain", "by key"])
+async def test_all_queues_share_one_limit_on_buffered_bytes(tmp_path, mode):
+    size, limit, most, bodies = 169_000, 8_000_000, 0, 0
+    async with whole_cluster(tmp_path) as (mq, _, _):
+        await mq.admin.create_topic("events", queues=16)
+        for number in range(320):
+            queue = quorate.MessageQueue("events", "broker-a", number % 16)
+            await mq.send("events", b"x" * size, queue=queue)  # it is stored compressed
+        async with mq.subscribe("events", **PULL, **mode, max_buffered_bytes=limit) as inbox:
+            while (message := await inbox.receive(timeout=5)) is not None:
+                await trio.sleep(0.1)
+                most, bodies = max(most, inbox.buffered_bytes), bodies + 1
+                message.ack()
+    assert bodies == 320
+    assert limit / 2 < most <= limit + size
