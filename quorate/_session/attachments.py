@@ -74,8 +74,13 @@ class Attachments:
 
     async def _attach_to(self, address: str) -> None:
         clock, is_refused = self._clock, False
+        stalled: Connection | None = None
         # An open connection outlives the route, which may lack a broker just because a name server has restarted.
-        while self._owners and (self._pool.connection(address) or address in self._routes.broker_addresses()):
+        while self._owners and (
+            self._pool.connection(address)
+            or (stalled is not None and not stalled.is_closed)
+            or address in self._routes.broker_addresses()
+        ):
             wakeup = self._wakeups[address] = trio.Event()
             interval_s = min(INTERVAL_S, *(pause_s / 4 for _, pause_s in self._owners.values()))
             attachment = Attachment(
@@ -84,10 +89,17 @@ class Attachments:
             )
             request = self._pool.request(RequestCode.ATTACH_OWNERS, None, msgspec.json.encode(attachment))
             try:
+                # A paused process cannot reconnect, so its kernel must not give up before the broker does.
+                (await self._pool.connect(address)).keep_open(attachment.unreachable_s)
                 response = await self._pool.invoke(address, request, 3.0)
-            except (ConnectFailed, ConnectionLost, RequestTimeout):
+            except (ConnectFailed, ConnectionLost, RequestTimeout) as error:
+                # TCP's backoff outlasts an outage, so dial again. The old connection keeps the owners until that works.
+                if isinstance(error, RequestTimeout) and (stalled is None or stalled.is_closed):
+                    stalled = self._pool.set_aside(address)
                 await clock.sleep(RECONNECT_S)
                 continue
+            if stalled is not None:
+                stalled.close("replaced")
             was_refused = is_refused
             is_refused = response.code not in (ResponseCode.SUCCESS, ResponseCode.REQUEST_CODE_NOT_SUPPORTED)
             if is_refused and not was_refused:
@@ -100,3 +112,5 @@ class Attachments:
                 await wakeup.wait()
         del self._wakeups[address]
         self._pool.close(address)
+        if stalled is not None:
+            stalled.close("no longer needed")

@@ -144,6 +144,11 @@ class RemotingClient:
         if slot is not None and slot.connection is not None:
             slot.connection.close(reason)
 
+    def set_aside(self, address: str) -> Connection | None:
+        """Make the next request to `address` dial again. Return the present connection, which the caller must close."""
+        slot = self._slots.pop(address, None)
+        return slot.connection if slot is not None else None
+
     async def connect(self, address: str, *, timeout: float | None = None) -> Connection:
         """Return the connection to "host:port", dialling for at most `timeout` seconds (default 3) if necessary.
 

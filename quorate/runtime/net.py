@@ -42,7 +42,7 @@ _OVERLOAD_PAUSE_S = 0.1
 CONNECT_TIMEOUT_S = 3.0
 """How long a client waits for a connection by default."""
 SILENT_S_MAX = 6.0
-"""An outgoing connection is dropped when the remote host has been unresponsive for this long."""
+"""By default, an outgoing connection is dropped when the remote host has been unresponsive for this long."""
 _ACCEPTED_AT_ONCE = 64
 
 SendItems: TypeAlias = Callable[[int, list[Any]], int]
@@ -306,7 +306,8 @@ class SocketStream:
         `seconds`."""
         options = [(socket.SOL_SOCKET, "SO_KEEPALIVE", 1)]
         tcp = socket.IPPROTO_TCP
-        every = max(1, int(seconds / 3))
+        # The time counts from the last probe that got a response, so rare probes would make a shorter outage fatal.
+        every = max(1 if seconds < SILENT_S_MAX else 2, int(seconds / 30))
         options += [(tcp, "TCP_KEEPIDLE", every), (tcp, "TCP_KEEPINTVL", every)]
         options.append((tcp, "TCP_KEEPCNT", max(1, int(seconds / every))))
         options.append((tcp, "TCP_USER_TIMEOUT", int(seconds * 1000)))

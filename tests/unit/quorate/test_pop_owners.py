@@ -12,7 +12,7 @@ from broker.state.pop_leases import PopLeases
 from quorate._consume import pop_member
 from quorate.errors import PullFailed
 from quorate.remoting.codes import RequestCode, ResponseCode
-from quorate.remoting.errors import ConnectionLost
+from quorate.remoting.errors import ConnectFailed, ConnectionLost
 from tests.support.broker.processor_rig import ProcessorRig, RigConnection
 from tests.support.broker.trims import SHORT, pass_traffic
 from tests.support.client.events import Link
@@ -200,6 +200,25 @@ async def test_a_running_consumer_keeps_its_message_if_all_its_connections_end(t
         worker.kill()
         worker.resume()
         await assert_kept(worker, other, 5)
+
+
+async def test_a_stalled_connection_stays_open_until_a_new_one_has_replaced_it(tmp_path, monkeypatch):
+    async def unreachable(*_arguments):
+        await trio.sleep(3)
+        raise ConnectFailed("timed out")
+
+    async with working(tmp_path, 1) as (worker, other, _):
+        (address,) = worker.attachments.connected_addresses()
+        stalled = worker.attachments.connection(address)
+        monkeypatch.setattr(stalled._stream, "_send", len)  # nothing arrives, as during TCP's backoff
+        with monkeypatch.context() as outage:
+            outage.setattr(worker.attachments, "_dial", unreachable)
+            await trio.sleep(20)
+            assert not stalled.is_closed
+        await trio.sleep(4)
+        assert stalled.is_closed
+        worker.pause()
+        await assert_kept(worker, other, 60)
 
 
 async def test_a_running_consumer_that_cannot_attach_keeps_its_message(tmp_path, monkeypatch):
