@@ -35,6 +35,10 @@ NAMES_WITHIN_S: Final = 1.0
 """How long to wait for the names of queues. Without them, topics appear under their own names."""
 DELIVERED_WITHIN_MS: Final = 2_000
 """A task still counts as scheduled for this long after its due time, while the broker copies it to its queue."""
+COUNTED_PAGES: Final = 20
+"""Brokers have no index of delayed messages by topic, so a count reads at most this many pages of all topics."""
+COUNTED_PER_PAGE: Final = 100
+COUNT_WITHIN_S: Final = 0.5
 
 TaskState = Literal["waiting", "scheduled", "in_flight", "retry", "absent", "dead", "unknown"]
 """A task is absent if it was acknowledged or dismissed, or is overdue in the broker. Its records look the same then."""
@@ -108,6 +112,21 @@ class TaskReader(ConsumptionReader):
         if message.topic == topic and (found := await self._state_in_queue(topic, message)).state != "consumed":
             return found
         return (await self.states(message, [topic], ()))[0]
+
+
+async def count_scheduled(search: MessageSearch, topic: str) -> tuple[int | None, bool]:
+    """Return how many tasks the brokers defer for a queue, or None if that is unknown, and whether that is all."""
+    clock, count, after = search._client.clock, 0, None
+    deadline = clock.monotonic() + COUNT_WITHIN_S
+    with suppress(AccessDenied):
+        for _ in range(COUNTED_PAGES):
+            listing = await search.pending(transactions=False, limit=COUNTED_PER_PAGE, after=after)
+            count += sum(each.topic == topic and not each.is_cancelled for _, each in listing.messages)
+            if (after := listing.after) is None and listing.total is not None:
+                return count, True
+            if after is None or clock.monotonic() > deadline:
+                break
+    return count or None, False
 
 
 async def tasks_by_id(search: MessageSearch, query: MessageQuery, topics: Sequence[str]) -> list[MessageExt] | None:

@@ -8,13 +8,16 @@ app.conf.broker_url = "quorate://127.0.0.1:9876"
 
     _transport.py   kombu's transport: the client of one connection, and the worker's event loop
     _url.py         the broker URL
+    _options.py     warnings about the options of other brokers
     _channel.py     kombu's channel: routing, envelopes and delivery, in the program's threads
     _session.py     one connection's trio thread, and its sends
     _topics.py      the topics of queues and exchanges, in that thread
     _reachable.py   requests to the Raft groups that respond, in that thread
     _broadcasts.py  the messages of exchanges, in that thread
     _receiver.py    one channel's POP consumers, in that thread
+    _malformed.py   the failure boundary of one message
     _worker.py      the checks at the start of a worker
+    _consumer.py    the additions to a worker's consumer
 """
 
 import sys

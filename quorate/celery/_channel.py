@@ -21,12 +21,14 @@ from amqp.protocol import queue_declare_ok_t
 from attrs import Factory, define
 from celery._state import _get_active_apps
 from celery.utils.time import maybe_iso8601, maybe_make_aware
-from kombu.log import get_logger
 from kombu.transport import virtual
+from kombu.transport.base import to_rabbitmq_queue_arguments
 from kombu.utils.json import dumps, loads
 
 from quorate._celery_format import ENVELOPE_START, key_and_tag
 from quorate._limits import MESSAGE_BYTES
+from quorate.celery._malformed import rejecting_on_error
+from quorate.celery._options import check_arguments
 from quorate.celery._url import SCHEME, is_same_broker
 from quorate.errors import (
     AccessDenied,
@@ -53,7 +55,6 @@ Envelope = dict[str, Any]
 
 UNLIMITED_PREFETCH: Final = 64
 """How many messages are popped ahead for a channel without a prefetch count."""
-logger = get_logger("quorate.celery")
 
 
 @define
@@ -70,6 +71,8 @@ class Connection(Protocol):
     client: Any
     declared: dict[str, dict[str, Any]]
     listeners: dict[str, Listener]
+    worker_name: str | None
+    _callbacks: dict[str, Callable[[Any], None]]
 
     @property
     def session(self) -> Session: ...
@@ -78,7 +81,7 @@ class Connection(Protocol):
 
     def call(self, function: Callable[..., Awaitable[R]], *args: Any) -> R: ...
 
-    def _deliver(self, message: Envelope, queue: str) -> None: ...
+    def _deliver(self, message: Any, queue: str) -> None: ...
 
 
 class Channel(virtual.Channel):
@@ -87,6 +90,10 @@ class Channel(virtual.Channel):
     connection: Connection
     do_restore = False
     supports_fanout = True
+    from_transport_options = ("deadletter_queue",)  # bodies are always in Base64
+    prepare_queue_arguments = staticmethod(to_rabbitmq_queue_arguments)
+    free_slots: Callable[[], int] | None = None
+    """Returns how many tasks the worker could start now. With it, the channel prefetches nothing."""
 
     def __init__(self, connection: Connection, **options: Any) -> None:
         super().__init__(connection, **options)
@@ -113,6 +120,8 @@ class Channel(virtual.Channel):
             return super().queue_declare(queue, passive=True)
         queue = queue or f"amq.gen-{self._next_delivery_tag()}"
         self.connection.declared[queue] = options
+        if not self._is_temporary(queue):
+            check_arguments(queue, options.get("arguments"), self.max_priority)
         return queue_declare_ok_t(queue, None, 0)
 
     def _has_queue(self, queue: str, **_: Any) -> bool:
@@ -184,7 +193,9 @@ class Channel(virtual.Channel):
         if is_task:
             self._bind_task_queues(exchange, message["properties"].get("reply_to"))
         is_fanout = self.typeof(exchange).type == "fanout"
-        matched = set() if is_fanout else set(self._lookup(exchange, routing_key))
+        # Reports have no binding in their sender, which must not make them undeliverable.
+        is_broadcast = is_fanout or (self.deadletter_queue and self._is_for_reports(exchange))
+        matched = set() if is_broadcast else set(self._lookup(exchange, routing_key))
         if is_task and not matched and not is_fanout:
             raise InvalidArgument(
                 f"no queue is bound to exchange {exchange} with routing key {routing_key}, so the task would be lost: "
@@ -253,12 +264,20 @@ class Channel(virtual.Channel):
         transport, topic = self.connection, self._topic(queue)
         if self._receiver is None:
             options = transport.client.transport_options
-            receiver = Receiver(transport.session, partial(_allowance, self.qos, self._held), options)
-            self._closing.enter_context(ThreadContextProxy(transport.session, receiver.open(), ends_with_client=True))
+            receiver = Receiver(transport.session, self._allowance, options)
+            opened = receiver.open(transport.worker_name, polls_allowance=self.free_slots is not None)
+            self._closing.enter_context(ThreadContextProxy(transport.session, opened, ends_with_client=True))
             self._receiver = receiver
         if queue not in self._receiver.feeds:
             transport.call(self._receiver.add, queue, topic)
         return self._receiver.feeds[queue]
+
+    def _allowance(self) -> int:
+        allowance = int(self.qos.prefetch_count) - len(self._held) if self.qos.prefetch_count else UNLIMITED_PREFETCH
+        return allowance if self.free_slots is None else min(allowance, self.free_slots())
+
+    def _has_room(self) -> bool:
+        return bool(self.qos.can_consume()) and (self.free_slots is None or self.free_slots() > 0)
 
     def _reconsider(self) -> None:
         if self._receiver is not None:
@@ -269,13 +288,31 @@ class Channel(virtual.Channel):
         super().basic_qos(*args, **options)
         self._reconsider()
 
-    def basic_consume(self, queue: str, no_ack: bool, *args: Any, **options: Any) -> None:
+    def basic_consume(
+        self, queue: str, no_ack: bool, callback: Callable[[Any], None], *args: Any, **options: Any
+    ) -> None:
+        check_arguments(queue, options.get("arguments"), self.max_priority)
         if queue not in self.connection.listeners:
             self._feed(queue).is_wanted = True
         (self._without_acks.add if no_ack else self._without_acks.discard)(queue)
         self._consuming_session = self.connection.session
-        super().basic_consume(queue, no_ack, *args, **options)
+        super().basic_consume(queue, no_ack, callback, *args, **options)
+        self.connection._callbacks[queue] = partial(self._call_consumer, callback, no_ack)
         self._reconsider()
+
+    def _call_consumer(self, callback: Callable[[Any], None], no_ack: bool, message: Any) -> None:
+        self._note_delivery(message, no_ack)
+        if self.connection.worker_name is None:  # other programs get the exceptions of their own callbacks
+            callback(message)
+        else:
+            with rejecting_on_error(partial(self.basic_reject, message.delivery_tag)):
+                callback(message)
+
+    def _note_delivery(self, message: Any, no_ack: bool) -> None:
+        if no_ack:
+            self._settle(message.delivery_tag)
+        else:
+            self.qos.append(message, message.delivery_tag)
 
     def basic_cancel(self, consumer_tag: str) -> None:
         queue, transport = self._tag_to_queue.get(consumer_tag), self.connection
@@ -290,12 +327,14 @@ class Channel(virtual.Channel):
         if queue not in self.connection.listeners and not (feed := self._feed(queue)).waiting:
             assert self._receiver is not None
             self.connection.call(self._receiver.pop_once, feed)
-        message = super().basic_get(queue, no_ack, **options)
-        if message is not None and no_ack:
-            self._settle(message.delivery_tag)
+        try:
+            message = self._get(queue)
+        except Empty:
+            return None
+        self._note_delivery(message, no_ack)
         return message
 
-    def _get(self, queue: str, timeout: float | None = None) -> Envelope:
+    def _get(self, queue: str, timeout: float | None = None) -> Any:
         """Take a message that has already arrived. Raises Empty."""
         source = self.connection.listeners.get(queue) or self._feed(queue)
         while True:
@@ -314,16 +353,14 @@ class Channel(virtual.Channel):
                     body, is_again = message.body, message.queue.topic != message.topic
             except IndexError:
                 raise Empty from None
-            try:
+            with rejecting_on_error(partial(self._reject, tag, requeue=False)):
                 envelope: Envelope = loads(body)
                 envelope["properties"]["delivery_tag"] = tag
                 route = envelope["properties"]["delivery_info"]
                 route["redelivered"] = is_again
                 if not isinstance(source, Listener) or queue in self._lookup(route["exchange"], route["routing_key"]):
-                    return envelope
-            except (ValueError, LookupError, TypeError) as error:
-                logger.error("Rejected a message in queue %s that kombu did not send: %r", queue, error)
-            self._reject(tag, requeue=False)
+                    return self.Message(envelope, channel=self)
+                self._settle(tag)
 
     def deliver_next(self) -> bool:
         """Pass one message that has arrived to its consumer, taking the queues in turn. Return False if none has."""
@@ -333,15 +370,13 @@ class Channel(virtual.Channel):
         for place, queue in enumerate(queues):
             no_ack = queue in self._without_acks
             source = listeners.get(queue) or (self._receiver and self._receiver.feeds.get(queue))
-            if source and source.waiting and (no_ack or self.qos.can_consume()):
+            if source and source.waiting and (no_ack or self._has_room()):
                 try:
-                    envelope = self._get(queue)
+                    message = self._get(queue)
                 except Empty:
                     continue
-                if no_ack:
-                    self._settle(envelope["properties"]["delivery_tag"])
                 queues.append(queues.pop(place))
-                self.connection._deliver(envelope, queue)
+                self.connection._deliver(message, queue)
                 return True
         return False
 
@@ -434,10 +469,6 @@ def _encoded(message: Envelope) -> bytes:
     """Return the bytes of kombu's `dumps`, which is ten times slower than msgspec for a large body."""
     others = dumps({name: value for name, value in message.items() if name != "body"}).encode()
     return b"".join((ENVELOPE_START, msgspec.json.encode(message["body"]), b", ", others[1:]))
-
-
-def _allowance(qos: Any, held: dict[int, Any]) -> int:
-    return int(qos.prefetch_count) - len(held) if qos.prefetch_count else UNLIMITED_PREFETCH
 
 
 def _tag_of(routing_key: str | None) -> str:

@@ -80,10 +80,14 @@ class Receiver:
         self._nursery: trio.Nursery
 
     @asynccontextmanager
-    async def open(self) -> AsyncIterator[None]:
+    async def open(self, worker_name: str | None, *, polls_allowance: bool) -> AsyncIterator[None]:
         """Run the consumers. At the exit, other consumers get all unacknowledged messages, at no cost of an attempt."""
-        async with self._session.connect() as self.client, background_nursery() as self._nursery:
+        # Two workers may have the same name, as during a deployment.
+        client_id = worker_name and f"{worker_name}#{self._session.value.env.ids.salt(8).hex()}"
+        async with self._session.connect(client_id=client_id) as self.client, background_nursery() as self._nursery:
             self._nursery.start_soon(self._release_excess)
+            if polls_allowance:
+                self._nursery.start_soon(self._poll_allowance)
             yield
 
     async def add(self, queue: str, topic: str) -> None:
@@ -194,6 +198,15 @@ class Receiver:
     def reconsider(self) -> None:
         """Wake the pollers, because the channel may want more messages."""
         self._changed.unpark_all()
+
+    async def _poll_allowance(self) -> None:
+        """Notice free slots of the worker's pool. Celery has no signal for them in the worker's main process."""
+        while True:
+            await self.client.clock.sleep(TURN_S)
+            if self._allowance() > 0:
+                self.reconsider()
+                if any(feed.waiting for feed in self.feeds.values()):
+                    self._session.notify()
 
     def _room(self) -> int:
         return self._allowance() - sum(len(feed.waiting) for feed in self.feeds.values() if feed.is_wanted)

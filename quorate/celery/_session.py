@@ -27,7 +27,7 @@ FAR_MS = (LONGEST_DAYS - 1) * 86_400_000
 class Session(SendingPortal):
     """A client in a background thread. The async methods run in that thread."""
 
-    def __init__(self, connect: Callable[[], AbstractAsyncContextManager[Client]], owner: object) -> None:
+    def __init__(self, connect: Callable[..., AbstractAsyncContextManager[Client]], owner: object) -> None:
         """The session is closed when `owner` is garbage-collected."""
         super().__init__(connect, "quorate")
         self.connect = connect

@@ -16,6 +16,7 @@ from kombu.utils.functional import maybe_list
 from quorate._bridge.detect import check_monkey_patches
 from quorate._celery_format import name_attributes, topic_name
 from quorate.celery._channel import Channel, Listener, retried_by_kombu
+from quorate.celery._options import check_options
 from quorate.celery._url import DEFAULT_PORT, check_schemes, settings_of, split_url, url_of
 from quorate.runtime.forks import PerProcess
 
@@ -46,6 +47,8 @@ class Transport(virtual.Transport):
         self.declared: dict[str, dict[str, Any]] = {}
         """The options of each queue that this connection has declared."""
         self.listeners: dict[str, Listener] = {}
+        self.worker_name: str | None = None
+        """The node name of the Celery worker that consumes through this connection."""
         self._sessions: PerProcess[Session] = PerProcess()
         self._namespace = ""
         self._leave_hub: Callable[[], object] = lambda: None
@@ -84,6 +87,7 @@ class Transport(virtual.Transport):
             return self.session.call(function, *args)
 
     def establish_connection(self) -> Any:
+        check_options(self.client)
         try:
             client = self.session.value  # this checks that trio can be imported
             from quorate.celery._reachable import wait_for_leader

@@ -12,6 +12,7 @@ from celery.signals import task_prerun
 
 from quorate._celery_format import NAME_BYTES
 from quorate._session.arguments import pop_time_of
+from quorate.celery._consumer import extend_consumer
 from quorate.celery._transport import Transport
 from quorate.celery._url import settings_of
 from quorate.errors import InvalidArgument
@@ -35,6 +36,7 @@ def prepare_worker(sender: Any, **_: object) -> None:
     # Without these, a new worker would not learn which tasks have been revoked.
     Mingle.compatible_transports.add(Transport.driver_type)
     Gossip.compatible_transports.add(Transport.driver_type)
+    extend_consumer(sender)
     if "prefork" not in _pool_of(sender):  # its children cannot wait, and the signal would slow each task down
         task_prerun.connect(partial(_store_early_ack, sender.time_limit), weak=False, dispatch_uid=__name__)
 

@@ -19,12 +19,21 @@ pytestmark = pytest.mark.cluster
 WAIT_S = 120
 APPLICATION = """
 import os
+import time
 
 from celery import Celery
 
 os.environ.setdefault("DJANGO_SETTINGS_MODULE", "mysite.settings")
 app = Celery("mysite")
 app.config_from_object("django.conf:settings", namespace="CELERY")
+
+
+@app.task(name="hang_once")
+def hang_once():
+    if not os.path.exists("started"):
+        open("started", "w").close()
+        time.sleep(3600)
+    return "again"
 """
 RESULTS = 'INSTALLED_APPS += ["django_celery_results"]\nCELERY_RESULT_BACKEND = "django-db"\n'
 
@@ -34,7 +43,7 @@ def command(line):
     return [sys.executable, *([] if name == "python" else ["-m", name]), *arguments]
 
 
-def test_the_steps_work_and_the_url_selects_the_transport(tmp_path):
+def test_the_steps_work_a_killed_worker_loses_no_task_and_the_url_selects_the_transport(tmp_path):
     steps = (TESTS.parent / "docs/guides/celery.md").read_text().split("\n## ")[1]
     *imports, setting = re.findall(r"```python\n +(.*?)\n +```", steps, re.DOTALL)
     start, send, *others = re.findall(r"^ +((?:celery|python|quorate group) .*)", steps, re.MULTILINE)
@@ -60,6 +69,11 @@ def test_the_steps_work_and_the_url_selects_the_transport(tmp_path):
             assert wait_for(results, WAIT_S, "the result") == [("[1, 2]",)]
             assert "pong" in run(others[0], "--timeout", "5")
             assert "celery-queue-celery" in run(others[1], "--data", str(running.data))
+            run(send.replace("'celery.accumulate', [1, 2]", "'hang_once'"))
+            wait_for((tmp_path / "started").exists, WAIT_S, "the start")
+            run(others[0], "--timeout", "5")  # an early acknowledgement would be stored by now
+        with program("", tmp_path, command(start)):  # leaving the block has killed the first worker
+            wait_for(lambda: ('"again"',) in results(), WAIT_S, "the second run")
 
         settings.write_text(f'{settings.read_text()}CELERY_BROKER_URL = "memory://{running.namesrv}"\n')
         run(send)

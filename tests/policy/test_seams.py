@@ -59,8 +59,8 @@ ALLOWED: dict[str, frozenset[str]] = {
     "quorate.cli": frozenset(
         {"signal", "trio.run_process", "trio.lowlevel.open_process", "subprocess", "pathlib.Path", "os.environ"}
     ),
-    # kombu calls the transport from the program's threads
-    "quorate.celery": frozenset({"queue.Empty", "threading.get_ident"}),
+    # kombu calls the transport from the program's threads, and Celery's users read the standard library's log
+    "quorate.celery": frozenset({"queue.Empty", "threading.get_ident", "logging"}),
     # cbor2 decodes row by row only from a stream, and this one is in memory
     "broker.state.checkpoints": frozenset({"io.BytesIO"}),
     # the kit signals the processes of the cluster that it has started

@@ -25,6 +25,7 @@ WIDE_ON_PURPOSE = {
     "hold_open": "raises it later, in the thread that has entered the context",
     "keep_running": "judges whatever a simulated node ends with",
     "call_handler": "calls the user's code, and decides the fate of its messages whatever that raised",
+    "rejecting_on_error": "is the failure boundary of one message in a Celery worker",
     "run_and_report": "raises it in the task that waits for the greenlet",
     "run_loop": "raises it later, in the threads that wait for the loop",
     "serve_call": "raises it in the thread of the caller",

@@ -43,7 +43,7 @@ def url_of(namesrv: str, namespace: str = "", *, keys: str = "", query: str = ""
 def make_app(url: str, folder: Path) -> Celery:
     app = Celery("tests", broker=url, backend=os.environ.get("TEST_BACKEND", f"file://{folder}"))
     app.conf.broker_transport_options = json.loads(os.environ.get("TEST_TRANSPORT_OPTIONS", "{}"))
-    app.conf.task_acks_late = True
+    app.conf.update(json.loads(os.environ.get("TEST_SETTINGS", "{}")), task_acks_late=True)
     app.conf.task_queues = [Queue("celery"), Queue("feeds", Exchange("news", "topic"), "feed.#"), Broadcast("all")]
 
     def note(line: object) -> None:
@@ -62,6 +62,14 @@ def make_app(url: str, folder: Path) -> Celery:
 
     app.task(hold_gil, name="hold_gil_late", ignore_result=True, shared=False)
     app.task(hold_gil, name="hold_gil_early", ignore_result=True, shared=False, acks_late=False)
+
+    def wait_for_file(name):
+        note(name)
+        while not (folder / name).exists():
+            time.sleep(0.02)
+
+    app.task(wait_for_file, name="wait_late", ignore_result=True, shared=False)
+    app.task(wait_for_file, name="wait_early", ignore_result=True, shared=False, acks_late=False)
 
     @app.task(name="kill_worker", ignore_result=True, shared=False, acks_late=False)
     def kill_worker():
@@ -162,9 +170,9 @@ def program(url: str, folder: Path, command: list[str], **options) -> Iterator[s
 
 
 def worker(
-    url: str, folder: Path, name: str, *flags: str, python: str = sys.executable
+    url: str, folder: Path, name: str, *flags: str, python: str = sys.executable, **options
 ) -> AbstractContextManager[subprocess.Popen[bytes]]:
-    return program(url, folder, worker_command(name, *flags, python=python))
+    return program(url, folder, worker_command(name, *flags, python=python), **options)
 
 
 if "TEST_FOLDER" in os.environ:

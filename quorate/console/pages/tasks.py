@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from quorate._admin.group_progress import GroupReader
 from quorate._admin.requests import map_concurrently
-from quorate._admin.tasks import TaskReader
+from quorate._admin.tasks import TaskReader, count_scheduled
 from quorate._celery_format import queue_name
 from quorate.console.message_bodies import MessageRow
 from quorate.console.page import RESPONDS_WITHIN_S, Area, Data, NotFound, Visit
@@ -36,11 +36,14 @@ async def tasks(visit: Visit) -> Data:
         except AccessDenied:
             return None
 
+    scheduled, is_exact = await count_scheduled(tracer, name)
     return {
         **await queue_labels(visit, [name]),
         "group": progress.totals,
         "findings": diagnose(progress),
         "in_flight": progress.in_flight,
+        "scheduled": scheduled,
+        "is_scheduled_exact": is_exact,
         "held": await rows(is_in_flight=True),
         "waiting": await rows(is_in_flight=False),
     }

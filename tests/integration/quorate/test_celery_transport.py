@@ -12,6 +12,7 @@ import pytest
 from celery import Celery
 from kombu import Connection, Consumer, Exchange, Producer, Queue, pools
 from kombu.exceptions import OperationalError
+from kombu.transport.virtual.base import UndeliverableWarning
 
 import quorate.blocking
 import quorate.producer
@@ -166,6 +167,28 @@ def test_rejected_and_foreign_messages_become_dead_letters(connection, mq):
     put(connection, "b")
     assert get(connection).payload == "b"
     assert mq.admin.group_progress(topic_of(connection)).totals.dead_letters == 2
+
+
+def test_a_callback_outside_a_worker_raises_its_own_error(connection):
+    put(connection, "a")
+    with Consumer(connection, [JOBS], on_message=lambda _: 1 / 0), pytest.raises(ZeroDivisionError):
+        connection.drain_events(timeout=HANG_S)
+
+
+def test_ignored_queue_arguments_cause_warnings(connection, caplog):
+    put(connection, "a", queue=Queue("limited", message_ttl=5, max_priority=255))
+    consume(connection, Queue("own", Exchange("events"), "own", durable=False, auto_delete=True, message_ttl=5))
+    assert sorted(each.partition(":")[0] for each in caplog.messages if "ignores" in each) == [
+        f"Quorate ignores the argument {name} of queue limited" for name in ("x-max-priority", "x-message-ttl")
+    ]
+
+
+def test_the_options_deadletter_queue_and_body_encoding_lose_nothing(url):
+    options = {"deadletter_queue": JOBS.name, "body_encoding": "utf-8"}
+    with Connection(url, transport_options=options) as connection:
+        with pytest.warns(UndeliverableWarning):
+            Producer(connection, Exchange("news", "topic")).publish(b"\xff", routing_key="a", headers={"task": "run"})
+        assert get(connection).body == b"\xff"
 
 
 def test_a_resent_dead_letter_is_delivered_again(connection, mq):

@@ -43,10 +43,31 @@ async def test_a_queues_page_lists_its_tasks_and_says_why_it_is_stuck(tmp_path: 
             assert (page["in_flight"], page["waiting"]) == (3, [])
             text = (await web.get(address)).text
             assert "Members have 3 messages, and 0 more are waiting." in text
-            assert f"Running or reserved with {mq.client_id} for 6" in text
+            assert f"Running or reserved with {mq.client_id.partition('#')[0]} for 6" in text
             await mq.admin.pause_group(topic)
             assert "The group is paused." in (await web.get(address)).text
         assert (await web.get("/tasks?name=orders")).status == 404
+
+
+async def test_a_queues_page_counts_its_scheduled_tasks_as_far_as_it_can(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr("quorate._admin.tasks.COUNTED_PER_PAGE", 2)
+    async with (
+        whole_cluster(tmp_path) as (mq, namesrv, _),
+        second_raft_group(tmp_path, namesrv),
+        console_of(mq.env, namesrv) as web,
+    ):
+        topic, other = await declare_queue(mq), await declare_queue(mq, "other")
+        address = url("/tasks", name=topic)
+        assert "Scheduled 0 until" in (await web.get(address)).text
+        for number, queue in enumerate([other, other, topic, topic, topic]):
+            await send_task(mq, queue, f"t{number}", in_s=600 + number)
+        await trio.sleep(5)
+        for pages, shown in ((3, "3"), (2, "≥ 2"), (1, "–")):
+            monkeypatch.setattr("quorate._admin.tasks.COUNTED_PAGES", pages)
+            assert f"Scheduled {shown} until" in (await web.get(address)).text
+        await mq.admin.purge_topic(topic)
+        monkeypatch.undo()
+        assert (await web.json(address))["scheduled"] == 0
 
 
 async def test_every_list_shows_tasks_as_text_and_a_queue_under_its_celery_name(tmp_path: Path) -> None:
