@@ -94,6 +94,14 @@ def test_a_job_is_done(project: Path) -> None:
     assert working.returncode == 0
 
 
+def test_the_events_of_a_key_are_applied_in_order(project: Path) -> None:
+    with subprocess.Popen([sys.executable, "-u", "accounts.py"], stdout=subprocess.PIPE, text=True) as working:
+        assert working.stdout is not None
+        assert [working.stdout.readline().split()[-1] for _ in range(3)] == ["opened", "credited", "closed"]
+        working.terminate()
+    assert working.returncode == 0
+
+
 def test_the_higher_priority_comes_first(project: Path) -> None:
     assert run("urgent.py") == "2 password reset\n0 weekly report\n"
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from functools import partial
 
 import pytest
@@ -10,6 +11,7 @@ import trio
 import quorate
 from broker.consume import windows as window_service
 from quorate._consume.process_queue import CACHE_MESSAGES
+from quorate.remoting.codes import RequestCode
 from tests.support.client.events import BY_KEY, Link, Seen, send_events, worker
 from tests.support.client.fake_cluster import fake_client
 from tests.support.client.keyed_work import fill_keys
@@ -304,3 +306,31 @@ async def test_options_without_an_effect_are_rejected(options, text):
         with pytest.raises(quorate.InvalidArgument, match=text):
             async with mq.subscribe("t", group="g", **options):
                 pass
+
+
+async def test_only_the_latest_opener_commits_and_never_an_older_state(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        await send_events(mq, "a", 9)
+        async with mq.subscribe("events", **BY_KEY) as inbox:
+            await inbox.receive(timeout=5)
+            inbox.stop()
+            await inbox.persist_now()
+
+            async def call(code, body=None, **fields):
+                fields |= {"consumerGroup": "g", "topic": "events", "queueId": 0, "startOffset": 0}
+                return await mq.call_group("broker-a", "events", code, fields, json.dumps(body).encode())
+
+            async def commit(writer, serial, **window):
+                return (await call(RequestCode.COMMIT_WINDOW, window, writer=writer, serial=serial)).ext["outcome"]
+
+            with pytest.raises(quorate.RequestRefused, match="does not have the queue's lock"):
+                await call(RequestCode.OPEN_WINDOW, writer="other", clientID="other")
+            for writer in ("old", "new"):
+                await call(RequestCode.OPEN_WINDOW, writer=writer, clientID=mq.client_id)
+            assert await commit("new", 2, end=5, unfinished=[3]) == "stored"
+            assert await commit("new", 1, end=1) == "stored"
+            assert await commit("old", 3, end=9) == "ignored"
+            assert await commit("new", 3, end=10) == "ignored", "the queue has no such message"
+            with pytest.raises(quorate.RequestRefused, match="must ascend"):
+                await commit("new", 3, end=5, unfinished=[3, 2])
+            assert (window_of(cluster).end, window_of(cluster).unfinished) == (5, [3])
