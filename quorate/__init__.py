@@ -25,6 +25,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 from quorate._moved import MOVED, install_aliases
+from quorate.runtime.greenlets import prepare_trio
 
 if TYPE_CHECKING:
     from quorate import aio as aio
@@ -157,9 +158,11 @@ __all__ = [
 
 
 install_aliases()
+prepare_trio()
 
 
 def __getattr__(name: str) -> Any:
+    prepare_trio()  # gevent may have patched the process since
     if name in _VARIANTS or f"quorate.{name}" in MOVED:
         return import_module(f"quorate.{name}")
     module = _MODULE_OF.get(name)

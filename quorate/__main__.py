@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 
 from quorate.runtime.platforms import IS_POSIX
@@ -16,6 +17,7 @@ def main() -> None:
             "The Python client and the Celery transport work on this system."
         )
     leave_out_user_modules()
+    os.environ.setdefault("QUORATE_NATIVE", "1")  # a node gains more from the C extension than from free threading
     try:
         cache_bytecode()
         from quorate.cli.main import main as run

@@ -2,11 +2,15 @@
 
 Each function has a Python equivalent, which is the reference implementation and is used when the extension is missing.
 `QUORATE_NATIVE=0` disables the extension, for example to compare the two.
+
+The extension relies on the GIL, and loading it turns the GIL on. So a free-threaded process does without it, unless
+`QUORATE_NATIVE=1` is set, as it is in the `quorate` command's own processes.
 """
 
 from __future__ import annotations
 
 import os
+import sys
 import zlib
 from collections.abc import Callable
 from importlib import import_module
@@ -19,7 +23,8 @@ IS_LEFT_OUT: Final = os.environ.get("QUORATE_NATIVE") == "0"
 
 
 def _load() -> ModuleType | None:
-    if IS_LEFT_OUT:
+    has_gil = getattr(sys, "_is_gil_enabled", lambda: True)()
+    if IS_LEFT_OUT or not (has_gil or os.environ.get("QUORATE_NATIVE") == "1"):
         return None
     try:
         compiled = import_module("_quorate_hot")

@@ -81,6 +81,19 @@ def spawn(function: Callable[..., object], *args: object) -> None:
     _this_thread.hub.loop.run_callback_threadsafe(sys.modules["gevent"].spawn, function, *args)
 
 
+def prepare_trio() -> None:
+    """Import trio now if gevent has removed `select.kqueue`, without which trio cannot be imported on macOS and BSD."""
+    if is_patched("select") and "trio" not in sys.modules:
+        saved = sys.modules["gevent.monkey"].saved["select"]
+        if removed := {name: saved[name] for name in ("kqueue", "kevent") if name in saved}:
+            vars(select).update(removed)
+            try:
+                import_module("trio")
+            finally:
+                for name in removed:
+                    delattr(select, name)
+
+
 def run_trio(main: Callable[[], Any]) -> None:
     """Like `trio.run`, but also in a patched process. Call it in a `RealThread`.
 

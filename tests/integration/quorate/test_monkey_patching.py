@@ -83,6 +83,24 @@ async def test_other_greenlets_run_while_a_call_waits(patch: str) -> None:
     assert await run(patch + CONNECT + COOPERATION) == ("hello\n", "")
 
 
+@pytest.mark.parametrize(
+    "patch",
+    [
+        f"{GEVENT}()",
+        f"{GEVENT}(); import quorate.hooks, quorate.celery",
+        f"import quorate; {GEVENT}()",
+        f"import quorate; {GEVENT}(); quorate.SendReceipt",
+        f"import quorate.blocking; {GEVENT}()",
+    ],
+)
+async def test_gevent_works_on_macos_although_it_removes_kqueue(patch: str) -> None:
+    check = """
+import select, trio
+assert not hasattr(select, "kqueue") and "kqueue" in trio._core._run.TheIOManager.__module__
+"""
+    assert await run("import tests.support.client.macos; " + patch + CONNECT + ROUND_TRIP + check) == ("hello\n", "")
+
+
 async def test_handlers_of_messages_and_of_logs_run_in_the_hub_of_the_program() -> None:
     assert await run(f"{GEVENT}()" + CONNECT + PROGRAM_CODE) == ("[True, True]\n", "")
 
