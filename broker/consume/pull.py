@@ -352,6 +352,8 @@ class PullService:
             if reset is not None:
                 pull.done(self._empty(pull, PullStatus.MOVED, "OFFSET_RESET", reset))
                 return
+        if offset == low and offsets.recreated:
+            offsets.recreated.pulled_from_start(group, topic, queue_id, pull.caller)
         if offset > low and offsets.recreated and offsets.recreated.is_lost(group, topic, queue_id, pull.caller):
             if self._raft.is_ready_leader:
                 offsets.recreated.move(group, topic, queue_id, pull.caller, low)

@@ -120,6 +120,11 @@ class RecreatedTopics:
             self._positioned.clear()
         self._positioned[(group, topic, queue_id), self._owner(group, caller)] = None
 
+    def pulled_from_start(self, group: str, topic: str, queue_id: int, caller: Caller) -> None:
+        """Record that a broadcasting member has gone to the start of the queue by itself, and needs no redirect."""
+        if (group, topic, queue_id) in self._pulled and self._owner(group, caller):
+            self.mark_positioned(group, topic, queue_id, caller)
+
     def asked(self, group: str, topic: str, queue_id: int, caller: Caller) -> None:
         """Record that `caller` has queried the group's offset in this queue.
 

@@ -4,25 +4,93 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 import trio
+from attrs import define
 
 from quorate._consume.member import MemberOptions
 from quorate._consume.process_queue import ProcessQueue
 from quorate._consume.queue_puller import QueuePuller
 from quorate._consume.rebalancing import PullMember
 from quorate._session.routes import TopicRoute
+from quorate.errors import RequestRefused, Unavailable
+from quorate.pull import search_offset
 from quorate.remoting.bodies import ConsumerData
-from quorate.remoting.message import MessageQueue
+from quorate.remoting.message import MessageExt, MessageQueue
 
 if TYPE_CHECKING:
     from quorate._consume.source import MessageSource
     from quorate._session.instance import ClientInstance
 
+UNWATCHED_S = 1.0
+"""A queue that had no pull in flight for this long may have been replaced meanwhile."""
+
+
+@define
+class Bookmark:
+    """A member's place in a queue by store time, which survives a restore from a backup and a re-created topic."""
+
+    unseen_ms: int
+    """Messages that were stored from this time on are new to the member."""
+    seen_end: int = 0
+    """The offset after the last message that the member has pulled."""
+
+
+class BroadcastPuller(QueuePuller):
+    """Checks its offset against a `Bookmark` after each interruption, because no broker keeps that offset valid."""
+
+    __slots__ = ("bookmark", "pulled_at", "was_disconnected")
+    bookmark: Bookmark
+    pulled_at: float
+    """When the last pull succeeded, unless one has begun since."""
+    was_disconnected: bool
+
+    async def _pull_from(self, address: str) -> float | None:
+        is_unsure = self.was_disconnected or self._client.clock.monotonic() > self.pulled_at + UNWATCHED_S
+        self.was_disconnected, self.pulled_at = False, -math.inf
+        try:
+            if is_unsure:
+                await self._go_to_bookmark()
+        except RequestRefused as error:
+            return await self._pause_after(error)
+        except Unavailable:
+            return self._client.retry_pause()
+        offset = self.state.next_pull
+        pause = await super()._pull_from(address)
+        if self.state.next_pull > offset and self.pulled_at == -math.inf:  # the broker has moved this member ahead
+            self._skip_earlier()
+        return pause
+
+    def jump(self, offset: int) -> None:
+        super().jump(offset)
+        self._skip_earlier()
+
+    def _skip_earlier(self) -> None:
+        """Keep the bookmark from undoing a reset of the offset."""
+        self.bookmark.unseen_ms, self.bookmark.seen_end = self._client.clock.wall_ms() + 1, 0
+
+    async def _go_to_bookmark(self) -> None:
+        state, bookmark = self.state, self.bookmark
+        unseen = await search_offset(self._client, state.queue, bookmark.unseen_ms)
+        if unseen < bookmark.seen_end:
+            self._client.log.warning("queue was set back", queue=str(state.queue), old=state.next_pull, new=unseen)
+            bookmark.seen_end = unseen
+            state.jump(min(unseen, state.committed))
+        else:  # this goes back only over messages that the filter has rejected
+            state.next_pull = min(unseen, state.next_pull)
+
+    def _add(self, messages: list[MessageExt], next_offset: int) -> None:
+        super()._add(messages, next_offset)
+        self.pulled_at = self._client.clock.monotonic()
+        if last := next((each for each in reversed(messages) if each.queue_offset < self.state.next_pull), None):
+            self.bookmark.unseen_ms, self.bookmark.seen_end = last.store_timestamp + 1, last.queue_offset + 1
+
 
 class BroadcastMember(PullMember):
     """A member that pulls every queue. It keeps its offsets in memory, and needs no locks."""
+
+    _puller_type = BroadcastPuller
 
     def __init__(
         self, client: ClientInstance, options: MemberOptions, *, offer: Callable[[MessageSource], None]
@@ -30,6 +98,7 @@ class BroadcastMember(PullMember):
         super().__init__(client, options, strategy=lambda _client_id, queues, _members: list(queues), offer=offer)
         self._offsets: dict[MessageQueue, int] = {}
         """Where to continue in a queue that returns to the route, as it does after an outage of its Raft group."""
+        self._bookmarks: dict[MessageQueue, Bookmark] = {}
         self._has_begun = trio.Event()
 
     async def wait_ready(self) -> None:
@@ -49,6 +118,12 @@ class BroadcastMember(PullMember):
     async def _start_offset(self, queue: MessageQueue) -> int:
         return self._offsets[queue] if queue in self._offsets else await self._first_offset(queue)
 
+    def _take(self, state: ProcessQueue) -> QueuePuller:
+        puller = cast(BroadcastPuller, super()._take(state))
+        puller.was_disconnected, puller.pulled_at = state.queue in self._bookmarks, self._clock.monotonic()
+        puller.bookmark = self._bookmarks.setdefault(state.queue, Bookmark(self._clock.wall_ms() + 1))
+        return puller
+
     async def _persist(self, assignment: QueuePuller, timeout: float) -> None:
         state = assignment.state
         state.persisted = self._offsets[state.queue] = state.committed
@@ -66,7 +141,9 @@ class BroadcastMember(PullMember):
         """Do nothing, because no other member can take over a queue."""
 
     def connection_lost(self, address: str) -> None:
-        """Do nothing, because no other member can take over a queue."""
+        """Have the offsets checked, because the next connection may lead to a restored cluster."""
+        for puller in self._assignments.values():
+            cast(BroadcastPuller, puller).was_disconnected = True
 
     def heartbeat_data(self) -> ConsumerData:
         data = super().heartbeat_data()

@@ -49,6 +49,8 @@ PAUSE_CHECK_S = 1.0
 class PullMember(Member):
     """A consumer group member in pull mode, which pulls the queues that are assigned to it."""
 
+    _puller_type: type[QueuePuller] = QueuePuller
+
     def __init__(
         self,
         client: ClientInstance,
@@ -329,7 +331,7 @@ class PullMember(Member):
         return assignment is not None and not assignment.state.is_doubtful and not assignment.state.is_withheld
 
     def _take(self, state: ProcessQueue) -> QueuePuller:
-        assignment = self._assignments[state.queue] = QueuePuller(
+        assignment = self._assignments[state.queue] = self._puller_type(
             self._client,
             self.group,
             state,

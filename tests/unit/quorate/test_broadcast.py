@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import logging
+import shutil
 
 import pytest
+import trio
 
 import quorate
 from quorate import rebalance
@@ -125,3 +127,81 @@ def test_a_strategy_must_return_some_of_its_queues(result):
     strategy = strategy_of(lambda *_: result, broadcast=False, pop=False)
     with pytest.raises(quorate.InvalidArgument, match="a strategy must return"):
         strategy("me", [quorate.MessageQueue("jobs", "broker-a", 0)], ["me"])
+
+
+@pytest.mark.parametrize("later", [20, 120], ids=["shorter than before", "longer than before"])
+@pytest.mark.parametrize("seen", [0, 60], ids=["nothing seen", "seen"])
+@pytest.mark.parametrize("event", ["restored", "restored after a long outage", "created again"])
+async def test_a_member_gets_all_later_messages_of_a_queue_that_was_set_back(tmp_path, event, seen, later):
+    async def send(prefix, count):
+        for number in range(count):
+            await mq.send_soon("jobs", f"{prefix} {number}")
+        await mq.flush()
+
+    async with whole_cluster(tmp_path) as (mq, namesrv, cluster), quorate.connect(namesrv, env=cluster.env) as reader:
+        await fill(mq, 10)
+        await cluster.kill("n0")
+        shutil.copytree(tmp_path / "n0", tmp_path / "backup")
+        await cluster.start("n0")
+        await cluster.nodes["n0"].registration.routed.wait()
+        await send("before joining", 60 - seen)
+        async with reader.subscribe("jobs", group="g", broadcast=True) as inbox:
+            await trio.sleep(0.1)
+            await send("lost", seen)
+            await bodies(inbox, seen)
+            if event == "created again":
+                await mq.admin.delete_topic("jobs")
+                await mq.admin.create_topic("jobs", queues=1)
+            else:
+                await cluster.kill("n0")
+                shutil.rmtree(tmp_path / "n0")
+                (tmp_path / "backup").rename(tmp_path / "n0")
+                await trio.sleep(40 if "long" in event else 0.1)
+                await cluster.start("n0")
+            await send("later", later)
+            assert await bodies(inbox, later) == sorted(b"later %d" % number for number in range(later))
+            assert await inbox.receive(timeout=2) is None
+
+
+async def test_a_member_whose_buffer_was_full_notices_a_topic_that_was_created_again(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, _, _cluster):
+        await fill(mq, 3)
+        async with mq.subscribe("jobs", group="g", broadcast=True, start="first", max_buffered_bytes=1) as inbox:
+            held = await receive(inbox)
+            await trio.sleep(2)
+            await mq.admin.delete_topic("jobs")
+            await mq.admin.create_topic("jobs", queues=1)
+            await mq.send_batch("jobs", list("abcde"))
+            held.ack()
+            assert [(await bodies(inbox, 1))[0] for _ in range(5)] == [b"a", b"b", b"c", b"d", b"e"]
+
+
+async def test_a_restart_repeats_and_drops_nothing_of_a_member_with_a_filter(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        await mq.admin.create_topic("jobs", queues=1)
+        await mq.send("jobs", "before joining", tag="mine")
+        async with mq.subscribe("jobs", group="g", broadcast=True, filter="mine") as inbox:
+            for body, tag in (("a", "mine"), ("b", "mine"), ("c", "other")):
+                await mq.send("jobs", body, tag=tag)
+            assert await bodies(inbox, 1) == [b"a"]
+            await trio.sleep(20)
+            await cluster.kill("n0")
+            await cluster.start("n0")
+            await mq.send("jobs", "d", tag="mine", timeout=10)
+            await trio.sleep(2)
+            assert await bodies(inbox, 2) == [b"b", b"d"]
+            assert await inbox.receive(timeout=2) is None
+
+
+async def test_a_restart_does_not_undo_a_reset_to_the_end(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, _, cluster):
+        await fill(mq, 3)
+        async with mq.subscribe("jobs", group="g", broadcast=True, start="first", max_buffered_bytes=1) as inbox:
+            held = await receive(inbox)
+            await mq.admin.reset_offsets("g", "jobs", "latest")
+            held.ack()
+            assert await inbox.receive(timeout=2) is None
+            await cluster.kill("n0")
+            await cluster.start("n0")
+            await mq.send("jobs", "new", timeout=10)
+            assert await bodies(inbox, 1) == [b"new"]
