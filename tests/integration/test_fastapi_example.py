@@ -1,0 +1,19 @@
+"""The tests of examples/fastapi_service pass, run as its README says."""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+from tests.support.trees import ROOT
+
+
+def test_the_tests_of_the_example_pass(tmp_path: Path) -> None:
+    # A copy, so that this repository's pytest settings do not apply.
+    project = shutil.copytree(ROOT / "examples" / "fastapi_service", tmp_path / "project")
+    command = [sys.executable, "-m", "pytest", "-q", f"--basetemp={tmp_path / 'temporary'}"]
+    done = subprocess.run(command, cwd=project, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert "4 passed" in done.stdout
