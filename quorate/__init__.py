@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from quorate import aio as aio
     from quorate import blocking as blocking
     from quorate._admin.dead_letters import DeadLetter
-    from quorate._admin.group_progress import GroupLag, GroupProgress
+    from quorate._admin.group_progress import DelayedKey, GroupLag, GroupProgress
     from quorate._admin.groups import GroupDescription, GroupMember, GroupQueue, GroupSummary, OffsetReset
     from quorate._produce.receipt import PendingReceipt, SendReceipt
     from quorate._produce.transactions import Transaction, TransactionProducer
@@ -71,6 +71,7 @@ _MODULE_OF = {
     "Credentials": "quorate.access.credentials",
     "DeadLetter": "quorate._admin.dead_letters",
     "FlushFailed": "quorate.errors",
+    "DelayedKey": "quorate._admin.group_progress",
     "GroupDescription": "quorate._admin.groups",
     "GroupLag": "quorate._admin.group_progress",
     "GroupMember": "quorate._admin.groups",
@@ -118,6 +119,7 @@ __all__ = [
     "Client",
     "Credentials",
     "DeadLetter",
+    "DelayedKey",
     "FlushFailed",
     "GroupDescription",
     "GroupLag",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Generator, Iterable, Iterator, Mapping
 from functools import lru_cache
+from heapq import nlargest
 from itertools import repeat
 from typing import TYPE_CHECKING, Final
 
@@ -19,7 +20,14 @@ from broker.stats import TOPIC_PUT_NUMS
 from dledger.retention import retention_used
 from quorate.remoting.attributes import RESERVE_TIME
 from quorate.remoting.codes import DLQ_TOPIC_PREFIX, PERM_READ, RETRY_TOPIC_PREFIX, TAG
-from quorate.remoting.group_reports import GroupReport, LagQuery, MemberReport, QueueReport, TopicReport
+from quorate.remoting.group_reports import (
+    DELAYED_KEYS_MAX,
+    GroupReport,
+    LagQuery,
+    MemberReport,
+    QueueReport,
+    TopicReport,
+)
 
 if TYPE_CHECKING:
     from broker.context import BrokerContext
@@ -99,6 +107,11 @@ class GroupReporter:
                 each.bits.bit_count() for _, each in self._state.tables.pop.of_topic(group, part.topic)
             )
             part.unfinished = list(unfinished_messages(self._state, self.ages, group, part.topic, lagging, messages))
+            windows = (
+                (each.queue_id, self._state.tables.windows.get((group, part.topic, each.queue_id))) for each in lagging
+            )
+            delayed = ((queue_id, key) for queue_id, window in windows if window for key in window.delayed)
+            part.delayed = nlargest(DELAYED_KEYS_MAX, delayed, key=lambda pair: pair[1].attempts)
             page.count(len(msgspec.json.encode(part)), rows=len(part.queues))
 
     def finish(self) -> list[GroupReport]:

@@ -31,6 +31,7 @@ Call = Callable[..., tuple[int, Any]]
 def settings(quorate_cluster: Cluster, quorate_topic: str, tmp_path: Path) -> Settings:
     with quorate.blocking.connect(quorate_cluster.namesrv) as mq:
         mq.admin.create_topic(quorate_topic, queues=1)
+        mq.admin.create_group(quorate_topic, topics=[quorate_topic])
     database = str(tmp_path / "orders.db")
     return Settings(quorate_cluster.namesrv, database, topic=quorate_topic, group=quorate_topic, backoff=(0.05, 0.05))
 
@@ -112,13 +113,11 @@ def test_an_event_that_the_relay_sends_twice_is_stored_once(settings: Settings) 
             outbox.add(connection, event)
         assert asyncio.run(run_relay()) == 1
     with quorate.blocking.connect(settings.namesrv) as mq:
-        mq.admin.create_group(settings.group, topics=[settings.topic])
         assert mq.admin.describe_group(settings.group).lag == 1
 
 
 def test_an_invalid_event_becomes_a_dead_letter_with_its_exception(settings: Settings) -> None:
     with quorate.blocking.connect(settings.namesrv) as mq, serving(settings):
-        mq.admin.create_group(settings.group)
         mq.send(settings.topic, '{"kind": "placed", "order": 7}', order_key="order-7")
         (letter,) = eventually(lambda: mq.admin.dead_letters(settings.group))
     assert "ValidationError" in letter.error_type

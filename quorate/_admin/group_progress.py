@@ -135,6 +135,23 @@ class TopicProgress:
 
 
 @frozen
+class DelayedKey:
+    """A key whose later messages wait for one that has failed or is slow, in a group that uses `order_by="key"`."""
+
+    key: str
+    """The first 200 characters of the key. Empty for a message without one."""
+    topic: str
+    broker_name: str
+    queue_id: int
+    offset: int
+    """The offset of the message that the others wait for."""
+    attempts: int
+    """The number of its attempts that have failed."""
+    error: str | None
+    """The beginning of its last exception, or None if the consumer reported none."""
+
+
+@frozen
 class GroupProgress:
     """A snapshot of one consumer group, as returned by `Admin.group_progress`."""
 
@@ -146,6 +163,8 @@ class GroupProgress:
     """The number of messages that members have popped without order, and have not acknowledged."""
     unfinished: tuple[tuple[str, UnfinishedMessage], ...] = ()
     """Some messages with their Raft groups: those that have been in flight longest, and then those that are next."""
+    delayed_keys: tuple[DelayedKey, ...] = ()
+    """Up to 10 delayed keys of each queue, most attempts first."""
 
 
 class GroupReader(ClusterReader):
@@ -289,7 +308,13 @@ class GroupReader(ClusterReader):
         }
         in_flight = total_of(part.in_flight for _, part in reported)
         places = tuple(sorted(order, key=order.__getitem__))
-        return GroupProgress(totals, tuple(members), tuple(topics), tuple(queues), in_flight, places)
+        return GroupProgress(
+            totals, tuple(members), tuple(topics), tuple(queues), in_flight, places, _delayed_in(found)
+        )
+
+    async def delayed_keys(self, group: str) -> tuple[DelayedKey, ...]:
+        """Return the `delayed_keys` of `progress`, without asking the members."""
+        return _delayed_in(await self.ask_each(partial(self._details, group, ())))
 
     async def _details(self, group: str, assumed: Sequence[str], name: str) -> GroupReport | None:
         """Return one Raft group's report, or None if it does not know the consumer group and no topic is `assumed`."""
@@ -430,6 +455,16 @@ def lag_of(reported: OffsetWrapper) -> int | None:
 
 def _decode_reports(body: bytes | memoryview) -> list[GroupReport]:
     return msgspec.json.decode(body, type=list[GroupReport])
+
+
+def _delayed_in(reports: Mapping[str, GroupReport | None]) -> tuple[DelayedKey, ...]:
+    found = [
+        DelayedKey(one.key, part.topic, name, queue_id, one.offset, one.attempts, one.error or None)
+        for name, report in reports.items()
+        for part in (report.topics if report else ())
+        for queue_id, one in part.delayed
+    ]
+    return tuple(sorted(found, key=lambda one: (-one.attempts, one.key)))
 
 
 def _is_retry(topic: str) -> bool:

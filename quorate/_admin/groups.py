@@ -14,7 +14,7 @@ from typing import Literal
 import msgspec
 from attrs import Factory, evolve, field, frozen
 
-from quorate._admin.group_progress import GroupLag, GroupProgress, GroupReader, QueueProgress, total_of
+from quorate._admin.group_progress import DelayedKey, GroupLag, GroupProgress, GroupReader, QueueProgress, total_of
 from quorate._admin.requests import AdminRequests, map_concurrently
 from quorate._admin.topics import TopicAdmin
 from quorate._session.arguments import Attributes, attributes_of, start_of, text_of
@@ -118,6 +118,8 @@ class GroupDescription:
     group: str
     members: tuple[GroupMember, ...]
     queues: tuple[GroupQueue, ...]
+    delayed_keys: tuple[DelayedKey, ...] = ()
+    """Up to 10 delayed keys of each queue, most attempts first."""
 
     @property
     def lag(self) -> int | None:
@@ -412,9 +414,8 @@ class GroupAdmin(AdminRequests):
 
         queues = chain(*(await reader.ask_each(describe_all)).values())
         members = tuple(GroupMember(one.client_id, one.address, one.language, one.version) for one in found.members)
-        return GroupDescription(
-            group, members, tuple(sorted(queues, key=attrgetter("topic", "broker_name", "queue_id")))
-        )
+        in_order = tuple(sorted(queues, key=attrgetter("topic", "broker_name", "queue_id")))
+        return GroupDescription(group, members, in_order, await reader.delayed_keys(group) if found.totals.lag else ())
 
     # ---------------------------------------------------------------------------------------------------- offset resets
 

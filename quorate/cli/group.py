@@ -15,7 +15,7 @@ from quorate._admin.tasks import queue_names
 from quorate.cli.connect import check_reachable, connected, fail_if_incomplete, unregistered_groups
 from quorate.cli.exits import NOBODY_REACHED, USAGE, Failure, confirm, print_json, print_result
 from quorate.cli.lazy import LazyGroup
-from quorate.cli.output import number, printable, queue_field, table
+from quorate.cli.output import number, printable, queue_field, shortened, table
 from quorate.cli.target import Target, attribute_options, given, remote_command
 from quorate.cli.times import TIME, local_time
 from quorate.cluster.hints import command
@@ -212,7 +212,7 @@ def _total_text(total: int | None, unavailable: Mapping[str, str]) -> str:
 @group_argument
 @remote_command
 async def describe(name: str, target: Target, as_json: bool) -> None:
-    """Show the members of GROUP, and its offset and lag for each queue."""
+    """Show the members of GROUP, its offset and lag for each queue, and its delayed keys."""
     async with connected(target) as mq:
         unavailable = await unregistered_groups(mq, target)
         found = await mq.admin.describe_group(name, unavailable=unavailable)
@@ -229,7 +229,8 @@ async def describe(name: str, target: Target, as_json: bool) -> None:
         totals |= {"rate_limit": rate_limit, **queue_field(celery_queue)}
         members = [attrs.asdict(member) for member in found.members]
         queues = [attrs.asdict(queue) for queue in found.queues]
-        print_json({"group": found.group, **totals, "members": members, "queues": queues})
+        delayed = [attrs.asdict(key) for key in found.delayed_keys]
+        print_json({"group": found.group, **totals, "members": members, "queues": queues, "delayed_keys": delayed})
     else:
         if celery_queue:
             click.echo(f"Celery queue {printable(celery_queue)}\n")
@@ -257,6 +258,9 @@ def _print_description(found: quorate.GroupDescription, unavailable: Mapping[str
             for queue in found.queues
         ]
         click.echo(table(("topic", "broker", "queue", "offset", "end", "lag", "member"), rows) + "\n")
+    if found.delayed_keys:
+        keys = [(shortened(one.key), *attrs.astuple(one)[1:-1], shortened(one.error)) for one in found.delayed_keys]
+        click.echo(table(("delayed key", "topic", "broker", "queue", "offset", "attempts", "error"), keys) + "\n")
     if found.members:
         headings = ("member", "address", "language", "version")
         click.echo(table(headings, [attrs.astuple(member) for member in found.members]) + "\n")

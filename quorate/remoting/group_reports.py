@@ -10,8 +10,12 @@ from typing import Final
 
 import msgspec
 
+from quorate.remoting import windows
+
 UNFINISHED_MAX: Final = 25
 """The largest `maxMessages` of GROUP_DETAILS."""
+DELAYED_KEYS_MAX: Final = 100
+"""How many delayed keys GROUP_DETAILS names for each topic."""
 
 
 class LagQuery(msgspec.Struct, kw_only=True, omit_defaults=True):
@@ -78,6 +82,8 @@ class TopicReport(msgspec.Struct, kw_only=True, omit_defaults=True):
     """The number of messages that unordered pops have delivered, and that are not acknowledged."""
     unfinished: list[UnfinishedMessage] = []
     """The `maxMessages` of these that were popped first, and as many of the messages that are delivered next."""
+    delayed: list[tuple[int, windows.DelayedKey]] = []
+    """The delayed keys that have failed most often, each after its queue's id."""
 
 
 class MemberReport(msgspec.Struct, kw_only=True, omit_defaults=True):

@@ -67,6 +67,7 @@ def _causes(group: GroupProgress) -> list[Finding]:
     return [
         *_unreadable(group),
         *_mismatched(group),
+        *_delayed(group),
         *(_holding(group, stalled) or _stalls(group, stalled)),
         *(_limited(group) or _slow(group, stalled)),
         *_retries(group),
@@ -77,9 +78,12 @@ def stalled_queues(group: GroupProgress) -> dict[QueueProgress, int]:
     """Return the readable queues in which messages wait although members are online, with the stall's milliseconds."""
     connected = {member.client_id: member.connected_ms or 0 for member in group.members}
     longest = max(connected.values(), default=0)
+    delayed = {(one.topic, one.broker_name, one.queue_id) for one in group.delayed_keys}
     found = {}
     for queue in group.queues:
-        if queue.lag and queue.is_readable:
+        # A delayed key keeps the offset where it is, while the queue's owner goes on with other keys.
+        is_delayed = queue.owners and (queue.topic, queue.broker_name, queue.queue_id) in delayed
+        if queue.lag and queue.is_readable and not is_delayed:
             # A member that has just taken over a queue has had no time to advance it.
             owned_ms = max((connected[owner] for owner in queue.owners), default=longest)
             stalled_ms = min(queue.idle_ms or 0, queue.age_ms or queue.idle_ms or 0, owned_ms)
@@ -137,6 +141,13 @@ def _mismatched(group: GroupProgress) -> Iterator[Finding]:
             "left without an owner, and messages can be skipped."
         )
         yield Finding("mismatched", "The members have mismatched subscriptions.", " ".join(parts), advice)
+
+
+def _delayed(group: GroupProgress) -> Iterator[Finding]:
+    if keys := [f"“{one.key}”" for one in group.delayed_keys]:
+        evidence = f"Later messages of {_names(keys)} wait. Other keys go on until their queue's window is full."
+        advice = "Fix the cause shown below. A message that keeps failing becomes a dead letter, which frees its key."
+        yield Finding("delayed", "Some keys are delayed by a failing or slow message.", evidence, advice)
 
 
 def _holding(group: GroupProgress, stalled: dict[QueueProgress, int]) -> list[Finding]:

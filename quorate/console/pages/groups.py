@@ -150,6 +150,7 @@ async def group(visit: Visit) -> Data:
         "topics": visit.paginate(topics, 10, "topics_page"),
         "members": visit.paginate(found.members, 20, "members_page"),
         "queues": visit.paginate(queues),
+        "delayed_keys": visit.paginate(found.delayed_keys, 10, "delayed_page"),
         "history": visit.viewer.state(Histories).of(visit, ("group", name), _figures(found), partial(_sample, name)),
         "_owned": owned,
         "_owned_lag": owned_lag,
