@@ -163,7 +163,7 @@ def table(rows: Sequence[Mapping[str, Any]]) -> list[str]:
 def _parse_options() -> argparse.Namespace:
     parser = common_parser(__doc__)
     parser.add_argument("--rounds", type=int, default=4)
-    parser.add_argument("--messages", type=int, default=30_000, help=f"the backlog; {SLOW} has a tenth of it")
+    parser.add_argument("--messages", type=int, default=50_000, help=f"the backlog; {SLOW} has a tenth of it")
     parser.add_argument("--only", type=lambda text: text.split(","), default=list(TITLES), help=", ".join(TITLES))
     parser.add_argument("--baseline", type=Path, help="a checkout whose client runs the older modes too")
     options = parser.parse_args()
