@@ -21,11 +21,11 @@ Names are imported on first use, so importing this package is fast.
 
 from __future__ import annotations
 
+import sys
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 from quorate._moved import MOVED, install_aliases
-from quorate.runtime.greenlets import prepare_trio
 
 if TYPE_CHECKING:
     from quorate import aio as aio
@@ -159,12 +159,17 @@ __all__ = [
 ]
 
 
+def _prepare_for_gevent() -> None:
+    if "gevent.monkey" in sys.modules:
+        import_module("quorate.runtime.greenlets").prepare_trio()
+
+
 install_aliases()
-prepare_trio()
+_prepare_for_gevent()
 
 
 def __getattr__(name: str) -> Any:
-    prepare_trio()  # gevent may have patched the process since
+    _prepare_for_gevent()  # it may have patched the process since
     if name in _VARIANTS or f"quorate.{name}" in MOVED:
         return import_module(f"quorate.{name}")
     module = _MODULE_OF.get(name)

@@ -5,11 +5,16 @@ from __future__ import annotations
 import json
 import shutil
 import stat
+from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 
 import pytest
 
+from quorate.blocking import connect
+from quorate.runtime.system.ports import take_ports
 from tests.support.cluster.harness import Cluster, cluster, config_with, quorate
+from tests.support.env import HANG_S
 from tests.support.formats import unpack
 from tests.support.trees import TESTS
 
@@ -97,3 +102,27 @@ def test_a_backup_of_an_earlier_release_is_restored(tmp_path: Path, release: str
     quorate("restore", str(tmp_path / "saved"), "--data", str(tmp_path / "data"))
     with cluster(tmp_path / "data", config=SMALL) as running:
         assert bodies(running) == ["one", "three", "two"]
+
+
+def test_a_running_broadcast_consumer_gets_everything_that_is_sent_after_a_restore(tmp_path: Path) -> None:
+    def send(count: int, prefix: str) -> set[bytes]:
+        sent = [f"{prefix} {number}" for number in range(count)]
+        quorate("produce", "orders", *sent, "-n", namesrv)
+        return {body.encode() for body in sent}
+
+    def receive(count: int) -> set[bytes]:
+        return {inbox.receive(timeout=HANG_S).body for _ in range(count)}
+
+    with take_ports() as base, ExitStack() as member:
+        start = partial(cluster, config=SMALL, keeps_ports=True)
+        with start(tmp_path / "data", "--port-base", str(base)) as running:
+            namesrv = running.namesrv
+            send(8, "saved")
+            running.run_json("backup", str(tmp_path / "saved"))
+            mq = member.enter_context(connect(namesrv))
+            inbox = member.enter_context(mq.subscribe("orders", group="caches", broadcast=True))
+            assert send(100, "lost") == receive(100)
+        quorate("restore", str(tmp_path / "saved"), "--data", str(tmp_path / "restored"))
+        with start(tmp_path / "restored", "--port-base", str(base)):
+            assert send(120, "later") == receive(120)
+            member.close()

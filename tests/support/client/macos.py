@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio  # noqa: F401 - these must find the real system
+import ctypes.util  # noqa: F401
 import select
 import ssl  # noqa: F401
 import sys
