@@ -23,7 +23,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Coroutine, Iterator
-from contextlib import AbstractAsyncContextManager, AbstractContextManager, contextmanager
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, contextmanager, suppress
 from datetime import timedelta
 from functools import partial, wraps
 from inspect import iscoroutinefunction
@@ -42,7 +42,7 @@ from quorate._bridge.inbox import (
     bridged_transaction_producer,
     like,
 )
-from quorate._bridge.portal import PrefetchBuffer
+from quorate._bridge.portal import Closed, PrefetchBuffer
 from quorate._bridge.proxies import (
     AccessAdminProxy,
     AdminProxy,
@@ -217,9 +217,10 @@ class Inbox(InboxProxy[ReceivedMessage], InboxMethods, Blocking):
     ) -> None:
         expect_loop(None)
         try:
-            self._portal.call_until(
-                self.stop, self._host.work, lambda: _run_to_completion(work()), concurrency, calls.watch
-            )
+            with suppress(Closed):  # closing the client also exits the `subscribe` block
+                self._portal.call_until(
+                    self.stop, self._host.work, lambda: _run_to_completion(work()), concurrency, calls.watch
+                )
         finally:
             handlers.close()
 
