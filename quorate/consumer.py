@@ -95,7 +95,6 @@ class Inbox:
         self.broadcast = broadcast
         self._in_order = orderly or by_key
         """Whether each source of messages, which is a queue or a key, waits for its messages in flight."""
-        self._is_locking = self._in_order
         self._backoff = backoff or (KEYED_RETRIES_S if by_key else (ORDERLY_RETRY_S,) if orderly else ())
         self._consume_retries = consume_retries and not broadcast
         self._receivers = trio.lowlevel.ParkingLot()
@@ -409,7 +408,6 @@ class Inbox:
             text = 'with pop=True, order_by keeps no order between members: use subscribe(order_by="key") instead'
             self._client.log.warning(text, group=self.group)
         else:
-            self._is_locking = True
             self._membership.lock_queues(INVISIBLE_S, MEMBER_S)
 
     async def _run(
@@ -558,7 +556,7 @@ class Inbox:
             return False
         if state.paused_until and self._now() < state.paused_until:
             return False
-        return not self._is_locking or (not (self._in_order and state.in_flight) and self._now() < state.locked_until)
+        return not self._in_order or (state.in_flight == 0 and self._now() < state.locked_until)
 
     def _offer(self, assignment: MessageSource) -> None:
         if not assignment.queued and self._deliverable(assignment):

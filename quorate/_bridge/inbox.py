@@ -122,7 +122,7 @@ class InboxHost(Generic[M]):
         self._message_type = message_type
         self.inbox: Inbox
         self.prefetch: PrefetchBuffer[M] = prefetch_type(portal, self.fetch, self.put_back)
-        self.prefetch.is_lost = attrgetter("_is_lost")
+        self.prefetch.is_lost = attrgetter("_assignment.state.is_lost")
         self.stopped_at = math.inf
         self._is_open = False
         self._workers: dict[trio.CancelScope, trio.Event] = {}

@@ -6,6 +6,7 @@ handler. In a plain thread those calls block instead of suspending, so no event 
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Generator, Hashable, Sequence
 from contextlib import AbstractContextManager, suppress
@@ -156,12 +157,12 @@ class Handlers(Generic[M]):
         source, lanes = self._source, self._lanes
         if lanes is None:
             while (message := await source._next()) is not None:
-                await self._handle([message], message)
+                await self._handle(message)
             return
         while (message := await source._next(None, lanes.admit)) is not None:
             following: M | None = message
             while following is not None:
-                await self._handle([following], following)
+                await self._handle(following)
                 following = self._following(following, lanes)
 
     async def work_on_batches(self, max_messages: int, max_wait: float) -> None:
@@ -170,7 +171,7 @@ class Handlers(Generic[M]):
             if self._source._in_order:
                 await self._handle_in_order(batch)
             else:
-                await self._handle(batch, batch)
+                await self._handle_batch(batch, set())
 
     async def _handle_in_order(self, batch: list[M]) -> None:
         """Pass each retry to the handler alone, and the other messages together. None overtakes one that has failed."""
@@ -193,7 +194,7 @@ class Handlers(Generic[M]):
                 for message in parts.popleft():
                     (skipped if message._assignment in failed or message._is_lost else part).append(message)
                 if part:
-                    await self._handle(part, list(part), failed)
+                    await self._handle_batch(part, failed)
         finally:
             source._put_back(skipped + [message for part in parts for message in part])
 
@@ -205,36 +206,39 @@ class Handlers(Generic[M]):
         if self._lanes is not None:
             self._source._put_back(self._lanes.clear())
 
-    async def _handle(self, messages: list[M], argument: M | list[M], failed: set[object] | None = None) -> None:
+    async def _handle(self, message: M) -> None:
+        context, has_failed, message._is_taken = copy_context(), None, True
+        try:
+            has_failed = await _in_context(context, self.call_handler(message, message))
+        finally:
+            if has_failed is None:
+                self._interrupt([message])
+        if has_failed:
+            await _in_context(context, self._source._finish(message, has_failed=True))
+        else:  # a task that sends acknowledgements must not inherit the context
+            await self._source._finish(message)
+
+    async def _handle_batch(self, messages: list[M], failed: set[object]) -> None:
         """Call the handler, and finish the messages. `failed` collects the queues or keys that await a retry."""
         source, context = self._source, copy_context()
-        has_failed = None
+        unfinished = deque(messages)
         for message in messages:
             message._is_taken = True
         try:
-            has_failed = await _in_context(context, self.call_handler(messages[0], argument))
-        finally:
-            if has_failed is None:
-                self._interrupt(messages)
-        finished = 0
-        try:
-            for message in messages:
-                finished += 1
-                if failed is not None:
-                    if has_failed or message._level not in (None, DEAD_LETTER):
-                        failed.add(message._assignment)
-                    elif message._assignment in failed and message._level is None:
-                        source._put_back([message])  # it comes again after the earlier one, unless it is acknowledged
-                        continue
-                if has_failed:
+            has_failed = await _in_context(context, self.call_handler(messages[0], list(messages)))
+            while unfinished:
+                message = unfinished.popleft()
+                if has_failed or message._level not in (None, DEAD_LETTER):
+                    failed.add(message._assignment)
                     message._error = messages[0]._error
-                if has_failed or message._level is not None:
                     await _in_context(context, source._finish(message, has_failed=has_failed))
-                else:  # the task that sends acknowledgements must not inherit this context
+                elif failed and source._in_order and message._level is None and message._assignment in failed:
+                    source._put_back([message])  # it follows the earlier one again, unless it is acknowledged
+                else:
                     await source._finish(message)
         finally:
-            if finished < len(messages):
-                self._interrupt(messages[finished:])
+            if unfinished:
+                self._interrupt(list(unfinished))
 
     async def call_handler(self, message: M, argument: M | list[M]) -> bool:
         """Call the handler with `argument`, a message or a batch. Return True if the handler raised an exception.
@@ -271,7 +275,7 @@ class Handlers(Generic[M]):
         another consumer.
         """
         source = self._source
-        if source._now() > source._stopped_at + OVERTAKEN_S:
+        if (stopped_at := source._stopped_at) != math.inf and source._now() > stopped_at + OVERTAKEN_S:
             return None
         with source._order_lock:
             following = lanes.leave(message)
@@ -310,7 +314,7 @@ class Lanes(Generic[M]):
     def __init__(self, order_by: OrderBy[M]) -> None:
         if not callable(order_by) and order_by != "key":
             raise InvalidArgument('order_by must be "key", or a function that returns the key of a message')
-        self._key_of = order_by if callable(order_by) else _sent_key
+        self._key_of = order_by if callable(order_by) else None
         self._lanes: dict[Hashable, deque[M]] = {}
         """For each key that is being handled, the messages with that key that are waiting."""
 
@@ -320,7 +324,8 @@ class Lanes(Generic[M]):
         Otherwise, queue `message` behind the earlier messages with that key, and return False.
         """
         try:
-            message._key = key = copy_context().run(self._key_of, message)
+            key_of = self._key_of
+            message._key = key = order_key_of(message.raw) if key_of is None else copy_context().run(key_of, message)
             lane = self._lanes.get(key)
         except Exception as error:
             message._key = error  # raised later, as if by the handler
@@ -348,7 +353,3 @@ class Lanes(Generic[M]):
         waiting = [message for lane in self._lanes.values() for message in lane]
         self._lanes.clear()
         return waiting
-
-
-def _sent_key(message: ReceivedMessage) -> str | None:
-    return order_key_of(message.raw)

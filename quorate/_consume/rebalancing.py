@@ -37,7 +37,7 @@ ELECTION_S = 3.5
 LOCK_RENEW_S = 20.0
 OWNED_RENEW_S = 1.0
 OWNED_VALID_S = OWNED_LOCK_S - 2.0
-"""How long the client relies on a lock with an owner. A message can start up to a second later in another thread."""
+"""How long the client relies on a lock with an owner. It may notice the end only `PAUSE_CHECK_S` later."""
 MEMBER_S = 90.0
 """How long this process can be suspended without being dropped from its consumer group.
 
@@ -296,13 +296,14 @@ class PullMember(Member):
             if self._pauses != pauses or self._is_exclusive != was_exclusive:
                 return
             if held is not None and self._may_resume(held.state):
-                held.state.is_withheld = False
+                held.state.is_withheld = self._clock.monotonic() >= held.state.locked_until
                 self._offer_queue(held)
         self.detect_pause()
         if states and self._pauses == pauses and self._is_exclusive == was_exclusive:
             # All at once, so that a consumer that leaves after its first message commits where each queue starts.
             for state in states:
                 state.locked_until = granted_until[state.queue]
+                state.is_withheld = self._clock.monotonic() >= state.locked_until
                 self._take(state)
             log.info("queues taken", queues=[str(state.queue) for state in states])
 
