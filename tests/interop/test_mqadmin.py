@@ -7,6 +7,7 @@ import re
 
 import pytest
 
+import quorate.blocking
 from benchmarks.harness import wire
 from quorate.remoting.codes import RequestCode, ResponseCode
 
@@ -122,6 +123,17 @@ def test_query_by_key(mqadmin, topic, sent):
 def test_query_by_unique_key(mqadmin, topic, sent):
     text = mqadmin.attempt("queryMsgByUniqueKey", "-t", topic, "-i", sent["unique_key"])
     assert sent["offset_id"] in text or field(text, "Queue Offset") == sent["offset"]
+
+
+def test_messages_with_chosen_ids_are_read(mqadmin, target, suffix):
+    topic, chosen = f"Chosen_{suffix}", ["7", "order-42", "f" * 32, "0b6f6c3e-53c1-4a3b-9c55-0d7d0c5f3a11"]
+    with quorate.blocking.connect(target.namesrv) as mq:
+        for each in chosen:
+            mq.send(topic, f"body of {each}", message_id=each)
+    wire.wait_until(lambda: wire.query_route(target.namesrv, topic), 15.0, f"route of {topic}")
+    printed = mqadmin.run("printMsg", "-t", topic)  # it uses the stock pull consumer
+    for each in chosen:
+        assert f"MSGID: {each} " in printed and f"body of {each}" in printed
 
 
 def test_broker_status(mqadmin, target):
