@@ -3,8 +3,8 @@
 Each function has a Python equivalent, which is the reference implementation and is used when the extension is missing.
 `QUORATE_NATIVE=0` disables the extension, for example to compare the two.
 
-The extension relies on the GIL, and loading it turns the GIL on. So a free-threaded process does without it, unless
-`QUORATE_NATIVE=1` is set, as it is in the `quorate` command's own processes.
+The extension relies on the GIL, and loading it turns the GIL on. So a free-threaded application does without it. A node
+loads it all the same, because it gains nothing from free threading.
 """
 
 from __future__ import annotations
@@ -18,13 +18,14 @@ from types import ModuleType
 from typing import TYPE_CHECKING, Final
 
 from quorate._native import sources
+from quorate.runtime import platforms
 
 IS_LEFT_OUT: Final = os.environ.get("QUORATE_NATIVE") == "0"
 
 
 def _load() -> ModuleType | None:
     has_gil = getattr(sys, "_is_gil_enabled", lambda: True)()
-    if IS_LEFT_OUT or not (has_gil or os.environ.get("QUORATE_NATIVE") == "1"):
+    if IS_LEFT_OUT or not (has_gil or platforms.is_own_process):
         return None
     try:
         compiled = import_module("_quorate_hot")

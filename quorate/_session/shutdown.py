@@ -33,7 +33,7 @@ class Shutdown:
         """Whether the user chose the timeout."""
         self.timeout = timeout or LEAVE_S
         self._steps = 0
-        self.restart()
+        self._idle_since, self._deadline = -math.inf, 0.0
 
     def restart(self) -> None:
         """Give later steps the whole time, because the program has begun new work."""
