@@ -18,14 +18,14 @@ from types import ModuleType
 from typing import TYPE_CHECKING, Final
 
 from quorate._native import sources
-from quorate.runtime import platforms
 
 IS_LEFT_OUT: Final = os.environ.get("QUORATE_NATIVE") == "0"
 
 
 def _load() -> ModuleType | None:
     has_gil = getattr(sys, "_is_gil_enabled", lambda: True)()
-    if IS_LEFT_OUT or not (has_gil or platforms.is_own_process):
+    is_command = "quorate.cli.main" in sys.modules  # nodes also start through the `quorate` command
+    if IS_LEFT_OUT or not (has_gil or is_command):
         return None
     try:
         compiled = import_module("_quorate_hot")
