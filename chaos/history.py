@@ -254,6 +254,51 @@ class Ended(Event, tag="ended", frozen=True):
     """Event: an operator has resent all dead letters that it could find, and does nothing more."""
 
 
+class Consuming(Event, tag="consuming", frozen=True):
+    """Event: the settings with which all members of the group `by` will subscribe."""
+
+    mode: str
+    """One of `chaos.checkers.handlers.MODES`."""
+    retries: int
+    invisible_s: float = 0.0
+    buffer_bytes: int = 0
+
+
+MemberChange = Literal["joined", "left", "killed", "cut off", "disconnected", "leaderless", "back"]
+
+
+class MemberChanged(Event, tag="member", frozen=True):
+    """Event: a consumer starts or ends, or an outage does.
+
+    A "cut off" member reaches no broker, but still has its connections. A "leaderless" one may reach only followers.
+    """
+
+    what: MemberChange
+
+
+class Warned(Event, tag="warned", frozen=True):
+    """Event: a consumer's client logs a warning."""
+
+    text: str
+
+
+class Called(Event, tag="called", frozen=True):
+    """Event: the user's function begins to handle a message or a batch."""
+
+    messages: tuple[int, ...]
+    attempts: tuple[int, ...]
+    """The redelivery count of each message."""
+    buffered: int = 0
+    """The bytes that the subscription buffers, if they are limited."""
+
+
+class Returned(Event, tag="returned", frozen=True):
+    """Event: the user's function ends. It has failed if it raised an exception or was cancelled."""
+
+    messages: tuple[int, ...]
+    has_failed: bool = False
+
+
 class Overfull(Event, tag="overfull", frozen=True):
     """Event: a disk was so full that brokers may have deleted undelivered transactional or delayed messages."""
 

@@ -9,6 +9,7 @@ from typing import Final
 from chaos.checkers.delivery import Delivery, PopDelivery
 from chaos.checkers.due_times import DueTimesKept
 from chaos.checkers.hand_overs import OneWorkerPerQueue
+from chaos.checkers.handlers import Handled
 from chaos.checkers.kept import Kept
 from chaos.checkers.messages import PLAIN
 from chaos.checkers.offsets import OffsetsKept
@@ -18,6 +19,7 @@ from chaos.checkers.transactions import TransactionsSettled
 from chaos.checkers.verdict import Checker
 from chaos.workloads import held, mixed, mixed_members, offsets, ordered
 from chaos.workloads.due_times import DueTimes
+from chaos.workloads.handlers import Handlers
 from chaos.workloads.orders import Orders
 from chaos.workloads.pop import GROUP, ORDERED_GROUP, TOPIC, Pop
 from chaos.workloads.transactions import Transactions
@@ -53,5 +55,6 @@ WORKLOADS: Final[Mapping[str, tuple[type[Workload], tuple[Callable[[], Checker],
 SIMULATED: Final[Mapping[str, tuple[type[Workload], tuple[Callable[[], Checker], ...]]]] = {
     **WORKLOADS,
     held.Held.kind: (held.Held, (*(partial(Delivery, *each, is_operated=True) for each in held.GROUPS.items()), Kept)),
+    Handlers.kind: (Handlers, (Handled,)),
 }
-"""The workloads of the simulator, which include one that cannot run on real processes."""
+"""The workloads of the simulator, which include two that cannot run on real processes."""

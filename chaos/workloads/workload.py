@@ -6,7 +6,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager
 from random import Random
-from typing import ClassVar, Final, NamedTuple
+from typing import ClassVar, Final, NamedTuple, Protocol
 
 from attrs import Factory, frozen
 
@@ -20,6 +20,8 @@ from quorate.runtime.env import Clock, Env
 
 NUMBER_DIGITS: Final = 12
 REBALANCE_S: Final = 5.0
+OUTAGES: Final = ("partition", "disconnect", "pause")
+"""The ways to cut off a `Host`. "disconnect" is a partition that begins by resetting its connections."""
 
 
 class AccessPoint(NamedTuple):
@@ -41,7 +43,24 @@ class Policies(NamedTuple):
     rate: int = 0
     purges: bool = False
     features: tuple[str, ...] = ()
-    """Those of `chaos.workloads.held.FEATURES` that the `held` workload uses."""
+    """What happens in the `held` or the `handlers` workload. See their `FEATURES`."""
+    outage_s: float = 0.0
+    """How long the `handlers` workload cuts off a member."""
+
+
+class Host(Protocol):
+    """A machine for one consumer. It records the consumer's `MemberChanged` and `Warned` events."""
+
+    async def run(self, program: Callable[[Client], Awaitable[None]]) -> None:
+        """Run `program` with a client, until it returns or is killed."""
+
+    def kill(self) -> None: ...
+
+    def cut_off(self, how: str, seconds: float, keepalive_s: float) -> None:
+        """Begin one of `OUTAGES`. Connections fail after `keepalive_s` of a partition, unless that is 0."""
+
+    def observe(self) -> None:
+        """Record now whether the consumer can reach the brokers, which is otherwise polled."""
 
 
 class RaftGroups(NamedTuple):
@@ -74,6 +93,7 @@ class WorkloadContext:
     """Whether all wall clocks agree throughout the run, so that messages can be scheduled by timestamp."""
     policies: Policies = Factory(Policies)
     raft_groups: RaftGroups | None = None
+    start_host: Callable[[str], Host] | None = None
     access_point: AccessPoint | None = None
     """How to reach the cluster without `connect`."""
     connect_admin: Callable[[], AbstractAsyncContextManager[Client]] | None = None

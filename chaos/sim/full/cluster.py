@@ -24,7 +24,7 @@ from broker.storage.records import UNIT, decode_record
 from chaos.sim.full.cluster_checks import check_connections, check_keys, wrong_route
 from chaos.sim.full.operators import Operators
 from chaos.sim.full.oracle import Names, Oracle, Place, Sent, number_in
-from chaos.sim.full.plan import HELD, INITIAL_MEMBERS, MIXED, FullPlan
+from chaos.sim.full.plan import HANDLERS, HELD, INITIAL_MEMBERS, MIXED, FullPlan
 from chaos.sim.full.programs import PROGRAMS, QUEUES_MAX, Readers, Senders, Sending
 from chaos.sim.full.servers import BROKER_PORT, NAMESRV_PORT, PEER_PORT, ServerSystem
 from chaos.sim.full.workloads import DELAY_LEVELS, Workloads
@@ -39,6 +39,7 @@ from dledger.core.types import Role
 from dledger.group import RaftGroup
 
 POLL_SECONDS: Final = 0.1
+STALL_SECONDS: Final = 0.3
 REPAIR_SECONDS: Final = 30.0
 """The time limit for repairing a corrupted segment."""
 SECOND_NODE: Final = "b0"
@@ -72,6 +73,8 @@ class ClusterSystem(ServerSystem):
         self._behind_at: dict[str, float] = {}
         """The last time at which each node was seen to be down or lagging."""
         self._applied_index = 0
+        self._committed = (0, 0.0)
+        """The leader's committed position, and when it was last seen to advance or to be the end of the log."""
         self._lives: dict[str, int] = {}
         self._floor_readers: dict[str, Callable[[], None]] = {}
         self._second: BrokerNode | None = None
@@ -81,6 +84,15 @@ class ClusterSystem(ServerSystem):
     def _leader_address(self) -> str | None:
         leader = self.leader()
         return None if leader is None else f"{self._world.machines[leader].host}:{BROKER_PORT}"
+
+    def _serving(self) -> str | None:
+        """Return the name of the leader, unless its commits have stalled."""
+        leader, now = self.leader(), self._world.time.now
+        if leader is not None:
+            group = self.nodes[leader].group
+            if group.committed_position != self._committed[0] or group.committed_position == group.end_position:
+                self._committed = group.committed_position, now
+        return leader if now - self._committed[1] < STALL_SECONDS else None
 
     @property
     def entries(self) -> int:
@@ -100,7 +112,9 @@ class ClusterSystem(ServerSystem):
         if process.machine.name == "p0":
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._senders.run, process, self.namesrv)
-                nursery.start_soon(self._workloads.run, RaftGroups(self._excess_bytes, self._remove_second))
+                nursery.start_soon(
+                    self._workloads.run, RaftGroups(self._excess_bytes, self._remove_second), self._serving
+                )
         elif process.machine.name == SECOND_NODE:
             await self._run_second(process)
         else:
@@ -141,7 +155,7 @@ class ClusterSystem(ServerSystem):
             transaction_check_interval_ms=1_500,
             transaction_timeout_ms=1_000,
             # Longer than clients trust a lock, but short enough to free a dead client's queues before the run ends.
-            lock_lease_ms=45_000,
+            lock_lease_ms=60_000 if HANDLERS in self._plan.workloads else 45_000,
             **settings,
         )
 

@@ -205,25 +205,9 @@ class Nemesis:
 
     # Network
 
-    def _cut(self, pairs: list[tuple[str, str]], seconds: float) -> None:
-        self._world.counts["partitions"] += 1
-        for origin, target in pairs:
-            self._network.cut(origin, target)
-
-        def heal() -> None:
-            self._note("a partition ends")
-            for origin, target in pairs:
-                self._network.heal(origin, target)
-
-        self._later(seconds, heal)
-
-    def _others(self, name: str) -> list[str]:
-        return [machine.host for each, machine in self._world.machines.items() if each != name]
-
     def _partition(self, fault: Fault, name: str, rng: Random) -> None:
         self._note(f"{name} is partitioned for {fault.seconds} s")
-        host = self._machine(name).host
-        self._cut([pair for other in self._others(name) for pair in ((host, other), (other, host))], fault.seconds)
+        self._world.partition(self._world.links_of(name), fault.seconds)
 
     def _isolate(self, fault: Fault, name: str, rng: Random) -> None:
         """Partition a node from its Raft peers but not from clients.
@@ -233,29 +217,25 @@ class Nemesis:
         self._note(f"{name} is partitioned from its peers for {fault.seconds} s")
         host = self._machine(name).host
         peers = [self._machine(each).host for each in self._world.plan.members if each != name]
-        self._cut([pair for peer in peers for pair in ((host, peer), (peer, host))], fault.seconds)
+        self._world.partition([pair for peer in peers for pair in ((host, peer), (peer, host))], fault.seconds)
 
     def _one_way(self, fault: Fault, name: str, rng: Random) -> None:
         seconds = fault.seconds
         host = self._machine(name).host
-        others = self._others(name)
+        others = [other for other in self._network.hosts if other != host]
         if rng.random() < 0.5:
             others = [rng.choice(others)]
         if rng.random() < 0.5:
             self._note(f"{name} cannot send to {others} for {seconds} s")
-            self._cut([(host, other) for other in others], seconds)
+            self._world.partition([(host, other) for other in others], seconds)
         else:
             self._note(f"{name} cannot receive from {others} for {seconds} s")
-            self._cut([(other, host) for other in others], seconds)
+            self._world.partition([(other, host) for other in others], seconds)
 
     def _reset(self, fault: Fault, name: str, rng: Random) -> None:
         host = self._machine(name).host
         self._note(f"connections of {name} are reset")
-        for each in list(self._network.streams):
-            if each.local[0] == host and rng.random() < 0.7:
-                each.reset()
-                if each.other is not None:
-                    each.other.reset()
+        self._network.reset_connections(host, lambda: rng.random() < 0.7)
 
     # Disks
 

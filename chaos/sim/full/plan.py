@@ -7,11 +7,14 @@ from typing import Any, ClassVar, Final, Literal
 
 from attrs import evolve, frozen
 
+from chaos.checkers.handlers import MODES
 from chaos.sim.randomness import stream
 from chaos.sim.scenario import RunPlan
+from chaos.workloads import handlers
 from chaos.workloads.catalogue import SIMULATED, WORKLOADS
 from chaos.workloads.held import FEATURES, Held
 from chaos.workloads.mixed import Mixed
+from chaos.workloads.workload import OUTAGES
 from dledger.core.config import RaftConfig
 
 SECONDS_OF_FAULTS: Final = {"groups": 15.0, "cluster": 12.0}
@@ -35,6 +38,9 @@ MIXED_SECONDS_TO_SETTLE: Final = 180.0
 HELD: Final = Held.kind
 HELD_EVERY: Final = 10
 """One seed in this many runs the "held" workload."""
+HANDLERS: Final = handlers.Handlers.kind
+HANDLERS_EVERY: Final = 10
+"""One seed in this many runs the "handlers" workload."""
 DRAWN: Final = tuple(name for name in WORKLOADS if name not in ("orders", MIXED))
 """The names of the optional workloads that a cluster simulation picks from at random.
 
@@ -161,7 +167,9 @@ class FullPlan(RunPlan):
     purges: bool = False
     """These four are the `Policies` of the "mixed" workload."""
     features: tuple[str, ...] = ()
-    """What happens in the "held" workload, from `chaos.workloads.held.FEATURES`."""
+    """What happens in the "held" or the "handlers" workload. See their `FEATURES`."""
+    outage_s: float = 0.0
+    """How long the "handlers" workload cuts off a member."""
     delete_when_full: bool = True
     hot_bytes: int = 0
     """How much of the end of its log a broker assumes to be in the page cache, or 0 for the real figure."""
@@ -184,7 +192,7 @@ class FullPlan(RunPlan):
 
     @property
     def seconds_to_settle(self) -> float:
-        return MIXED_SECONDS_TO_SETTLE if {MIXED, HELD} & {*self.workloads} else SECONDS_TO_SETTLE
+        return MIXED_SECONDS_TO_SETTLE if {MIXED, HELD, HANDLERS} & {*self.workloads} else SECONDS_TO_SETTLE
 
     def lengths(self, kind: str) -> tuple[float, ...]:
         return LENGTHS.get(kind, ANY_LENGTH)
@@ -202,8 +210,9 @@ class FullPlan(RunPlan):
             return f"names of groups have {NAME_LENGTH_MIN} to {GROUP_LENGTH_MAX} characters"
         if unknown := sorted(set(self.workloads) - SIMULATED.keys()):
             return f"unknown workload {unknown[0]!r}; known are {', '.join(SIMULATED)}"
-        if unknown := sorted(set(self.features) - FEATURES.keys()):
-            return f"unknown feature {unknown[0]!r}; known are {', '.join(FEATURES)}"
+        features = handlers.CHOICES if HANDLERS in self.workloads else tuple(FEATURES)
+        if unknown := sorted({*self.features} - {*FEATURES, *handlers.CHOICES}):
+            return f"unknown feature {unknown[0]!r}; known are {', '.join(features)}"
         return None
 
     def describe(self) -> str:
@@ -211,6 +220,7 @@ class FullPlan(RunPlan):
         names = f", names of {self.topic_letters} and {self.group_letters} characters" if self.kind == "cluster" else ""
         names += f", {' and '.join(self.workloads)}" if self.workloads else ""
         names += f" ({', '.join(self.features)})" if self.features else ""
+        names += f", an outage of {self.outage_s:g} s" if self.outage_s else ""
         return (
             f"{self.kind}, {self.spares} spares, flush={self.flush}, latency {self.latency * 1000:.1f} ms, "
             f"late {self.jitter:.1%}, drift {self.drift:.1%}, sync {self.sync_seconds * 1000:.1f} ms, segments of "
@@ -233,6 +243,8 @@ def draw_plan(seed: int) -> FullPlan:
     plan = draw_wide(seed) if seed % 4 == 0 else _narrowed(draw_wide(seed))
     if seed % HELD_EVERY == 6:
         return with_holds(plan)
+    if seed % HANDLERS_EVERY == 5:
+        return with_handlers(plan)
     rng = stream(seed, "mistakes")
     return evolve(plan, kinds=(*plan.kinds, *(kind for kind in MISTAKES if rng.random() < MISTAKE_SHARE)))
 
@@ -295,6 +307,34 @@ def with_holds(plan: FullPlan) -> FullPlan:
         kinds=tuple(kinds),
         workloads=(HELD,),
         features=tuple(name for name, share in FEATURES.items() if rng.random() < share),
+    )
+
+
+def with_handlers(plan: FullPlan) -> FullPlan:
+    """Derive the settings for the "handlers" workload: a mode, and an outage that is about as long as a timeout."""
+    rng = stream(plan.seed, "handlers plan")
+    mode = "by key" if rng.random() < 0.25 else rng.choice(list(MODES))
+    outage = rng.choices(OUTAGES, (2, 1, 1))[0]
+    features = (mode, outage, *(name for name, share in handlers.FEATURES.items() if rng.random() < share))
+    invisible_s = handlers.invisible_time(features)
+    short_s = min(MODES[mode].closed_s, 4.0)
+    timeouts = (invisible_s / 2, invisible_s) if invisible_s else (30.0, 60.0 if mode == "orderly" else short_s)
+    timeout_s = rng.choices((short_s, *timeouts), (1, 1, 2) if mode == "orderly pop" else (3, 1, 1))[0]
+    outage_s = round(max(0.3, timeout_s + rng.uniform(-3.0, 5.0)), 1)
+    kinds = rng.sample([kind for kind in KINDS if kind not in TOPIC_FAULTS], rng.randint(1, 3))
+    return evolve(
+        plan,
+        kind="cluster",
+        retention_bytes=0,
+        retention_seconds=72 * 3600.0,
+        rate=0.2,
+        record_bytes_max=400,
+        fault_interval=rng.choice((3.0, 8.0, 30.0)),
+        fault_seconds=handlers.START_S + outage_s + 4.0,
+        kinds=tuple(dict.fromkeys((rng.choice(("kill", "partition")), *kinds))),
+        workloads=(HANDLERS,),
+        features=features,
+        outage_s=outage_s,
     )
 
 

@@ -298,7 +298,7 @@ class Readers:
         late: dict[quorate.MessageQueue, list[int]] = {}
         """Offset commits that were retried or got no response. They may still take effect, even after later commits."""
         while True:
-            await clock.sleep(rng.expovariate(4.0))
+            await clock.sleep(rng.expovariate(min(4.0, 2 * self._world.plan.rate)))
             try:
                 queue = rng.choice(await marks.queues(self._names.topic))
                 if rng.random() < 0.5:

@@ -9,12 +9,14 @@ from __future__ import annotations
 from collections import defaultdict, deque
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager
+from functools import partial
 from typing import Final
 
 import trio
 
 from chaos.checkers.verdict import Checker
 from chaos.history import Event, Expired, Hidden, History, Misdated, Overfull, Received, Removed, Sending
+from chaos.sim.full.hosts import MemberHost
 from chaos.sim.full.oracle import DRIFT_SHARE, EARLY_SECONDS_MAX, Unread
 from chaos.sim.full.plan import HELD, MIXED
 from chaos.sim.full.programs import PROGRAMS, connect
@@ -76,8 +78,8 @@ class Workloads:
         self._ahead = -1.0
         self.ahead(0.0)
 
-    async def run(self, raft_groups: RaftGroups) -> None:
-        """Run all workloads until cancelled."""
+    async def run(self, raft_groups: RaftGroups, serving: Callable[[], str | None]) -> None:
+        """Run all workloads until cancelled. `serving()` returns the leader's name, or None if no node can commit."""
         plan = self._world.plan
         names = plan.workloads
         if not names:
@@ -97,8 +99,11 @@ class Workloads:
                     bytes_max=plan.record_bytes_max,
                     delay_levels=parse_levels(DELAY_LEVELS),
                     are_wall_clocks_right=not plan.drift and not {"wall clock", "all clocks"} & {*plan.kinds},
-                    policies=Policies(plan.holds_unread, plan.reserve_s, plan.consume_rate, plan.purges, plan.features),
+                    policies=Policies(
+                        plan.holds_unread, plan.reserve_s, plan.consume_rate, plan.purges, plan.features, plan.outage_s
+                    ),
                     raft_groups=raft_groups,
+                    start_host=partial(MemberHost, self._world, self._history, self._namesrv, serving),
                     access_point=AccessPoint(process.env, [self._namesrv], Credentials()),
                 )
                 workload = SIMULATED[name][0](context)

@@ -147,6 +147,8 @@ class SimLogger(Logger):
             self._world.contained(self._node, CONTAINED_EVENTS[event], sys.exc_info()[1])
         elif event in self._world.log_listeners:
             self._world.log_listeners[event](self._node, fields)
+        elif level == "warning" and self._node in self._world.warning_listeners:
+            self._world.warning_listeners[self._node](event)
         if level != "debug" or self._world.keeps_trace:
             text = " ".join([event, *(f"{key}={value!r}" for key, value in {**self._fields, **fields}.items())])
             if level == "debug":
@@ -176,6 +178,8 @@ class World:
 
         Each callback receives the node's name and the key-value pairs of the message.
         """
+        self.warning_listeners: dict[str, Callable[[str], object]] = {}
+        """Callbacks that receive the text of each warning, keyed by the name of the machine that logs it."""
         self.violation: str | None = None
         self.at_seconds = 0.0
         self.standing: tuple[str, ...] = ()
@@ -280,6 +284,7 @@ class World:
         """Stop the run and kill all processes, without waiting for their worker threads."""
         self.scope.cancel()
         for machine in self.machines.values():
+            machine.clock.is_retired = True
             if machine.process is not None:
                 machine.process.die(power=False, rng=self.rng)
 
@@ -323,7 +328,24 @@ class World:
             left = POLL_SECONDS if machine.is_spare else machine.restart_at - self.time.now
             await trio.sleep(min(POLL_SECONDS, left))
 
-    # Process faults
+    # Faults
+
+    def links_of(self, name: str) -> list[tuple[str, str]]:
+        """Return both directions of every link of a machine, as pairs of hosts."""
+        host = self.machines[name].host
+        return [pair for other in self.network.hosts if other != host for pair in ((host, other), (other, host))]
+
+    def partition(self, links: list[tuple[str, str]], seconds: float) -> None:
+        self.counts["partitions"] += 1
+        for origin, target in links:
+            self.network.cut(origin, target)
+
+        def heal() -> None:
+            self.note("!!", "a partition ends")
+            for origin, target in links:
+                self.network.heal(origin, target)
+
+        self.event_queue.call_after(seconds, heal)
 
     def kill_process(self, name: str, *, power: bool, down_seconds: float) -> None:
         """Kill a machine's process or cut its power. The process restarts after `down_seconds`."""

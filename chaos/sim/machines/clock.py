@@ -100,7 +100,7 @@ class _Timed(AbstractContextManager[trio.CancelScope]):
         self._scope = trio.CancelScope()
 
     def set(self) -> None:
-        self._scope.deadline = self._clock.to_world(self._deadline)
+        self._scope.deadline = -math.inf if self._clock.is_retired else self._clock.to_world(self._deadline)
 
     def stop(self) -> None:
         self._scope.deadline = math.inf
@@ -137,6 +137,8 @@ class NodeClock:
         self.stepped_at = -1.0
         """The virtual time at which the wall clock was last stepped, or -1 if it never was."""
         self.is_paused = False
+        self.is_retired = False
+        """If set, new timers expire at once. A killed client then wastes no time on a shutdown that has no effect."""
         self.open_scopes: dict[_Timed, None] = {}
 
     # The Clock interface

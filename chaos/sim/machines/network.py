@@ -425,6 +425,14 @@ class Network:
         for origin, target in list(self._links):
             self.heal(origin, target)
 
+    def reset_connections(self, host: str, is_chosen: Callable[[], bool]) -> None:
+        """Reset both ends of each connection of `host` for which `is_chosen()` is true."""
+        for each in list(self.streams):
+            if each.local[0] == host and is_chosen():
+                each.reset()
+                if each.other is not None:
+                    each.other.reset()
+
     def is_open(self, origin: str, target: str) -> bool:
         """Return whether `origin` can reach `target`: the target machine is up, and neither direction is
         partitioned."""

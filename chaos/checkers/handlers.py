@@ -1,0 +1,248 @@
+"""Checks what the user's function sees of a consumer group, against the guarantees of the group's mode."""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from typing import ClassVar, Final, NamedTuple
+
+from attrs import Factory, define
+
+from chaos.checkers.verdict import Checker, Verdict
+from chaos.history import Called, Consuming, DeadLettered, Event, MemberChanged, Returned, Sending, Sent, Warned
+
+RECOVERY_S: Final = 3.0
+"""An outage counts as this much longer, because a client must reconnect and find the leader."""
+MARGIN_S: Final = 1.0
+
+
+class Guarantees(NamedTuple):
+    """What a way of subscribing guarantees, besides delivery and the retry limit."""
+
+    is_ordered: bool = False
+    is_overtaken: bool = False
+    """Whether later messages of a key may overtake one that has failed."""
+    commit_s: float = math.inf
+    """How soon the outcome of a call is stored. Infinite if even a clean stop may repeat messages."""
+    stores_attempts: bool = True
+    is_popped: bool = False
+    """Whether a message loses an attempt when its member dies or is cut off."""
+    closed_s: float = 30.0
+    """How long a member keeps its messages without connections."""
+    silent_s: float = 30.0
+    """How long it keeps them if its connections are silent, unless half of `invisible_time` applies."""
+    starts_s: float = math.inf
+    """How long it may go on starting calls in an outage."""
+
+
+_POP: Final = Guarantees(commit_s=1.0, is_popped=True, closed_s=1.0)
+MODES: Final = {
+    "pull": Guarantees(),
+    "pull by key": Guarantees(is_ordered=True, is_overtaken=True, closed_s=6.0, starts_s=4.0),
+    "orderly": Guarantees(is_ordered=True, commit_s=6.0, stores_attempts=False, starts_s=30.0),
+    "pop": _POP,
+    "pop by key": _POP._replace(is_ordered=True, is_overtaken=True),  # unless the client warns that it is not
+    "orderly pop": _POP._replace(is_ordered=True, stores_attempts=False),
+    "broadcast": Guarantees(is_ordered=True, is_overtaken=True, commit_s=0.0, closed_s=math.inf, silent_s=math.inf),
+    "by key": Guarantees(is_ordered=True, commit_s=1.0, closed_s=6.0, starts_s=4.0),
+}
+
+
+@define
+class _Member:
+    """When a member could not store its progress, and when it may have lost its messages."""
+
+    outages: list[tuple[float, float, float]] = Factory(list)
+    """The start, the end, and the time from which others may have its messages. Death is an endless outage."""
+    away_since: float = math.inf
+    """Since when it has certainly reached no broker."""
+    refused_at: float = -math.inf
+    is_steady: bool = True
+    """Whether it was never cut off. Otherwise, its commits may arrive after those of its successor."""
+
+    def begin_outage(self, at: float, keeps_s: float) -> None:
+        since, lost_at = at, math.inf
+        self.is_steady &= not keeps_s
+        if self.outages and self.outages[-1][1] >= at:
+            since, _, lost_at = self.outages.pop()
+        self.outages.append((since, math.inf, min(lost_at, since + keeps_s)))
+
+    def end_outage(self, at: float) -> None:
+        if self.outages and self.outages[-1][1] == math.inf:
+            since, _, lost_at = self.outages.pop()
+            self.outages.append((since, at + RECOVERY_S, lost_at))
+
+    def was_away(self, since: float, until: float) -> bool:
+        return any(start <= until and since <= end for start, end, _ in self.outages)
+
+    def losses(self, since: float, until: float) -> int:
+        return sum(max(since, lost_at) <= min(until, end) for _, end, lost_at in self.outages)
+
+
+@define
+class _Progress:
+    """The calls for one message in a group, or in one member of a broadcast."""
+
+    failures: list[Returned] = Factory(list)
+    attempt: int = 0
+    last: Returned | None = None
+    is_finished: bool = False
+
+
+class Handled(Checker):
+    """Checks order and overlap per key, attempts, repeats, buffered bytes and progress.
+
+    A key's messages must be sent one after another. It keeps every message's calls, so it suits only short runs.
+    """
+
+    name: ClassVar[str] = "handled"
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._group = Consuming(0.0, "", "pull", 0)
+        self._mode = Guarantees()
+        self._members: defaultdict[str, _Member] = defaultdict(_Member)
+        self._present: dict[str, None] = {}
+        self._sending: dict[int, Sending] = {}
+        self._stored: defaultdict[str, list[int]] = defaultdict(list)
+        """The acknowledged messages of each key, in order."""
+        self._doubtful: set[int] = set()
+        """Messages whose sends have failed. They may be stored at any time, or never."""
+        self._progress: defaultdict[tuple[str, int], _Progress] = defaultdict(_Progress)
+        self._running: dict[tuple[str, tuple[int, ...]], Called] = {}
+        self._calls = 0
+
+    def feed(self, event: Event) -> None:
+        match event:
+            case Consuming():
+                self._group, self._mode = event, MODES[event.mode]
+            case Sending():
+                self._sending[event.message] = event
+            case Sent(outcome="done"):
+                self._stored[self._sending[event.message].key].append(event.message)
+            case Sent():
+                self._doubtful.add(event.message)
+            case Warned() if self._group.mode == "pop by key" and "order_by" in event.text:
+                self._mode = _POP
+            case Warned(text="message kept for another try"):  # a broker has refused a retry or a dead letter
+                self._members[event.by].refused_at = event.at
+            case MemberChanged():
+                self._changed(event)
+            case Called():
+                self._called(event)
+            case Returned():
+                self._returned(event)
+            case DeadLettered():
+                if not self._may_be_dead(event.message, event.at):
+                    self.fail(f"message {event.message} is a dead letter before its last attempt", event)
+                self._progress["", event.message].is_finished = True
+
+    def _changed(self, event: MemberChanged) -> None:
+        member, mode = self._members[event.by], self._mode
+        member.away_since = min(member.away_since, event.at) if event.what in ("cut off", "disconnected") else math.inf
+        match event.what:
+            case "joined":
+                self._present[event.by] = None
+            case "left":
+                del self._present[event.by]
+            case "killed":
+                del self._present[event.by]
+                member.begin_outage(event.at, 0.0)
+                self._running = {key: call for key, call in self._running.items() if call.by != event.by}
+            case "disconnected":
+                member.begin_outage(event.at, mode.closed_s)
+            case "cut off" | "leaderless":
+                member.begin_outage(event.at, self._group.invisible_s / 2 or mode.silent_s)
+            case "back":
+                member.end_outage(event.at)
+
+    def _reader(self, member: str) -> str:
+        """Return the name under which a member's progress is kept. Only in a broadcast does each have its own."""
+        return member if self._group.mode == "broadcast" else ""
+
+    def _called(self, call: Called) -> None:
+        self._calls += 1
+        if call.buffered > self._group.buffer_bytes:
+            self.fail(f"{call.by} buffers {call.buffered} bytes, and its limit is {self._group.buffer_bytes}", call)
+        if self.shortest(call.at - self._members[call.by].away_since) > self._mode.starts_s + MARGIN_S:
+            self.fail(f"{call.by} starts a call more than {self._mode.starts_s:g} s after it was cut off", call)
+        for index, (message, attempt) in enumerate(zip(call.messages, call.attempts, strict=True)):
+            self._check_attempt(call, message, attempt)
+            if self._mode.is_ordered and not (attempt and self._mode.is_overtaken):
+                self._check_overlap(call, message)
+                self._check_order(call, message, call.messages[:index])
+        self._running[call.by, call.messages] = call
+
+    def _check_attempt(self, call: Called, message: int, attempt: int) -> None:
+        progress, mode = self._progress[self._reader(call.by), message], self._mode
+        what = f"{call.by} gets message {message} with {attempt} earlier attempts"
+        if attempt > self._group.retries and not any(self._was_kept(each, call.at) for each in progress.failures[-1:]):
+            self.fail(f"{what}, but the limit is {self._group.retries} retries", call)
+        elif attempt > self._attempts_used(message, call.at):
+            self.fail(f"{what}, but it has failed {len(progress.failures)} times", call)
+        if (last := progress.last) is None or mode.commit_s == math.inf or message in self._doubtful:
+            return
+        is_repeat = not last.has_failed or (mode.stores_attempts and attempt <= progress.attempt)
+        # An unordered pop retries a copy, so the original also returns if its acknowledgement is lost.
+        outcomes = [last, *progress.failures] if mode == _POP else [last] if mode.commit_s else []
+        if is_repeat and not any(self._members[one.by].was_away(one.at, one.at + mode.commit_s) for one in outcomes):
+            self.fail(f"{what}, although {last.by} had time to store the outcome of that attempt", last, call)
+
+    def _was_kept(self, failure: Returned, at: float) -> bool:
+        """Return whether the brokers may have been unable to store a failed message as a dead letter."""
+        member = self._members[failure.by]
+        return member.refused_at >= failure.at or member.was_away(failure.at, at)
+
+    def _check_overlap(self, call: Called, message: int) -> None:
+        key = self._sending[message].key
+        for other in self._running.values():
+            if self._reader(other.by) != self._reader(call.by) or self._members[other.by].losses(other.at, call.at):
+                continue
+            for each, attempt in zip(other.messages, other.attempts, strict=True):
+                if self._sending[each].key == key and not (attempt and self._mode.is_overtaken):
+                    self.fail(f"{key} overlaps: {call.by} gets {message} while {other.by} has {each}", other, call)
+
+    def _check_order(self, call: Called, message: int, before: tuple[int, ...]) -> None:
+        """Check that a key's earlier messages are finished, or come `before` the message in its batch."""
+        key, latest = self._sending[message].key, -math.inf
+        for earlier in self._stored[key]:
+            if earlier >= message or earlier in before:
+                continue
+            progress = self._progress[self._reader(call.by), earlier]
+            is_passed = progress.is_finished or (self._mode.is_overtaken and bool(progress.failures))
+            if progress.last is not None and not self._mode.is_overtaken and self._members[progress.last.by].is_steady:
+                is_passed = is_passed and progress.last.at >= latest  # a repeat must go on with the next message
+                latest = max(latest, progress.last.at)
+            if not (is_passed or self._may_be_dead(earlier, call.at)):
+                self.fail(f"{key} skips: {call.by} gets {message} before {earlier} is finished", call)
+                return
+
+    def _returned(self, event: Returned) -> None:
+        call = self._running.pop((event.by, event.messages), None)
+        for message, attempt in zip(call.messages, call.attempts, strict=True) if call else ():
+            progress = self._progress[self._reader(event.by), message]
+            progress.last, progress.attempt = event, attempt
+            progress.failures += [event] * event.has_failed
+            progress.is_finished |= not event.has_failed or self._group.mode == "broadcast"
+
+    def _attempts_used(self, message: int, at: float) -> int:
+        """Return how many attempts a message can have lost."""
+        since = self._sending[message].at
+        losses = sum(member.losses(since, at) for member in self._members.values()) if self._mode.is_popped else 0
+        return len(self._progress["", message].failures) + losses
+
+    def _may_be_dead(self, message: int, at: float) -> bool:
+        return self._attempts_used(message, at) > self._group.retries
+
+    def awaited(self) -> str | None:
+        for reader in dict.fromkeys(map(self._reader, self._present or ("",))):
+            stored = (message for messages in self._stored.values() for message in messages)
+            if left := [message for message in stored if not self._progress[reader, message].is_finished]:
+                return f"{reader or 'the group'} has not finished {len(left)} messages, first {min(left)}"
+        return None
+
+    def finish(self) -> Verdict:
+        if (missing := self.awaited()) is not None:
+            self.fail(missing)
+        sentence = f"{self._calls:,} calls kept the guarantees of the mode {self._group.mode!r}"
+        return self.verdict(sentence, {"calls": self._calls}, has_evidence=self._calls > 0)
