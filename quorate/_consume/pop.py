@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 from collections import deque
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from operator import attrgetter
 from typing import TYPE_CHECKING, Final, Protocol
 
 import trio
@@ -241,6 +242,9 @@ class LeaseOwner(Protocol):
     demand: Demand
     is_stopped: bool
 
+    def held_until(self, lease: Lease) -> float:
+        """Return the monotonic time until which no other consumer can have a message, as far as is known now."""
+
     def finished(self, batch: PopBatch, lease: Lease | None) -> None:
         """Acknowledge a message of `batch` that user code has finished.
 
@@ -298,7 +302,7 @@ class PopBatch:
 
     @property
     def locked_until(self) -> float:
-        return min((lease.ends_at[0] for lease in self.leases), default=0.0)
+        return self._member.held_until(min(self.leases, key=attrgetter("ends_at"))) if self._leases else 0.0
 
     def is_passed(self, offset: int) -> bool:
         return False  # messages are acknowledged one by one, so none holds back another

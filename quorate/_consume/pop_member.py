@@ -380,6 +380,10 @@ class PopMember(Member):
         by_queue: dict[MessageQueue, list[Lease]] = {}
         for popped in found:
             by_queue.setdefault(popped.queue, []).append(Lease(popped, ends_at))
+        # A broker hands out an ordered queue only if nobody has its messages, so any that are still here were lost.
+        for batch in self._batches if self.orderly else ():
+            for lease in list(batch.leases) if batch.queue in by_queue else ():
+                batch.forget(lease)
         for leases in by_queue.values():
             batch = PopBatch(self, poller.topic, leases)
             self.demand.ready += len(leases)
@@ -467,8 +471,16 @@ class PopMember(Member):
     def _deadline(self, seconds: float) -> tuple[float, float]:
         return self._clock.monotonic() + seconds, self._clock.wall_ms() / 1000 + seconds
 
+    def held_until(self, lease: Lease) -> float:
+        """A broker releases an owned message when the connections close, or have been silent for half of its time."""
+        if not lease.popped.is_owned:
+            return lease.ends_at[0]
+        confirmed_at = lease.ends_at[0] - self._invisible_s
+        return confirmed_at + self._invisible_s / 2 if confirmed_at > self._client.attachments.detached_at else 0.0
+
     async def _renew_leases(self, nursery: trio.Nursery) -> None:
         """Confirm the owned messages, and renew any other once half of its time has passed. Runs until cancelled."""
+        detached_at = self._client.attachments.detached_at
         while True:
             await self._clock.sleep(min(RENEW_CHECK_S, self._invisible_s / 4))
             self.detect_pause()
@@ -478,6 +490,9 @@ class PopMember(Member):
                 for lease in batch.leases:
                     if not lease.popped.is_owned and lease.changed is None and _is_expired(lease, soon):
                         self._client.start_soon(self._renew, batch, lease)
+            if self._client.attachments.detached_at > detached_at:
+                detached_at = self._client.attachments.detached_at
+                self.owner.confirm_soon()
             for broker_name in self.owner.take_due():
                 nursery.start_soon(self._confirm, broker_name)
 

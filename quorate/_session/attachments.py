@@ -45,6 +45,8 @@ class Attachments:
         """The invisible time and the longest pause of each owner, by token."""
         self._wakeups: dict[str, trio.Event] = {}
         """For each broker that has a task, the event that makes it send a request now."""
+        self.detached_at = -math.inf
+        """The monotonic time at which the last open connection ended. The owners may have lost their messages then."""
         routes.on_change.append(lambda _topic: self._start_tasks())
 
     def attach(self, token: str, invisible_s: float, max_pause_s: float) -> None:
@@ -65,6 +67,8 @@ class Attachments:
     def _lost(self, address: str, _connection: Connection) -> None:
         if address in self._wakeups:
             self._wakeups[address].set()
+            if not any(self._pool.connection(other) for other in self._wakeups if other != address):
+                self.detached_at = self._clock.monotonic()
 
     def _start_tasks(self) -> None:
         for address in self._routes.broker_addresses() if self._owners else ():

@@ -12,7 +12,7 @@ import trio
 
 import quorate
 from quorate.errors import Unavailable
-from tests.support.client.events import Seen, send_events, worker
+from tests.support.client.events import Link, Seen, send_events, worker
 from tests.support.client.whole_cluster import whole_cluster
 from tests.support.env import wait_until
 
@@ -62,6 +62,24 @@ async def test_an_orderly_pop_worker_continues_after_an_outage_of_any_length(tmp
             client._instance.call_group = cut_off
             await wait_until(lambda: seen.count == 20, limit=200)
     seen.check(20, may_repeat=True)
+
+
+@pytest.mark.parametrize(("outage", "seconds"), [(Link.kill, 0), (Link.pause, 15)], ids=["closed", "silent"])
+async def test_an_orderly_pop_worker_starts_no_message_that_it_may_have_lost(tmp_path, outage, seconds):
+    seen = Seen()
+    async with whole_cluster(tmp_path) as (mq, namesrv, _):
+        await send_events(mq, "a", 30)
+        async with worker(namesrv, partial(seen.handle, seconds=1), PULL | ORDERLY["pop"]) as (client, inbox):
+            inbox._membership.demand.count = lambda: 32
+            await wait_until(lambda: len(seen.calls) > 1)
+            outage(link := Link(client))
+            await trio.sleep(seconds + 0.1)
+            started = len(seen.calls)
+            await trio.sleep(5)
+            link.resume()
+            assert len(seen.calls) == started
+            await wait_until(lambda: seen.count == 30, limit=60)
+    seen.check(30, may_repeat=True)
 
 
 @both_orderly_modes
