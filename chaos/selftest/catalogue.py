@@ -8,7 +8,7 @@ from typing import Final
 
 from attrs import frozen
 
-from chaos.selftest import brokers, cores, deliveries, ledger, pops, transactions
+from chaos.selftest import brokers, cores, deliveries, handlers, ledger, pops, transactions
 from chaos.selftest.injection import InjectedBug, violation
 from dledger.core.raft import Raft
 from quorate.runtime.clock import Stopwatch
@@ -89,14 +89,14 @@ def _of_programs(bug: InjectedBug) -> Bug:
     )
 
 
+OF_PROGRAMS: Final = tuple(
+    bug for module in (ledger, brokers, transactions, pops, deliveries, handlers) for bug in module.INJECTED
+)
 BUGS: Final = {
     bug.name: bug
     for bug in (
         *(_of_core(core, first) for core, first in cores.INJECTED.items()),
-        *map(
-            _of_programs,
-            (*ledger.INJECTED, *brokers.INJECTED, *transactions.INJECTED, *pops.INJECTED, *deliveries.INJECTED),
-        ),
+        *map(_of_programs, OF_PROGRAMS),
     )
 }
 

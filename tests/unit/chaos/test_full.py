@@ -18,8 +18,7 @@ from broker.state.offsets import FormerOffsets
 from broker.state.staging import Staging
 from chaos import commands
 from chaos.commands import chaos_group
-from chaos.selftest import brokers, deliveries, ledger, pops, transactions
-from chaos.selftest.catalogue import look_for
+from chaos.selftest.catalogue import OF_PROGRAMS, look_for
 from chaos.selftest.cores import MessagesNotHeld
 from chaos.selftest.injection import InjectedBug, small
 from chaos.sim.full import groups, programs
@@ -280,19 +279,7 @@ def test_a_leader_that_only_clients_reach_is_replaced_and_violates_nothing() -> 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "bug",
-    [
-        pytest.param(each, id=each.inject.__name__)
-        for each in (
-            *brokers.INJECTED,
-            *ledger.INJECTED,
-            *transactions.INJECTED,
-            *pops.INJECTED,
-            *deliveries.INJECTED,
-        )
-    ],
-)
+@pytest.mark.parametrize("bug", OF_PROGRAMS, ids=lambda bug: bug.inject.__name__)
 def test_an_injected_bug_is_found(bug: InjectedBug) -> None:
     """The bug's recorded seed or one of the next few must find it, since code changes can shift the random draws."""
     assert look_for(bug.inject.__name__).seed is not None, "look for another seed: quorate chaos selftest --anew"

@@ -12,12 +12,10 @@ from click.testing import CliRunner
 
 from broker.produce.duplicates import Duplicates
 from chaos.commands import chaos_group
-from chaos.selftest import brokers, catalogue, commands, deliveries, injection, ledger, pops, transactions
-from chaos.selftest.catalogue import BUGS, NEXT_SEEDS, Found, look_for
+from chaos.selftest import catalogue, commands, injection
+from chaos.selftest.catalogue import BUGS, NEXT_SEEDS, OF_PROGRAMS, Found, look_for
 from chaos.selftest.injection import InjectedBug, Patches
 from chaos.sim.full.plan import FullPlan
-
-OF_PROGRAMS = (*ledger.INJECTED, *brokers.INJECTED, *transactions.INJECTED, *pops.INJECTED, *deliveries.INJECTED)
 
 
 class Noted(Patches):
