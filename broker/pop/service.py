@@ -350,9 +350,19 @@ class PopService:
         where = request.group, topic, queue_id
         is_shared = topic != request.topic and holds_pull_retries(self._state.tables, topic)
         limits = _POP_RETRIES if is_shared else pop.wanted, messages_max, bytes_max
-        if request.is_ordered:
-            return self._ordered.select(*where, *limits, attempt_id=request.attempt_id)
-        return self._selector.select(*where, *limits)
+        if not request.is_ordered:
+            return self._selector.select(*where, *limits)
+        if self._is_overtaken(request):
+            return None
+        return self._ordered.select(*where, *limits, attempt_id=request.attempt_id)
+
+    def _is_overtaken(self, request: PopRequest) -> bool:
+        """Return whether a retry of this ordered pop has arrived first. Its receipts must not be replaced."""
+        owner = request.owner
+        return owner is not None and any(
+            lease.attempt_id == request.attempt_id and lease.owner is not None and lease.owner.serial > owner.serial
+            for lease in self._state.tables.pop_leases.of_owner(owner.token)
+        )
 
     async def _search_cold(self, pop: _Pop, needed: DiskNeeded) -> None:
         selection = await self._selector.search_cold(needed)

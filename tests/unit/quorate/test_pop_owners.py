@@ -273,6 +273,28 @@ async def test_a_response_that_is_still_on_its_way_keeps_its_messages(tmp_path, 
             assert await inbox.receive(timeout=15) is None
 
 
+async def test_an_ordered_pop_that_arrives_after_its_retry_takes_nothing(tmp_path, monkeypatch):
+    pop, abandoned, late = pop_member.pop, [], []
+
+    async def overtake(*arguments, **options):
+        if arguments[3] != "jobs" or late:
+            return await pop(*arguments, **options)
+        if not abandoned:
+            abandoned.append(options | {"suspend_s": 0})
+            raise ConnectionLost("no response")
+        found = await pop(*arguments, **options)
+        late.append(await pop(*arguments, **abandoned[0]))
+        return found
+
+    monkeypatch.setattr(pop_member, "pop", overtake)
+    async with whole_cluster(tmp_path) as (mq, _, _):
+        await fill(mq, 1)
+        async with mq.subscribe("jobs", group="g", start="first", pop=True, orderly=True) as inbox:
+            message = await receive(inbox)
+            assert late == [[]] and await inbox.receive(timeout=15) is None
+            message.ack()
+
+
 async def test_a_checkpoint_keeps_the_owners(tmp_path):
     async with working(tmp_path, 1) as (_, _, cluster):
         leases, restored = cluster.nodes["n0"].broker.state.tables.pop_leases, PopLeases()
