@@ -62,7 +62,7 @@ class _Member:
 
     def begin_outage(self, at: float, keeps_s: float) -> None:
         since, lost_at = at, math.inf
-        self.is_steady &= not keeps_s
+        self.is_steady = False
         if self.outages and self.outages[-1][1] >= at:
             since, _, lost_at = self.outages.pop()
         self.outages.append((since, math.inf, min(lost_at, since + keeps_s)))
@@ -143,11 +143,12 @@ class Handled(Checker):
         match event.what:
             case "joined":
                 self._present[event.by] = None
-            case "left":
+            case "left" if not member.was_away(event.at, event.at):
                 del self._present[event.by]
-            case "killed":
+            case "killed" | "left":  # without a leader, a clean stop is no better than a kill
                 del self._present[event.by]
-                member.begin_outage(event.at, 0.0)
+                member.end_outage(event.at)
+                member.outages.append((event.at, math.inf, event.at))
                 self._running = {key: call for key, call in self._running.items() if call.by != event.by}
             case "disconnected":
                 member.begin_outage(event.at, mode.closed_s)
@@ -176,22 +177,27 @@ class Handled(Checker):
     def _check_attempt(self, call: Called, message: int, attempt: int) -> None:
         progress, mode = self._progress[self._reader(call.by), message], self._mode
         what = f"{call.by} gets message {message} with {attempt} earlier attempts"
-        if attempt > self._group.retries and not any(self._was_kept(each, call.at) for each in progress.failures[-1:]):
+        if attempt > self._group.retries and not self._may_exceed_limit(progress, call.at):
             self.fail(f"{what}, but the limit is {self._group.retries} retries", call)
         elif attempt > self._attempts_used(message, call.at):
             self.fail(f"{what}, but it has failed {len(progress.failures)} times", call)
         if (last := progress.last) is None or mode.commit_s == math.inf or message in self._doubtful:
             return
         is_repeat = not last.has_failed or (mode.stores_attempts and attempt <= progress.attempt)
+        if mode == _POP and self._members[call.by].losses(self._sending[message].at, call.at):
+            return  # it goes on with the messages that it has lost
         # An unordered pop retries a copy, so the original also returns if its acknowledgement is lost.
         outcomes = [last, *progress.failures] if mode == _POP else [last] if mode.commit_s else []
         if is_repeat and not any(self._members[one.by].was_away(one.at, one.at + mode.commit_s) for one in outcomes):
             self.fail(f"{what}, although {last.by} had time to store the outcome of that attempt", last, call)
 
-    def _was_kept(self, failure: Returned, at: float) -> bool:
-        """Return whether the brokers may have been unable to store a failed message as a dead letter."""
-        member = self._members[failure.by]
-        return member.refused_at >= failure.at or member.was_away(failure.at, at)
+    def _may_exceed_limit(self, progress: _Progress, at: float) -> bool:
+        """Return whether a message has a reason not to be a dead letter, although it has used up its attempts."""
+        last = progress.last
+        if last is None or not last.has_failed or progress.attempt < self._group.retries:
+            return self._mode.is_popped and self._mode.is_ordered  # there, only a failure makes a dead letter
+        member = self._members[last.by]
+        return member.refused_at >= last.at or member.was_away(last.at, at)
 
     def _check_overlap(self, call: Called, message: int) -> None:
         key = self._sending[message].key

@@ -151,6 +151,18 @@ def test_a_dead_letter_that_cannot_be_stored_is_tried_again(cause: Event) -> Non
     assert not violations("by key", *failures, cause, call(3, "a", 1, attempt=2))
 
 
+@pytest.mark.parametrize(("mode", "count"), [("pop", 1), ("orderly pop", 0)])
+def test_kills_alone_make_a_dead_letter_only_in_an_unordered_pop(mode: str, count: int) -> None:
+    kills = member(1, "a", "killed"), member(2, "b", "killed")
+    assert len(violations(mode, *kills, call(9, "c", 1, attempt=2))) == count
+
+
+@pytest.mark.parametrize(("mode", "count"), [("pop", 0), ("orderly pop", 1)])
+def test_only_an_unordered_member_may_start_a_message_that_it_has_lost(mode: str, count: int) -> None:
+    events = member(1, "a", "disconnected"), *handled(4, "b", 1, attempt=1), call(5, "a", 1)
+    assert len(violations(mode, *events)) == count
+
+
 def test_a_buffer_above_its_limit_is_reported() -> None:
     assert not violations("pull", Called(1, "a", (1,), (0,), 100))
     assert violations("pull", Called(1, "a", (1,), (0,), 101)) == ["a buffers 101 bytes, and its limit is 100"]
