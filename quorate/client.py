@@ -151,8 +151,12 @@ class Client:
         for topic in topics:
             self.producer.check_topic(text_of("a topic", topic))
         inboxes = list(self.inboxes.values())
-        subscribed = {each.topic for inbox in inboxes for each in inbox.heartbeat_data().subscription_data_set}
-        subscribed -= {RETRY_TOPIC_PREFIX + inbox.group for inbox in inboxes}  # it may not exist yet
+        subscribed = [
+            (each.topic, inbox.group)
+            for inbox in inboxes
+            for each in inbox.heartbeat_data().subscription_data_set
+            if each.topic != RETRY_TOPIC_PREFIX + inbox.group  # it may not exist yet
+        ]
         reason = "no response in time"
         with self.clock.move_on_after(timeout):
             try:

@@ -274,7 +274,8 @@ class Inbox:
         """
         self._failed += 1
         raw, assignment, redelivery = message.raw, message._assignment, self._redelivery
-        if self.broadcast and not redelivery.stays(raw, delay_level):
+        is_spared = self._in_order and message._failed_in_batch and delay_level != DEAD_LETTER
+        if self.broadcast and not (is_spared or redelivery.stays(raw, delay_level)):
             self._client.log.warning(
                 "failed message of a broadcast skipped", group=self.group, message_id=raw.message_id
             )
@@ -289,9 +290,9 @@ class Inbox:
             if self._in_order and not self.broadcast and delay_level != DEAD_LETTER:
                 await redelivery.refresh_limit(message.queue)
             if self._client.hooks is not None:
-                is_dead_letter = redelivery.becomes_dead_letter(raw, delay_level)
+                is_dead_letter = not is_spared and redelivery.becomes_dead_letter(raw, delay_level)
                 self._client.hooks.sent_back(self.group, raw, is_dead_letter=is_dead_letter)
-            if redelivery.stays(raw, delay_level):
+            if is_spared or redelivery.stays(raw, delay_level):
                 await trio.lowlevel.checkpoint()
             else:
                 done = await redelivery.send_back(raw, assignment, delay_level, delay_s, message._error)
@@ -409,6 +410,15 @@ class Inbox:
             self._client.log.warning(text, group=self.group)
         else:
             self._membership.lock_queues(INVISIBLE_S, MEMBER_S)
+            self._membership.may_resume = self._keeps_place_in_lanes
+
+    def _keeps_place_in_lanes(self, source: QueuePuller) -> bool:
+        """Return whether each message in flight of a queue is being handled, or is valid and waits for its key."""
+        return all(
+            message._is_taken or (message._key is not None and source.state.has(message.queue_offset))
+            for message in self._open
+            if message._assignment is source
+        )
 
     async def _run(
         self, handlers: Handlers[ReceivedMessage], work: Callable[[], Awaitable[object]], concurrency: int
@@ -614,7 +624,8 @@ class Inbox:
             since = {message: since.get(message, now) for message in self._open if message._is_taken}
             for message, began in since.items():
                 source = message._assignment
-                is_waited_for = self._in_order or (isinstance(source, QueuePuller) and source.is_full)
+                is_full = isinstance(source, QueuePuller) and source.is_full
+                is_waited_for = self._in_order or is_full or message._key is not None
                 if source not in seen and is_waited_for and now >= began + STUCK_S:
                     since[message] = math.inf
                     self._client.log.warning(
@@ -683,7 +694,7 @@ class Inbox:
                 for settled in list(self._returning):
                     await settled
                 async with trio.open_nursery() as nursery:
-                    for message in () if self._in_order else list(self._open):
+                    for message in () if self.orderly else list(self._open):
                         if failure is not None and message._is_taken:
                             nursery.start_soon(self.send_back, message, message._level or 0)
                         elif message._is_passed:

@@ -230,7 +230,7 @@ class Handlers(Generic[M]):
                 message = unfinished.popleft()
                 if has_failed or message._level not in (None, DEAD_LETTER):
                     failed.add(message._assignment)
-                    message._error = messages[0]._error
+                    message._error, message._failed_in_batch = messages[0]._error, has_failed and len(messages) > 1
                     await _in_context(context, source._finish(message, has_failed=has_failed))
                 elif failed and source._in_order and message._level is None and message._assignment in failed:
                     source._put_back([message])  # it follows the earlier one again, unless it is acknowledged
@@ -277,11 +277,14 @@ class Handlers(Generic[M]):
         source = self._source
         if (stopped_at := source._stopped_at) != math.inf and source._now() > stopped_at + OVERTAKEN_S:
             return None
+        key = message._key
         with source._order_lock:
-            following = lanes.leave(message)
-            while following is not None and following._is_lost:
-                source._put_back([following])
-                following = lanes.leave(following)
+            while (following := lanes.leave(key)) is not None:
+                following._key = None  # first, so that the consumer does not resume its queue while it is put back
+                if not following._is_lost:
+                    following._key = key
+                    break
+                source._put_back([following, *lanes.remove_queue(key, following)])
         return following
 
     async def _gather(self, max_messages: int, max_wait: float) -> list[M]:
@@ -338,15 +341,21 @@ class Lanes(Generic[M]):
         lane.append(message)
         return False
 
-    def leave(self, message: M) -> M | None:
-        """Mark `message` as handled, and return the next waiting message that has the same key, or None."""
-        lane = self._lanes.get(message._key)
+    def leave(self, key: object) -> M | None:
+        """Mark a key's message as handled, and return the next waiting message that has that key, or None."""
+        lane = self._lanes.get(key)
         if lane is None:
             return None
         if lane:
             return lane.popleft()
-        del self._lanes[message._key]
+        del self._lanes[key]
         return None
+
+    def remove_queue(self, key: object, lost: M) -> list[M]:
+        """Remove and return the messages that wait for `key`, and are from the same queue as `lost`."""
+        lane = self._lanes[key]
+        self._lanes[key] = deque(each for each in lane if each._assignment is not lost._assignment)
+        return [each for each in lane if each._assignment is lost._assignment]
 
     def clear(self) -> list[M]:
         """Remove and return all messages that are waiting for an earlier message with the same key."""

@@ -55,9 +55,6 @@ class KeyedMember(PullMember):
         state.is_withheld = True
         return bool(state.in_flight) or (state.dirty and not state.is_doubtful)
 
-    def _may_resume(self, state: ProcessQueue) -> bool:
-        return True  # each key waits for its own messages in flight
-
     # ---------------------------------------------------------------------------------------------------------- windows
 
     def _offset_to_commit(self, state: ProcessQueue) -> None:

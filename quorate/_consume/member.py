@@ -12,7 +12,7 @@ from attrs import frozen
 
 from quorate._session.arguments import Start, start_of
 from quorate._session.filters import Filter
-from quorate.errors import InvalidArgument, NoRoute, NoTopic, RequestRefused, Unavailable
+from quorate.errors import AccessDenied, InvalidArgument, NoRoute, NoTopic, RequestRefused, Unavailable
 from quorate.pull import max_offset, query_offset, search_offset, subscription_of, update_offset
 from quorate.remoting.bodies import (
     ConsumerData,
@@ -240,7 +240,11 @@ class Member(ABC):
             return dict.fromkeys(decode_body(response.body, LockBatchResponseBody).lock_ok_mq_set, until)
         except (RequestRefused, Unavailable, BodyError) as error:
             self._client.log.debug("locks not granted", broker=via.broker_name, reason=str(error))
-            return {}
+            topics = sorted({queue.topic for queue in queues}) if isinstance(error, AccessDenied) else []
+        granted: dict[MessageQueue, float] = {}
+        for topic in topics if len(topics) > 1 else ():  # the missing right may be that on only one of them
+            granted |= await self._request_locks(via, [each for each in queues if each.topic == topic], fields, valid_s)
+        return granted
 
     async def _unlock(self, queues: list[MessageQueue]) -> None:
         async def send_to(name: str, held: list[MessageQueue]) -> None:

@@ -86,6 +86,7 @@ class ReceivedMessage:
     __slots__ = (
         "_assignment",
         "_error",
+        "_failed_in_batch",
         "_finished",
         "_handling",
         "_how_left",
@@ -105,6 +106,8 @@ class ReceivedMessage:
         self._finished = False
         self._error: tuple[str, str] | None = None
         """The type and the text of the exception that the handler raised."""
+        self._failed_in_batch = False
+        """Whether that exception may have been caused by another message."""
         self._is_taken = False
         """Whether the message has been passed to user code, or is about to be."""
         self._how_left: Left | None = None

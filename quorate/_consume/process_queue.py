@@ -127,6 +127,10 @@ class ProcessQueue:
             order.popleft()
             self.committed = order[0] if order else self.next_pull
 
+    def has(self, offset: int) -> bool:
+        """Return whether the message at `offset` is pulled and unfinished. After a jump, earlier ones are not."""
+        return offset in self._sizes
+
     def is_passed(self, offset: int) -> bool:
         """Return whether a message after `offset` has been acknowledged."""
         return any(done > offset for done in self._done)

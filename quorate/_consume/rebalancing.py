@@ -78,6 +78,8 @@ class PullMember(Member):
         self._owner: dict[str, object] = {}
         """The header fields that tie this member's locks to its process. Empty until `lock_queues` is called."""
         self._owner_times = 0.0, 0.0
+        self.may_resume: Callable[[QueuePuller], bool] = lambda _assignment: True
+        """Returns False while messages of a withheld queue may yet be put back, which later ones must not overtake."""
         self._renewers: dict[str, trio.CancelScope] = {}
         """The tasks that renew locks, by Raft group."""
 
@@ -127,6 +129,7 @@ class PullMember(Member):
             self.detect_pause()
             now = self._clock.monotonic()
             for assignment in self._assignments.values():
+                assignment.resume()  # other queues may have freed the space that it waits for
                 if now >= assignment.state.locked_until:
                     self._withhold(assignment.state)
                 elif assignment.state.is_withheld:
@@ -279,7 +282,7 @@ class PullMember(Member):
         states: list[ProcessQueue] = []
         for queue in queues:
             held = self._assignments.get(queue)
-            if queue not in granted_until or (held is not None and not self._may_resume(held.state)):
+            if queue not in granted_until:
                 continue
             try:
                 if held is None:
@@ -295,8 +298,9 @@ class PullMember(Member):
             self.detect_pause()
             if self._pauses != pauses or self._is_exclusive != was_exclusive:
                 return
-            if held is not None and self._may_resume(held.state):
+            if held is not None and held.state.is_withheld and self.may_resume(held):
                 held.state.is_withheld = self._clock.monotonic() >= held.state.locked_until
+                held.state.is_withheld |= not self.may_resume(held)  # a handler's thread has just seen the old value
                 self._offer_queue(held)
         self.detect_pause()
         if states and self._pauses == pauses and self._is_exclusive == was_exclusive:
@@ -310,10 +314,6 @@ class PullMember(Member):
     async def _new_state(self, queue: MessageQueue) -> ProcessQueue:
         """Return the state in which this member begins a queue. Raises RequestRefused or Unavailable."""
         return ProcessQueue(queue, await self._start_offset(queue))
-
-    def _may_resume(self, state: ProcessQueue) -> bool:
-        """Return False while a withheld queue's messages are being put back, which later ones must not overtake."""
-        return not (self._owner and state.is_withheld and state.in_flight)
 
     def _is_worked_on(self, queue: MessageQueue) -> bool:
         """Return whether `queue` is consumed in order and one of its messages is still being handled.

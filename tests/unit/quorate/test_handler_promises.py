@@ -195,3 +195,30 @@ async def test_all_queues_share_one_limit_on_buffered_bytes(tmp_path, mode):
                 message.ack()
     assert bodies == 320
     assert limit / 2 < most <= limit + size
+
+
+@pytest.mark.parametrize("is_replaced", [False, True], ids=["alone", "replaced meanwhile"])
+async def test_other_keys_go_on_after_an_outage_beside_a_long_call(tmp_path, caplog, is_replaced):
+    seen = Seen()
+
+    async def handle(message):
+        await seen.handle(message, 100 if message.body == b"a0" else 0.01)
+
+    async with whole_cluster(tmp_path) as (mq, namesrv, _):
+        await send_events(mq, "ab", 3)
+        async with worker(namesrv, handle, PULL, order_by="key") as (client, _):
+            link = Link(client)
+            await wait_until(lambda: seen.count == 3)
+            if is_replaced:
+                link.kill()
+                async with worker(namesrv, lambda _message: None, PULL, order_by="key"):
+                    await trio.sleep(10)
+            else:
+                link.pause()
+                await trio.sleep(6)
+            link.resume()
+            await send_events(mq, "b", 5, first=3)
+            await wait_until(lambda: len(seen.done["b"]) == 8, limit=120 if is_replaced else 5)
+            await trio.sleep(100)
+    assert seen.done == {"a": [0] if is_replaced else [0, 1, 2], "b": list(range(8))}
+    assert caplog.text.count("is taking long") == 1

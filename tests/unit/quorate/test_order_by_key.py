@@ -207,7 +207,8 @@ async def test_a_paused_group_stops_and_resumes_in_order(tmp_path):
 
 
 @pytest.mark.parametrize("mode", [{"order_by": "key"}, {"orderly": True}], ids=["by key", "orderly"])
-async def test_a_bad_message_takes_no_other_of_its_batch_to_the_dead_letters(tmp_path, mode):
+@pytest.mark.parametrize("limit", [0, 2])
+async def test_a_bad_message_takes_no_other_of_its_batch_to_the_dead_letters(tmp_path, mode, limit):
     seen, sizes = Seen(), []
 
     async def handle(messages):
@@ -217,7 +218,7 @@ async def test_a_bad_message_takes_no_other_of_its_batch_to_the_dead_letters(tmp
         for message in messages:
             await seen.handle(message, 0)
 
-    options = {"group": "g", "start": "first", "max_reconsume_times": 2, **mode}
+    options = {"group": "g", "start": "first", "max_reconsume_times": limit, **mode}
     async with whole_cluster(tmp_path) as (mq, namesrv, _):
         await send_events(mq, "abc", 100)
         async with worker(namesrv, handle, options, max_messages=50):
@@ -334,3 +335,60 @@ async def test_only_the_latest_opener_commits_and_never_an_older_state(tmp_path)
             with pytest.raises(quorate.RequestRefused, match="must ascend"):
                 await commit("new", 3, end=5, unfinished=[3, 2])
             assert (window_of(cluster).end, window_of(cluster).unfinished) == (5, [3])
+
+
+async def test_a_queue_pulls_again_when_another_one_frees_its_bytes(tmp_path):
+    seen = Seen()
+
+    async def handle(message):
+        if len(message.body) > 1000:
+            await trio.sleep(2)
+        else:
+            await failing(seen, b"a0")(message)
+
+    async with whole_cluster(tmp_path) as (mq, namesrv, _):
+        await mq.admin.create_topic("events", queues=2)
+        first, second = (quorate.MessageQueue("events", "broker-a", number) for number in (0, 1))
+        async with worker(namesrv, handle, BY_KEY | {"max_buffered_bytes": 100_000, "backoff": 300}) as (_, inbox):
+            await mq.send("events", b"x" * 100_000, queue=second)
+            await wait_until(lambda: inbox.buffered_bytes)
+            await mq.send("events", "a0", key="a", queue=first)
+            await trio.sleep(5)
+            await mq.send("events", "b0", key="b", queue=first)
+            await wait_until(lambda: seen.count == 1)
+
+
+async def test_a_withdrawn_right_stops_only_its_topic_and_ends_the_readiness(tmp_path):
+    async with secured_cluster(tmp_path) as (mq, namesrv, _):
+        for topic in ("one", "two"):
+            await mq.admin.create_topic(topic, queues=1)
+        secret = await mq.admin.access.create_user("u", consume=["one", "two"], groups=["g"])
+        await trio.sleep(5)  # until the broker has the user
+        async with (
+            quorate.connect(namesrv, access_key="u", secret_key=secret) as client,
+            client.subscribe(["one", "two"], **BY_KEY) as inbox,
+        ):
+            assert await client.is_ready()
+            await mq.admin.access.revoke("u", "Topic:two")
+            await trio.sleep(15)
+            await mq.send("one", "x")
+            assert await inbox.receive(timeout=5) is not None
+            await mq.admin.access.grant("u", "Topic:two", ["Sub"])
+            await trio.sleep(5)
+            assert await client.is_ready()
+            await mq.admin.access.revoke("u", "Group:g")
+            await trio.sleep(5)
+            assert not await client.is_ready()
+
+
+async def test_an_exception_that_ends_the_block_costs_an_attempt(tmp_path):
+    attempts = []
+    async with whole_cluster(tmp_path) as (mq, _, _):
+        await send_events(mq, "a", 2)
+        for _ in range(4):
+            with pytest.raises(ValueError, match="mine"):
+                async with mq.subscribe("events", **BY_KEY, max_reconsume_times=2) as inbox:
+                    async for message in inbox:
+                        attempts.append((message.body, message.reconsume_times))
+                        raise ValueError("mine")
+    assert attempts == [(b"a0", 0), (b"a0", 1), (b"a0", 2), (b"a1", 0)]
