@@ -163,7 +163,7 @@ class Client:
                 await check_topics(self._instance, topics, subscribed, timeout)
                 for inbox in inboxes:
                     reason = f"group {inbox.group} is not joined, or its inbox is stopped"
-                    await inbox.assigned.wait()
+                    await inbox._membership.joined.wait()
                     if inbox.is_stopped:
                         break
                 else:

@@ -18,6 +18,7 @@ from broker.service import ErrorCode, Failure
 from broker.state.machine import BrokerState
 from broker.storage.records import find_property, int_or_zero, join_properties, time_of
 from quorate.remoting.codes import TIMER_TOPIC
+from quorate.remoting.message import PROPERTY_CHOSEN_ID
 from quorate.remoting.recall_handle import recall_handle
 from quorate.runtime.delay_levels import parse_levels
 
@@ -242,8 +243,14 @@ class DueTimes:
         pairs[b"REAL_QID"] = b"%d" % queue_id
         unique = pairs.get(b"UNIQ_KEY", b"")
         target = Target(_TIMER, 0, join_properties(pairs), queue_id, unique)
-        target.recall_handle = recall_handle(topic, self._config.broker_name, due_ms, unique)
+        target.recall_handle = recall_handle_of(pairs, self._config.broker_name)
         return target
+
+
+def recall_handle_of(pairs: dict[bytes, bytes], broker_name: str) -> str:
+    """Return the recall handle of a timer message. It leaves out a chosen id, which other messages may have too."""
+    unique = b"" if pairs.get(PROPERTY_CHOSEN_ID.encode()) else pairs.get(b"UNIQ_KEY", b"")
+    return recall_handle(pairs[b"REAL_TOPIC"], broker_name, time_of(pairs[b"TIMER_OUT_MS"]), unique)
 
 
 def _timer_property(pairs: dict[bytes, bytes]) -> tuple[bytes, bytes, int] | None:

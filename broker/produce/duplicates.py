@@ -19,13 +19,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, Final
 
+from broker.produce.due_times import recall_handle_of
 from broker.produce.request import IncomingSend, RestartSend, SendResult
 from broker.service import Failure
 from broker.state.topics import HALF_TOPIC
-from broker.storage.records import Record, find_property, int_or_zero, properties_dict, time_of
+from broker.storage.records import Record, find_property, int_or_zero, properties_dict
 from quorate.remoting.codes import SCHEDULE_TOPIC, TIMER_TOPIC
 from quorate.remoting.message import host_to_bytes
-from quorate.remoting.recall_handle import recall_handle
 
 if TYPE_CHECKING:
     from broker.loop import NodeLoop
@@ -226,9 +226,7 @@ class Duplicates:
         """
         if original.topic != _TIMER:
             return ""
-        pairs = properties_dict(original.properties)
-        broker_name = self._state.config.broker_name
-        return recall_handle(pairs[b"REAL_TOPIC"], broker_name, time_of(pairs[b"TIMER_OUT_MS"]), pairs[b"UNIQ_KEY"])
+        return recall_handle_of(properties_dict(original.properties), self._state.config.broker_name)
 
     @staticmethod
     def _is_same(records: list[Record], topic: bytes, keys: Sequence[tuple[bytes, int]]) -> bool:

@@ -46,6 +46,8 @@ class RecallService:
             of_topic, broker_name, due_ms, unique = read_recall_handle(handle)
         except ValueError:
             return Failure(ErrorCode.INVALID_OPERATION, "recall handle is invalid")
+        if not unique:
+            return _failed(ErrorCode.INVALID_OPERATION, "a message that was sent with a message_id cannot be recalled")
         if of_topic != topic:
             return _failed(ErrorCode.INVALID_OPERATION, "topic not match")
         if broker_name != self._config.broker_name:

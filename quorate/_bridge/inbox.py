@@ -137,6 +137,7 @@ class InboxHost(Generic[M]):
         async with membership as self.inbox:
             self.inbox._message_type = partial(message_type, portal)
             self._is_open = True
+            portal.start_soon(self.prefetch.watch)
             self._stop_if_requested()
             try:
                 yield self.inbox

@@ -422,21 +422,35 @@ class PrefetchBuffer(ABC, Generic[T]):
     def take(self) -> T | None:
         """Return the next buffered item, or None if there is none.
 
-        Items that have been buffered for more than `MAX_AGE_S` seconds may be stale. They are handed back to the trio
-        thread instead of being returned.
+        Items that are lost or stale are handed back to the trio thread instead of being returned.
         """
-        if not self._items:
-            return None
-        now, fetched_at = _both_clocks(), self._fetched_at
-        if now[0] - fetched_at[0] > MAX_AGE_S or now[1] - fetched_at[1] > MAX_AGE_S:
-            self._portal.post(self._put_back, list(self._items))
-            self._items.clear()
-            self._limit, self._is_overtaking = 1, self._is_fetching
+        self._drop_stale()
         while self._items:
             if not self.is_lost(item := self._items.popleft()):
                 return item
             self._portal.post(self._put_back, [item])
         return None
+
+    def _drop_stale(self) -> None:
+        """Hand the items back to the trio thread if they have been buffered for more than `MAX_AGE_S` seconds."""
+        if not self._items:
+            return
+        now, fetched_at = _both_clocks(), self._fetched_at
+        if now[0] - fetched_at[0] > MAX_AGE_S or now[1] - fetched_at[1] > MAX_AGE_S:
+            self._portal.post(self._put_back, list(self._items))
+            self._items.clear()
+            self._limit, self._is_overtaking = 1, self._is_fetching
+
+    async def watch(self) -> None:
+        """Drop stale items while the program is too busy to take any. They would keep their queues from moving."""
+        while not self.is_closed:
+            await trio.sleep(MAX_AGE_S)
+            if self._items:
+                self._portal.post_back(self.sweep)
+
+    def sweep(self) -> None:
+        """Drop stale items, in the thread in which `arrive` is called."""
+        self._drop_stale()
 
     def effective_timeout(self, timeout: float) -> float:
         """Return `timeout`, extended if necessary so that the background thread has time to refill this buffer.

@@ -217,6 +217,10 @@ class ThreadPrefetchBuffer(PrefetchBuffer[T]):
                 item = self.take() if len(items) < limit and not self.is_closed else None
         return items
 
+    def sweep(self) -> None:
+        with self.lock:
+            super().sweep()
+
     def arrive(self, items: Sequence[T]) -> None:
         with self.lock:
             super().arrive(items)

@@ -55,7 +55,9 @@ class BroadcastPuller(QueuePuller):
         except RequestRefused as error:
             return await self._pause_after(error)
         except Unavailable:
-            return self._client.retry_pause()
+            if self._client.remoting.connection(address) is None:
+                return self._client.retry_pause()
+            self.was_disconnected = True  # a node without a leader gets no new messages, but serves its backlog
         offset = self.state.next_pull
         pause = await super()._pull_from(address)
         if self.state.next_pull > offset and self.pulled_at == -math.inf:  # the broker has moved this member ahead
@@ -124,9 +126,10 @@ class BroadcastMember(PullMember):
         puller.bookmark = self._bookmarks.setdefault(state.queue, Bookmark(self._clock.wall_ms() + 1))
         return puller
 
-    async def _persist(self, assignment: QueuePuller, timeout: float) -> None:
+    async def _persist(self, assignment: QueuePuller, timeout: float) -> bool:
         state = assignment.state
         state.persisted = self._offsets[state.queue] = state.committed
+        return True
 
     def _offset_to_commit(self, state: ProcessQueue) -> None:
         return None

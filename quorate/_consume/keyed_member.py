@@ -72,21 +72,21 @@ class KeyedMember(PullMember):
                 if state.is_withheld and not state.in_flight:
                     self.rebalance_soon()
 
-    async def _persist(self, assignment: QueuePuller, timeout: float) -> None:
+    async def _persist(self, assignment: QueuePuller, timeout: float) -> bool:
         state = cast(KeyedQueue, assignment.state)
         if state.writer is None:
             state.window()
-            await super()._persist(assignment, timeout)
-            return
+            return await super()._persist(assignment, timeout)
         await trio.lowlevel.checkpoint()
         try:
             if not state.dirty or await self._commit(state, timeout):
-                return
+                return True
         except (RequestRefused, Unavailable) as error:
             self._log_commit_failure(state.queue, error)
             if isinstance(error, Unavailable):
-                return
+                return False
         self._withhold(state)
+        return False
 
     async def _check_stored_offset(self, assignment: QueuePuller, timeout: float) -> None:
         """Continue from the stored window, unless it is still this member's. Raises RequestRefused or Unavailable."""

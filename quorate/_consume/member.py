@@ -108,6 +108,8 @@ class Member(ABC):
         self._missing_topics: dict[str, float] = {}
         """When each topic was first found to have no route, or infinity once the warning has been logged."""
         self.has_unregistered = False
+        self.joined = trio.Event()
+        """Set once this member is in its group. It may still be waiting for other members to release its queues."""
         self.assigned = trio.Event()
         """Set after the first complete rebalance, whether or not this member was assigned a queue."""
 
@@ -144,6 +146,7 @@ class Member(ABC):
             self._rebalance_wanted = trio.Event()
             balanced = await self._rebalance()
             if balanced:
+                self.joined.set()
                 self.assigned.set()
             with self._clock.move_on_after(self._rebalance_interval if balanced else 1.0):
                 await self._rebalance_wanted.wait()

@@ -74,6 +74,8 @@ class PullMember(Member):
         """When this process last ran, as (monotonic, wall-clock) time. The monotonic clock stops during suspend."""
         self._pauses = 0
         self._is_stopped = self._is_leaving = False
+        self._is_listed = False
+        """Whether a broker has listed this member in its group."""
         self._max_buffered_bytes = options.max_buffered_bytes or CACHE_BYTES
         self._owner: dict[str, object] = {}
         """The header fields that tie this member's locks to its process. Empty until `lock_queues` is called."""
@@ -198,6 +200,8 @@ class PullMember(Member):
         async with trio.open_nursery() as nursery:
             for topic in sorted(self._subscriptions):
                 nursery.start_soon(rebalance_topic, topic, self._pauses)
+        if self._is_listed:
+            self.joined.set()
         return all(outcomes)
 
     async def _rebalance_topic(self, topic: str, pauses: int) -> bool:
@@ -218,6 +222,7 @@ class PullMember(Member):
             if members is not None:
                 self._register()
             return False
+        self._is_listed = True
         mine = self._strategy(self._client.client_id, route.readable, members)
         self.detect_pause()
         if self._pauses != pauses:
@@ -370,11 +375,16 @@ class PullMember(Member):
 
     async def persist_now(self, *, timeout: float = 3.0) -> bool:
         """Commit the offsets of all assigned queues. Return False if any commit fails. Cancel-safe."""
-        before = [assignment for assignment in self._assignments.values() if assignment.state.dirty]
+        outcomes: list[bool] = []
+
+        async def persist(assignment: QueuePuller) -> None:
+            outcomes.append(await self._persist(assignment, timeout))
+
         async with trio.open_nursery() as nursery:
-            for assignment in before:
-                nursery.start_soon(self._persist, assignment, timeout)
-        return not any(assignment.state.dirty for assignment in before)
+            for assignment in self._assignments.values():
+                if assignment.state.dirty:
+                    nursery.start_soon(persist, assignment)
+        return all(outcomes)
 
     def _offset_to_commit(self, state: ProcessQueue) -> int | None:
         """Return the consumer offset to commit with the next pull request.
@@ -384,8 +394,8 @@ class PullMember(Member):
         self.detect_pause()
         return state.committed if state.dirty and not state.is_doubtful else None
 
-    async def _persist(self, assignment: QueuePuller, timeout: float) -> None:
-        """Commit a queue's offset within `timeout` seconds, without overwriting another member's later commit."""
+    async def _persist(self, assignment: QueuePuller, timeout: float) -> bool:
+        """Commit a queue's offset, without overwriting another member's later commit. Return whether that succeeded."""
         state, clock = assignment.state, self._clock
 
         def is_doubtful() -> bool:
@@ -406,15 +416,16 @@ class PullMember(Member):
                 )
                 if not is_stored:
                     await self._check_stored_offset(assignment, remaining)
-                    return
+                    break
             except (RequestRefused, Unavailable) as error:
                 if is_doubtful() and clock.monotonic() < deadline and isinstance(error, Unavailable):
                     continue
                 self._log_commit_failure(state.queue, error)
-            else:
-                state.persisted = offset
-                self._is_refused = False
-            return
+                break
+            state.persisted = offset
+            self._is_refused = False
+            return True
+        return not state.dirty
 
     def _log_commit_failure(self, queue: MessageQueue, error: Exception) -> None:
         """Log a failed offset commit.

@@ -15,6 +15,7 @@ from quorate.remoting.bodies import SubscriptionGroupConfig, decode_body
 from quorate.remoting.codes import RETRY_TOPIC_PREFIX, RequestCode
 from quorate.remoting.errors import BodyError
 from quorate.remoting.message import (
+    PROPERTY_CHOSEN_ID,
     PROPERTY_DELAY,
     PROPERTY_MAX_RECONSUME_TIMES,
     PROPERTY_ORIGIN_MESSAGE_ID,
@@ -150,6 +151,7 @@ class Redelivery:
             PROPERTY_DELAY: str(delay_level if delay_level > 0 else 3 + message.reconsume_times),
             PROPERTY_ORIGIN_MESSAGE_ID: _origin_of(message),
         }
+        properties.pop(PROPERTY_CHOSEN_ID, None)  # a later retry is no repeat of this one
         if delay_ms is not None:
             # These would take precedence over the delay, or make the copy a half message.
             stale = (PROPERTY_DELAY, "TRAN_MSG")

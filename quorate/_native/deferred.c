@@ -194,7 +194,7 @@ static int64_t timer_due_ms(const Terms *terms, const Pair *request)
     return number > 0 && delay_ms > 0 && delay_ms <= terms->longest_ms ? Py_MAX(due_ms, terms->earliest_ms) : 0;
 }
 
-/* Set the recall handle, like `recall_handle` in quorate/remoting/recall_handle.py. Returns 0 if it is too long. */
+/* Set the recall handle, like `recall_handle_of` in broker/produce/due_times.py. Returns 0 if it is too long. */
 static int set_recall_handle(Deferrer *deferrer, Text topic, Text due, Text unique)
 {
     static const char letters[] = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
@@ -238,7 +238,7 @@ int defer(Deferrer *deferrer, Text properties, Text topic, int64_t queue_id, uin
         Text due = spell(deferrer->due_ms, digits[0]);
         if (deferrer->due_ms <= 0 || due.length > 15 || !set_pair(&pairs, TEXT("TIMER_OUT_MS"), due)
             || !set_pair(&pairs, TEXT("TIMER_ENQUEUE_MS"), spell(terms->now_ms, digits[1]))
-            || !set_recall_handle(deferrer, topic, due, unique))
+            || !set_recall_handle(deferrer, topic, due, value_of(&pairs, TEXT("__CHOSEN_ID")).length ? TEXT("") : unique))
             return 0;
     }
     if (!set_pair(&pairs, TEXT("REAL_TOPIC"), topic) || !set_pair(&pairs, TEXT("REAL_QID"), spell(queue_id, digits[2])))

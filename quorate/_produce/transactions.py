@@ -8,6 +8,7 @@ group.
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Final
@@ -70,7 +71,7 @@ class Transactions:
         self.client = client
         self.producer = producer
         self._listeners: dict[str, Listener] = {}
-        self.open_ids: set[str] = set()
+        self.open_ids: Counter[str] = Counter()
         """Ids of the messages whose `transaction` block is still running."""
         self._checking: set[str] = set()
         """Ids of the messages with a check-back in progress."""
@@ -230,7 +231,7 @@ class TransactionProducer:
         shutdown = transactions.client.shutdown
         shutdown.restart()
         transaction = Transaction(receipt)
-        transactions.open_ids.add(receipt.message_id)
+        transactions.open_ids[receipt.message_id] += 1
         try:
             try:
                 yield transaction
@@ -241,7 +242,7 @@ class TransactionProducer:
                 raise
             await self._end(receipt, is_committed=not transaction.is_rolled_back)
         finally:
-            transactions.open_ids.discard(receipt.message_id)
+            transactions.open_ids -= Counter([receipt.message_id])
 
     async def _end(self, receipt: SendReceipt, *, is_committed: bool) -> None:
         _host, _port, position = parse_offset_msg_id(receipt.offset_message_id)

@@ -12,6 +12,8 @@ from quorate.runtime.env import Clock
 
 LEAVE_S = 6.0
 """The default of `shutdown_timeout`."""
+STEP_S: Final = 0.25
+"""Unless the user chose the timeout, each step gets at least this long, which is enough if its brokers are healthy."""
 GOES_ON_S: Final = 1.0
 """A program that starts no further step for this long was not closing, and gets the whole time again."""
 AFTER_COMMIT_S: Final = 2.5
@@ -50,7 +52,7 @@ class Shutdown:
                 self.restart()
         self._steps += 1
         try:
-            with self._clock.move_on_at(self._deadline):
+            with self._clock.move_on_at(max(self._deadline, self._clock.monotonic() + (0 if self.is_set else STEP_S))):
                 yield
         finally:
             self._steps -= 1

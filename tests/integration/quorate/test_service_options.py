@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
+import threading
+from contextvars import ContextVar
+
 import pytest
 
 from quorate import FlushFailed, aio, blocking
 from tests.support.client.fake_cluster import fake_cluster
+from tests.support.client.messages import fill
 from tests.support.client.programs import run_in_asyncio, run_in_thread
 from tests.support.client.whole_cluster import whole_cluster
 from tests.support.env import HANG_S
@@ -62,3 +67,67 @@ async def test_a_frozen_cluster_is_not_ready_and_delays_the_exit_only_until_the_
         cluster.topics["t"] = 1
         with pytest.raises(FlushFailed, match="the client was closed"):
             await (run_in_thread(with_threads) if loop == "none" else run_in_asyncio(with_asyncio))
+
+
+async def test_a_timeout_and_a_context_of_its_own_for_each_call_under_asyncio_and_in_threads(caplog):
+    tenant, before = ContextVar("tenant", default=None), []
+
+    def begin(inbox, message):
+        """Return whether this call is the one that hangs."""
+        before.append(tenant.get())
+        tenant.set(message.body)
+        if len(before) % 3 == 0:
+            inbox.stop()
+        return len(before) % 3 == 1
+
+    async def with_asyncio():
+        async with aio.connect(cluster.namesrv) as mq, mq.subscribe("t", group="g", start="first") as inbox:
+
+            async def handle(message):
+                if begin(inbox, message):
+                    await asyncio.Event().wait()
+
+            await inbox.run_handler(handle, concurrency=1, timeout=0.05)
+
+    def with_threads():
+        with blocking.connect(cluster.namesrv) as mq, mq.subscribe("t", group="h", start="first") as inbox:
+
+            def handle(message):
+                if begin(inbox, message):
+                    while f"cannot be cancelled (group='h', message_id='{message.message_id}')" not in caplog.text:
+                        threading.Event().wait(0.01)
+
+            inbox.run_handler(handle, concurrency=1, timeout=0.05)
+
+    async with fake_cluster(make_env()) as cluster:
+        fill(cluster, 3, queues=1)
+        await run_in_asyncio(with_asyncio)
+        await run_in_thread(with_threads)
+        (sent_back,) = cluster.groups["broker-a"].sent_back
+    assert (sent_back["errorType"], sent_back["errorText"]) == (
+        "TimeoutError",
+        "the handler did not return within 0.05 s",
+    )
+    assert before == [None] * 6
+
+
+async def test_a_queue_moves_although_a_busy_thread_has_prefetched_from_it():
+    def split(client_id, queues, members):
+        return [queue for queue in queues if len(members) == 1 or queue.queue_id == (client_id == "second")]
+
+    def program():
+        options = {"group": "g", "start": "first", "order_by": "key", "strategy": split}
+        with (
+            blocking.connect(cluster.namesrv, client_id="first") as first,
+            blocking.connect(cluster.namesrv, client_id="second") as second,
+            first.subscribe("t", **options) as inbox,
+        ):
+            for message in inbox:
+                if message.queue.queue_id == 0 and any(each.queue.queue_id == 1 for each in inbox._prefetch._items):
+                    with second.subscribe("t", **options) as other:
+                        return other.receive(timeout=HANG_S).queue.queue_id
+        return None
+
+    async with fake_cluster(make_env()) as cluster:
+        fill(cluster, 400, queues=2)
+        assert await run_in_thread(program) == 1

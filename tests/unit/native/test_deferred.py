@@ -36,6 +36,7 @@ ODD = [
     *("TRAN_MSG\x01TRUE", "TRAN_MSG\x01true", "TRAN_MSG\x01false", "PGROUP\x01", "__transactionId__\x01x"),
     *("REAL_TOPIC\x01T", "REAL_TOPIC\x01", "REAL_TOPIC\x01Gone", "REAL_TOPIC\x01%RETRY%g"),
     *("REAL_QID\x019", "REAL_QID\x01x", "POP_CK\x01x", "REPLY_TO_CLIENT\x01c", "note\x01TIMER_OUT_MS", "aDELAY\x011"),
+    *("__CHOSEN_ID\x01true", "__CHOSEN_ID\x01"),
     *("UNIQ_KEY\x01", "UNIQ_KEY\x01é", "UNIQ_KEY\x01" + "K" * 255, "KEYS\x01", "TAGS\x01größer", "", "\x01", "a"),
     *("a\x01" + "x" * length for length in (32_300, 32_450, 32_550)),
     "\x02".join(f"p{number}\x01v" for number in range(58)),

@@ -205,3 +205,17 @@ async def test_a_restart_does_not_undo_a_reset_to_the_end(tmp_path):
             await cluster.start("n0")
             await mq.send("jobs", "new", timeout=10)
             assert await bodies(inbox, 1) == [b"new"]
+
+
+async def test_a_member_reads_its_backlog_without_a_leader(tmp_path):
+    async with whole_cluster(tmp_path, 3) as (mq, _, cluster):
+        await fill(mq, 1500)
+        async with mq.subscribe("jobs", group="g", broadcast=True, start="first") as inbox:
+            await trio.sleep(3)  # its buffer is full
+            leader = await cluster.leader()
+            for name in (leader, next(name for name in cluster.nodes if name != leader)):
+                await cluster.kill(name)
+            for number in range(1500):
+                message = await receive(inbox, within_s=30)
+                assert message.body == b"%d" % number
+                message.ack()

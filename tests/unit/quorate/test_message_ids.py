@@ -112,7 +112,6 @@ async def test_a_message_is_received_retried_and_found_under_its_id(tmp_path, ch
         await mq.send("jobs", "body", message_id=chosen)
         (found,) = await mq.admin.query_by_key("jobs", chosen, unique=True)
         assert found.body == (await MessageTracer(mq.admin, {}).locate(chosen)).body == b"body"
-        assert await mq.recall(await mq.send("later", "body", message_id=chosen, delay=60))
         async with mq.subscribe("jobs", group="g", start="first") as inbox:
             (await inbox.receive()).nak(1)
             await inbox.send_back(await inbox.receive(), -1)
@@ -126,3 +125,22 @@ async def test_an_invalid_id_is_rejected(tmp_path, chosen):
     async with whole_cluster(tmp_path) as (mq, _, _cluster):
         with pytest.raises(quorate.InvalidArgument, match=r"message.id must be"):
             await mq.send("jobs", "body", message_id=chosen)
+
+
+async def test_a_recall_cancels_no_message_with_a_chosen_id(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, _, _):
+        for body in ("old", "old", "new"):
+            receipt = await mq.send("jobs", body, message_id="reminder-7", delay=2)
+            with pytest.raises(quorate.RequestRefused, match="message_id cannot be recalled"):
+                await mq.recall(receipt)
+        assert await stored(mq) == [b"old", b"new"]
+
+
+async def test_a_block_stays_open_when_another_one_with_its_id_ends(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, _, _):
+        producer = mq.transaction_producer("shop", lambda _message: False)
+        async with producer.transaction("jobs", "outer", message_id="row-1", max_duration=1):
+            async with producer.transaction("others", "inner", message_id="row-1"):
+                pass
+            await trio.sleep(100)
+        assert await stored(mq) == [b"outer"]

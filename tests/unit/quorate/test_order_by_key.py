@@ -392,3 +392,12 @@ async def test_an_exception_that_ends_the_block_costs_an_attempt(tmp_path):
                         attempts.append((message.body, message.reconsume_times))
                         raise ValueError("mine")
     assert attempts == [(b"a0", 0), (b"a0", 1), (b"a0", 2), (b"a1", 0)]
+
+
+async def test_a_commit_succeeds_although_a_later_one_has_begun(tmp_path):
+    async with whole_cluster(tmp_path, 3) as (mq, _, _):
+        await send_events(mq, "a", 300)
+        async with mq.subscribe("events", **BY_KEY) as inbox:
+            for _ in range(300):
+                (await inbox.receive(timeout=5)).ack()
+                assert await inbox.persist_now()

@@ -5,6 +5,7 @@ import trio
 
 import quorate
 from tests.support.client.fake_cluster import fake_cluster
+from tests.support.client.jobs import fill, receive
 from tests.support.client.whole_cluster import second_raft_group, secured_cluster, whole_cluster
 
 
@@ -75,3 +76,15 @@ async def test_ordinary_users_are_ready_for_the_topics_that_they_may_use(tmp_pat
             async with mq.subscribe("in", group="g"):
                 assert await mq.is_ready("out", "new")
                 assert not await mq.is_ready("foreign")
+
+
+async def test_a_member_is_ready_while_it_waits_for_the_queues_of_another(tmp_path):
+    options = {"group": "g", "start": "first", "order_by": "key"}
+    async with whole_cluster(tmp_path) as (mq, namesrv, _), quorate.connect(namesrv) as other:
+        await fill(mq, 2, queues=2)
+        async with mq.subscribe("jobs", **options) as inbox:
+            for _ in range(2):
+                await receive(inbox)  # it stays unfinished
+            async with other.subscribe("jobs", **options) as second:
+                assert await other.is_ready()
+                assert not second.assigned.is_set()

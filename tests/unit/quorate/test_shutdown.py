@@ -9,7 +9,7 @@ import quorate
 from tests.support.client.fake_cluster import fake_cluster
 from tests.support.client.jobs import receive
 from tests.support.client.messages import fill
-from tests.support.client.whole_cluster import whole_cluster
+from tests.support.client.whole_cluster import second_raft_group, whole_cluster
 
 
 def freeze(cluster, *, is_frozen=True):
@@ -26,7 +26,7 @@ async def acknowledged(mq, group):
 
 
 @pytest.mark.parametrize(
-    ("options", "expected_s"), [({}, 6), ({"shutdown_timeout": 2}, 2), ({"shutdown_timeout": 20}, 20)]
+    ("options", "expected_s"), [({}, 6.25), ({"shutdown_timeout": 2}, 2), ({"shutdown_timeout": 20}, 20)]
 )
 async def test_a_cancelled_program_ends_at_the_deadline_when_the_cluster_is_frozen(env, options, expected_s):
     async with fake_cluster(env) as cluster:
@@ -126,3 +126,22 @@ async def test_an_invalid_deadline_is_rejected(env, timeout):
     with pytest.raises(quorate.InvalidArgument, match="shutdown_timeout must be a positive number"):
         async with quorate.connect("127.0.0.1:1", env=env, shutdown_timeout=timeout):
             pass
+
+
+async def test_a_raft_group_that_is_down_keeps_no_other_from_storing_its_offsets(tmp_path):
+    async with whole_cluster(tmp_path) as (mq, namesrv, _):
+        await mq.send("healthy", "x")
+        async with second_raft_group(tmp_path, namesrv) as other:
+            await mq.admin.create_topic("both", queues=1)
+            await mq.send("both", "x", queue=quorate.MessageQueue("both", "broker-b", 0))
+            async with (
+                mq.subscribe("healthy", group="g", start="first") as outer,
+                mq.subscribe("both", group="h", start="first") as middle,
+                mq.subscribe("both", group="i", start="first") as inner,
+            ):
+                messages = [await receive(inbox) for inbox in (outer, middle, inner)]
+                await other.kill("n0")
+                for message in messages:
+                    message.ack()
+            async with mq.subscribe("healthy", group="g", start="first") as again:
+                assert await again.receive(timeout=20) is None
