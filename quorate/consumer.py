@@ -410,6 +410,7 @@ class Inbox:
             self._client.log.warning(text, group=self.group)
         else:
             self._membership.lock_queues(INVISIBLE_S, MEMBER_S)
+            self._redelivery.has_locks = True
             self._membership.may_resume = self._keeps_place_in_lanes
 
     def _keeps_place_in_lanes(self, source: QueuePuller) -> bool:

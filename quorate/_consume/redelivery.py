@@ -12,7 +12,7 @@ from quorate._consume.pop import PopBatch
 from quorate._session.arguments import DELAYS_S
 from quorate.errors import InvalidArgument, QuorateError, RequestRefused, Unavailable
 from quorate.remoting.bodies import SubscriptionGroupConfig, decode_body
-from quorate.remoting.codes import RETRY_TOPIC_PREFIX, RequestCode
+from quorate.remoting.codes import RETRY_TOPIC_PREFIX, RequestCode, ResponseCode
 from quorate.remoting.errors import BodyError
 from quorate.remoting.message import (
     PROPERTY_CHOSEN_ID,
@@ -58,15 +58,20 @@ class Redelivery:
         """The group's settings, as far as `refresh_limit` has fetched them."""
         self._config_due_at = -math.inf
         self._fetching = trio.Lock()
+        self.has_locks = False
+        """Whether the group locks its queues. Apache's brokers then make any send to its retry topic a dead letter."""
 
     async def refresh_limit(self, queue: MessageQueue) -> None:
         """Learn the group's limit of retries, which a consumer that retries locally must apply itself."""
         async with self._fetching:
             if self._limit is None and self._client.clock.monotonic() >= self._config_due_at:
-                self._config = await self._fetch_config(queue) or self._config
+                self._config = await self._fetch_config(queue, SubscriptionGroupConfig()) or self._config
                 self._config_due_at = self._client.clock.monotonic() + (CONFIG_VALID_S if self._config else 0.5)
 
-    async def _fetch_config(self, queue: MessageQueue) -> SubscriptionGroupConfig | None:
+    async def _fetch_config(
+        self, queue: MessageQueue, unsupported: SubscriptionGroupConfig | None = None
+    ) -> SubscriptionGroupConfig | None:
+        """Return the group's settings if they can be fetched. RocketMQ 4 has no such request, and gives `unsupported`."""
         try:
             response = await self._client.call_group(
                 queue.broker_name, queue.topic, RequestCode.GET_SUBSCRIPTIONGROUP_CONFIG, {"group": self._group}
@@ -74,7 +79,8 @@ class Redelivery:
             return decode_body(response.body, SubscriptionGroupConfig)
         except (RequestRefused, Unavailable, BodyError) as error:
             self._client.log.debug("group's limit of retries unknown", group=self._group, reason=str(error))
-            return None
+            is_old = isinstance(error, RequestRefused) and error.code == ResponseCode.REQUEST_CODE_NOT_SUPPORTED
+            return unsupported if is_old else None
 
     def is_exhausted(self, message: MessageExt) -> bool:
         """Return whether the message has reached `max_reconsume_times`, or else the group's limit if that is known."""
@@ -113,7 +119,7 @@ class Redelivery:
         if self.becomes_dead_letter(message, delay_level):
             delay_level, delay_ms = DEAD_LETTER, None
         # Without a level, a broker that knows only levels rejects the request instead of redelivering too early.
-        is_beyond_levels = delay_ms is not None and delay_ms > DELAYS_S[-1] * 1000
+        is_beyond_levels = delay_ms is not None and delay_ms > DELAYS_S[-1] * 1000 and not self.has_locks
         try:
             await self._client.call_group(
                 queue.broker_name,
@@ -135,11 +141,13 @@ class Redelivery:
             return True
         except (RequestRefused, Unavailable) as refusal:
             self._client.log.warning(
-                "send-back failed, sending to the retry topic",
+                "send-back failed" + ("" if self.has_locks else ", sending to the retry topic"),
                 group=self._group,
                 message_id=message.message_id,
                 reason=str(refusal),
             )
+        if self.has_locks and delay_level != DEAD_LETTER:
+            return False
         return await self._send_to_retry_topic(message, delay_level, delay_ms)
 
     async def _send_to_retry_topic(self, message: MessageExt, delay_level: int, delay_ms: int | None) -> bool:

@@ -12,7 +12,10 @@ import trio
 
 import quorate
 from quorate.errors import Unavailable
+from quorate.remoting.codes import RequestCode, ResponseCode
 from tests.support.client.events import Link, Seen, send_events, worker
+from tests.support.client.fake_cluster import fake_client
+from tests.support.client.keyed_work import fill_keys
 from tests.support.client.whole_cluster import whole_cluster
 from tests.support.env import wait_until
 
@@ -222,3 +225,34 @@ async def test_other_keys_go_on_after_an_outage_beside_a_long_call(tmp_path, cap
             await trio.sleep(100)
     assert seen.done == {"a": [0] if is_replaced else [0, 1, 2], "b": list(range(8))}
     assert caplog.text.count("is taking long") == 1
+
+
+def refusing(code):
+    return lambda request: (ResponseCode.REQUEST_CODE_NOT_SUPPORTED, "no") if request.code == code else None
+
+
+async def test_the_default_limit_applies_if_the_broker_cannot_tell_that_of_the_group():
+    async with fake_client() as (cluster, mq):
+        fill_keys(cluster, "a")
+        group = cluster.groups["broker-a"]
+        group.refuse = refusing(RequestCode.GET_SUBSCRIPTIONGROUP_CONFIG)
+        async with mq.subscribe("t", **PULL, orderly=True) as inbox:
+            while (message := await inbox.receive(timeout=5)) is not None and message.reconsume_times < 20:
+                await message.nak()
+    assert [(each["delayLevel"], each["reconsumeTimes"]) for each in group.sent_back] == [("-1", "16")]
+
+
+async def test_a_member_with_locks_sends_nothing_to_its_retry_topic():
+    """Apache's brokers would make it a dead letter."""
+    async with fake_client() as (cluster, mq):
+        fill_keys(cluster, "a")
+        group = cluster.groups["broker-a"]
+        group.refuse = refusing(RequestCode.CONSUMER_SEND_MSG_BACK)
+        async with mq.subscribe("t", **PULL) as inbox, trio.open_nursery() as nursery:
+            nursery.start_soon(partial(inbox.run_handler, lambda message: message.nak(8000), order_by="key"))
+            await trio.sleep(3)
+            group.refuse = lambda _request: None
+            await wait_until(lambda: group.sent_back)
+            inbox.stop()
+    assert int(group.sent_back[0]["delayLevel"]) >= 18
+    assert group.stored("%RETRY%g") == []
