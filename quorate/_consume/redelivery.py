@@ -65,13 +65,14 @@ class Redelivery:
         """Learn the group's limit of retries, which a consumer that retries locally must apply itself."""
         async with self._fetching:
             if self._limit is None and self._client.clock.monotonic() >= self._config_due_at:
-                self._config = await self._fetch_config(queue, SubscriptionGroupConfig()) or self._config
+                defaults = SubscriptionGroupConfig(group_name=self._group)
+                self._config = await self._fetch_config(queue, defaults) or self._config
                 self._config_due_at = self._client.clock.monotonic() + (CONFIG_VALID_S if self._config else 0.5)
 
     async def _fetch_config(
         self, queue: MessageQueue, unsupported: SubscriptionGroupConfig | None = None
     ) -> SubscriptionGroupConfig | None:
-        """Return the group's settings if they can be fetched. RocketMQ 4 has no such request, and gives `unsupported`."""
+        """Return the group's settings if they can be fetched, or `unsupported` if the broker is RocketMQ 4."""
         try:
             response = await self._client.call_group(
                 queue.broker_name, queue.topic, RequestCode.GET_SUBSCRIPTIONGROUP_CONFIG, {"group": self._group}
