@@ -121,8 +121,17 @@ class Channel(virtual.Channel):
         queue = queue or f"amq.gen-{self._next_delivery_tag()}"
         self.connection.declared[queue] = options
         if not self._is_temporary(queue):
-            check_arguments(queue, options.get("arguments"), self.max_priority)
+            exclusive = {"exclusive": True} if options.get("exclusive") else {}
+            check_arguments(f"queue {queue}", {**(options.get("arguments") or {}), **exclusive}, self.max_priority)
         return queue_declare_ok_t(queue, None, 0)
+
+    def exchange_declare(
+        self, exchange: str | None = None, type: str | None = None, *args: Any, **options: Any
+    ) -> None:
+        if type and type not in self.exchange_types:
+            raise InvalidArgument(f"exchange {exchange} has the type {type}: use direct, topic or fanout")
+        check_arguments(f"exchange {exchange}", options.get("arguments"), self.max_priority)
+        super().exchange_declare(exchange, type, *args, **options)
 
     def _has_queue(self, queue: str, **_: Any) -> bool:
         transport = self.connection
@@ -291,7 +300,7 @@ class Channel(virtual.Channel):
     def basic_consume(
         self, queue: str, no_ack: bool, callback: Callable[[Any], None], *args: Any, **options: Any
     ) -> None:
-        check_arguments(queue, options.get("arguments"), self.max_priority)
+        check_arguments(f"queue {queue}", options.get("arguments"), self.max_priority)
         if queue not in self.connection.listeners:
             self._feed(queue).is_wanted = True
         (self._without_acks.add if no_ack else self._without_acks.discard)(queue)

@@ -33,6 +33,8 @@ _ADVICE: Final = {
     "x-expires": "delete an unused queue with `quorate topic delete`",
     "x-max-length x-max-length-bytes x-overflow": "set an alert on the lag of the queue's consumer group",
     "x-dead-letter-exchange x-dead-letter-routing-key": "each queue keeps its own dead letters, so use `quorate dlq`",
+    "exclusive": "any worker can consume a queue, so start only one for it",
+    "alternate-exchange": "use the transport option deadletter_queue",
     "x-max-priority": "priorities above 9 count as 9, so use at most 9",
 }
 ADVICE: Final = {name: advice for names, advice in _ADVICE.items() for name in names.split()}
@@ -52,11 +54,11 @@ def check_options(connection: Any) -> None:
             _warn(f"the broker option {name}", name)
 
 
-def check_arguments(queue: str, arguments: Mapping[str, Any] | None, highest_priority: int) -> None:
-    """Warn about the ineffective arguments of a queue or of its consumer."""
+def check_arguments(subject: str, arguments: Mapping[str, Any] | None, highest_priority: int) -> None:
+    """Warn about the ineffective arguments of `subject`, which names a queue or an exchange."""
     for name, value in (arguments or {}).items():
         if name != "x-queue-type" and not (name == "x-max-priority" and value in range(highest_priority + 1)):
-            _warn(f"the argument {name} of queue {queue}", name)
+            _warn(f"the argument {name} of {subject}", name)
 
 
 @lru_cache(maxsize=1024)  # once per process

@@ -183,6 +183,15 @@ def test_ignored_queue_arguments_cause_warnings(connection, caplog):
     ]
 
 
+def test_the_features_of_exchanges_that_only_rabbitmq_has_are_named(connection, caplog):
+    exchange = Exchange("routed", arguments={"alternate-exchange": "others"})
+    Queue("single", exchange, exclusive=True)(connection.default_channel).declare()
+    assert "the argument alternate-exchange of exchange routed" in caplog.text
+    assert "the argument exclusive of queue single" in caplog.text
+    with pytest.raises(quorate.InvalidArgument, match="use direct, topic or fanout"):
+        Exchange("matched", "headers")(connection.default_channel).declare()
+
+
 def test_the_options_deadletter_queue_and_body_encoding_lose_nothing(url):
     options = {"deadletter_queue": JOBS.name, "body_encoding": "utf-8"}
     with Connection(url, transport_options=options) as connection:
