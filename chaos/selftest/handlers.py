@@ -52,9 +52,7 @@ def _bug(inject: Patch, first: int, expected: str, *features: str, outage_s: flo
 INJECTED = (
     _bug(keys_not_locked, 0, "overlaps", "pull by key", "slow"),
     _bug(pop_order_not_warned, 0, "handled: key-", "pop by key"),
-    _bug(
-        ordered_pop_not_resumed, 7, "has not finished", "orderly pop", "partition", "slow", "short lease", outage_s=5.0
-    ),
+    _bug(ordered_pop_not_resumed, 7, "has not finished", "orderly pop", "silence", "slow", "short lease", outage_s=5.0),
     _bug(group_limit_ignored, 0, "the limit is 2 retries", "orderly", "failures"),
     _bug(window_not_restored, 0, "had time to store", "by key", "stops", "failures"),
     _bug(buffer_not_limited, 0, "buffers", "pull", "small buffer"),

@@ -77,6 +77,7 @@ class Handlers(Workload):
         self._is_popped = MODES[self._mode].is_popped
         self._is_limited = "small buffer" in self._features and not self._is_popped
         self._hosts: dict[str, Host] = {}
+        """The members that may still be stopped or killed."""
         self._busiest = ""
         """The member that has begun the latest call."""
         self._outage_until = 0.0
@@ -97,7 +98,9 @@ class Handlers(Workload):
             await self._send_burst(client, rng)
             await context.clock.sleep(WORK_S)
             for outage in {*OUTAGES} & {*self._features} if self._hosts and self.is_busy else ():
-                host = self._hosts.get(self._busiest) or rng.choice(list(self._hosts.values()))
+                name = self._busiest if self._busiest in self._hosts else rng.choice(list(self._hosts))
+                # It usually lives on, because its end would free whatever the outage has left stuck.
+                host = self._hosts.pop(name) if rng.random() < 0.7 else self._hosts[name]
                 host.cut_off(outage, context.policies.outage_s, invisible_time(self._features) / 2)
                 self._outage_until = history.now() + context.policies.outage_s
             while self.is_busy:
@@ -139,7 +142,7 @@ class Handlers(Workload):
             host = self._hosts[name] = self.context.start_host(name)
             nursery.start_soon(host.run, partial(self._run_member, name, host, stop))
             await clock.sleep(rng.expovariate(1 / (START_S + self.context.policies.outage_s / 2)))
-            if not (endings and self.is_busy):
+            if not (endings and self.is_busy and name in self._hosts):
                 return
             del self._hosts[name]
             if rng.choice(endings) == "kills":
@@ -172,7 +175,7 @@ class Handlers(Workload):
     def _work_seconds(self, rng: Random) -> float:
         if "slow" in self._features:
             if (left := self._outage_until - self.context.history.now()) > 0 and rng.random() < 0.5:
-                return left + rng.uniform(-4.0, 2.0)  # the call ends at about the time when its member is back
+                return left + rng.uniform(-2.0, 1.0)  # the call ends at about the time when its member is back
             if rng.random() < 0.03:
                 return SLOW_S
         return rng.expovariate(1 / WORK_S)

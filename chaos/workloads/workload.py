@@ -20,8 +20,9 @@ from quorate.runtime.env import Clock, Env
 
 NUMBER_DIGITS: Final = 12
 REBALANCE_S: Final = 5.0
-OUTAGES: Final = ("partition", "disconnect", "pause")
-"""The ways to cut off a `Host`. "disconnect" is a partition that begins by resetting its connections."""
+OUTAGES: Final = ("partition", "silence", "disconnect", "pause")
+"""The ways to cut off a `Host`. Its connections fail during a "partition", at the start of a "disconnect", and never
+in a "silence", as if all brokers were frozen."""
 
 
 class AccessPoint(NamedTuple):
@@ -57,7 +58,7 @@ class Host(Protocol):
     def kill(self) -> None: ...
 
     def cut_off(self, how: str, seconds: float, keepalive_s: float) -> None:
-        """Begin one of `OUTAGES`. Connections fail after `keepalive_s` of a partition, unless that is 0."""
+        """Begin one of `OUTAGES`. Connections fail after `keepalive_s` of a "partition", unless that is 0."""
 
     def observe(self) -> None:
         """Record now whether the consumer can reach the brokers, which is otherwise polled."""

@@ -56,7 +56,7 @@ class MemberHost:
         reset = partial(world.network.reset_connections, machine.host, lambda: True)
         if how == "disconnect":
             reset()
-        elif 0 < keepalive_s < seconds:
+        elif how == "partition" and 0 < keepalive_s < seconds:
             world.event_queue.call_after(keepalive_s, reset)
         world.partition(world.links_of(machine.name), seconds)
 

@@ -313,8 +313,10 @@ def with_holds(plan: FullPlan) -> FullPlan:
 def with_handlers(plan: FullPlan) -> FullPlan:
     """Derive the settings for the "handlers" workload: a mode, and an outage that is about as long as a timeout."""
     rng = stream(plan.seed, "handlers plan")
-    mode = "by key" if rng.random() < 0.25 else rng.choice(list(MODES))
-    outage = rng.choices(OUTAGES, (2, 1, 1))[0]
+    mode = rng.choices(list(MODES), [{"by key": 5, "orderly pop": 3, "pull by key": 2}.get(each, 1) for each in MODES])[
+        0
+    ]
+    outage = rng.choices(OUTAGES, (1, 3 if mode == "orderly pop" else 1, 1, 1))[0]
     features = (mode, outage, *(name for name, share in handlers.FEATURES.items() if rng.random() < share))
     invisible_s = handlers.invisible_time(features)
     short_s = min(MODES[mode].closed_s, 4.0)
