@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+import trio
+
 from chaos.selftest.injection import InjectedBug, Patch, reword
 from chaos.sim.full.plan import HANDLERS
 from quorate._consume.keyed_queue import KeyedQueue
@@ -30,7 +32,11 @@ def ordered_pop_not_resumed(patch: Any) -> None:
 
 def group_limit_ignored(patch: Any) -> None:
     """Injected bug: An orderly consumer retries beyond its group's limit."""
-    reword(patch, Redelivery, "refresh_limit", ("await self._fetch_config(queue) or ", ""))
+
+    async def skip(*_: object) -> None:
+        await trio.lowlevel.checkpoint()
+
+    patch.setattr(Redelivery, "refresh_limit", skip)
 
 
 def window_not_restored(patch: Any) -> None:
