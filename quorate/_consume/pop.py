@@ -5,7 +5,6 @@ from __future__ import annotations
 import base64
 from collections import deque
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from operator import attrgetter
 from typing import TYPE_CHECKING, Final, Protocol
 
 import trio
@@ -302,7 +301,7 @@ class PopBatch:
 
     @property
     def locked_until(self) -> float:
-        return self._member.held_until(min(self.leases, key=attrgetter("ends_at"))) if self._leases else 0.0
+        return self._member.held_until(self._leases[self.waiting[0].queue_offset]) if self.waiting else 0.0
 
     def is_passed(self, offset: int) -> bool:
         return False  # messages are acknowledged one by one, so none holds back another
