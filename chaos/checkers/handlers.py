@@ -188,6 +188,8 @@ class Handled(Checker):
             return  # it goes on with the messages that it has lost
         # An unordered pop retries a copy, so the original also returns if its acknowledgement is lost.
         outcomes = [last, *progress.failures] if mode == _POP else [last] if mode.commit_s else []
+        if self._group.mode == "by key" and not self._members[last.by].losses(last.at, call.at):
+            outcomes = []  # a member that keeps its queue commits later
         if is_repeat and not any(self._members[one.by].was_away(one.at, one.at + mode.commit_s) for one in outcomes):
             self.fail(f"{what}, although {last.by} had time to store the outcome of that attempt", last, call)
 

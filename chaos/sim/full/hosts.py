@@ -31,6 +31,7 @@ class MemberHost:
         self._machine = world.add_machine(name)
         self._process = Process(self._machine, world.network)
         self._last = ""
+        self._leader = serving()
         world.warning_listeners[name] = lambda text: history.add(Warned(history.now(), name, text))
         self._record("joined")
 
@@ -66,7 +67,8 @@ class MemberHost:
         if self._machine.is_paused or not reached:
             self._record("cut off")
         else:
-            self._record("back" if self._serving() in reached else "leaderless")
+            before, self._leader = self._leader, self._serving()  # a failover can be shorter than the poll
+            self._record("back" if self._leader in reached and self._leader == before else "leaderless")
 
     async def _watch(self) -> None:
         try:

@@ -118,6 +118,12 @@ def test_only_a_death_before_the_commit_excuses_a_repeat(mode: str, at: float, w
     assert len(found) == count and all("a had time to store the outcome" in each for each in found)
 
 
+@pytest.mark.parametrize(("seconds", "count"), [(2, 1), (20, 0)])
+def test_a_failover_repeats_nothing_unless_it_outlasts_the_lock(seconds: float, count: int) -> None:
+    outage = member(1.1, "a", "leaderless"), member(1.1 + seconds, "a", "back")
+    assert len(violations("by key", *handled(1, "a", 1), *outage, call(30, "b", 1))) == count
+
+
 def test_repeats_after_a_kill_must_be_in_order() -> None:
     events = (*handled(1, "a", 1), *handled(1, "a", 2), member(1.1, "a", "killed"), *handled(9, "b", 1))
     assert not violations("by key", *events, *handled(9, "b", 2), call(10, "b", 3))
