@@ -109,7 +109,7 @@ class Handled(Checker):
         self._doubtful: set[int] = set()
         """Messages whose sends have failed. They may be stored at any time, or never."""
         self._progress: defaultdict[tuple[str, int], _Progress] = defaultdict(_Progress)
-        self._running: dict[tuple[str, tuple[int, ...]], Called] = {}
+        self._running: list[Called] = []
         self._calls = 0
 
     def feed(self, event: Event) -> None:
@@ -149,7 +149,7 @@ class Handled(Checker):
                 del self._present[event.by]
                 member.end_outage(event.at)
                 member.outages.append((event.at, math.inf, event.at))
-                self._running = {key: call for key, call in self._running.items() if call.by != event.by}
+                self._running = [call for call in self._running if call.by != event.by]
             case "disconnected":
                 member.begin_outage(event.at, mode.closed_s)
             case "cut off" | "leaderless":
@@ -172,7 +172,7 @@ class Handled(Checker):
             if self._mode.is_ordered and not (attempt and self._mode.is_overtaken):
                 self._check_overlap(call, message)
                 self._check_order(call, message, call.messages[:index])
-        self._running[call.by, call.messages] = call
+        self._running.append(call)
 
     def _check_attempt(self, call: Called, message: int, attempt: int) -> None:
         progress, mode = self._progress[self._reader(call.by), message], self._mode
@@ -203,7 +203,7 @@ class Handled(Checker):
 
     def _check_overlap(self, call: Called, message: int) -> None:
         key = self._sending[message].key
-        for other in self._running.values():
+        for other in self._running:
             if self._reader(other.by) != self._reader(call.by) or self._members[other.by].losses(other.at, call.at):
                 continue
             for each, attempt in zip(other.messages, other.attempts, strict=True):
@@ -226,8 +226,11 @@ class Handled(Checker):
                 return
 
     def _returned(self, event: Returned) -> None:
-        call = self._running.pop((event.by, event.messages), None)
-        for message, attempt in zip(call.messages, call.attempts, strict=True) if call else ():
+        call = next((each for each in self._running if (each.by, each.messages) == (event.by, event.messages)), None)
+        if call is None:
+            return  # its member was killed
+        self._running.remove(call)
+        for message, attempt in zip(call.messages, call.attempts, strict=True):
             progress = self._progress[self._reader(event.by), message]
             progress.last, progress.attempt = event, attempt
             progress.failures += [event] * event.has_failed

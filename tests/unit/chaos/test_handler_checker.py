@@ -169,6 +169,11 @@ def test_only_an_unordered_member_may_start_a_message_that_it_has_lost(mode: str
     assert len(violations(mode, *events)) == count
 
 
+def test_concurrent_calls_for_copies_of_a_message_all_count() -> None:
+    ends = Returned(2, "a", (1,)), Returned(2, "a", (1,), True)
+    assert not violations("pull", call(1, "a", 1), call(1, "a", 1), *ends, call(3, "b", 1, attempt=1))
+
+
 def test_a_buffer_above_its_limit_is_reported() -> None:
     assert not violations("pull", Called(1, "a", (1,), (0,), 100))
     assert violations("pull", Called(1, "a", (1,), (0,), 101)) == ["a buffers 101 bytes, and its limit is 100"]
