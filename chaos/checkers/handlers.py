@@ -14,6 +14,8 @@ from chaos.history import Called, Consuming, DeadLettered, Event, MemberChanged,
 RECOVERY_S: Final = 3.0
 """An outage counts as this much longer, because a client must reconnect and find the leader."""
 MARGIN_S: Final = 1.0
+LOCK_LEFT_S: Final = 4.8
+"""A lock lasts for 6 s from its last renewal, which is up to a second and a round trip before an outage."""
 
 
 class Guarantees(NamedTuple):
@@ -38,13 +40,13 @@ class Guarantees(NamedTuple):
 _POP: Final = Guarantees(commit_s=1.0, is_popped=True, closed_s=1.0)
 MODES: Final = {
     "pull": Guarantees(),
-    "pull by key": Guarantees(is_ordered=True, is_overtaken=True, closed_s=6.0, starts_s=4.0),
+    "pull by key": Guarantees(is_ordered=True, is_overtaken=True, closed_s=LOCK_LEFT_S, starts_s=4.0),
     "orderly": Guarantees(is_ordered=True, commit_s=6.0, stores_attempts=False, starts_s=30.0),
     "pop": _POP,
     "pop by key": _POP._replace(is_ordered=True, is_overtaken=True),  # unless the client warns that it is not
     "orderly pop": _POP._replace(is_ordered=True, stores_attempts=False),
     "broadcast": Guarantees(is_ordered=True, is_overtaken=True, commit_s=0.0, closed_s=math.inf, silent_s=math.inf),
-    "by key": Guarantees(is_ordered=True, commit_s=1.0, closed_s=6.0, starts_s=4.0),
+    "by key": Guarantees(is_ordered=True, commit_s=1.0, closed_s=LOCK_LEFT_S, starts_s=4.0),
 }
 
 
@@ -86,6 +88,8 @@ class _Progress:
     failures: list[Returned] = Factory(list)
     attempt: int = 0
     last: Returned | None = None
+    was_lost: bool = False
+    """Whether the member may have lost the message during the `last` call, so that its outcome no longer counts."""
     is_finished: bool = False
 
 
@@ -183,6 +187,8 @@ class Handled(Checker):
             self.fail(f"{what}, but it has failed {len(progress.failures)} times", call)
         if (last := progress.last) is None or mode.commit_s == math.inf or message in self._doubtful:
             return
+        if self._group.mode == "by key" and progress.was_lost:
+            return
         is_repeat = not last.has_failed or (mode.stores_attempts and attempt <= progress.attempt)
         if mode == _POP and self._members[call.by].losses(self._sending[message].at, call.at):
             return  # it goes on with the messages that it has lost
@@ -233,6 +239,7 @@ class Handled(Checker):
         for message, attempt in zip(call.messages, call.attempts, strict=True):
             progress = self._progress[self._reader(event.by), message]
             progress.last, progress.attempt = event, attempt
+            progress.was_lost = self._members[event.by].losses(call.at, event.at) > 0
             progress.failures += [event] * event.has_failed
             progress.is_finished |= not event.has_failed or self._group.mode == "broadcast"
 
