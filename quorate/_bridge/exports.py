@@ -1,7 +1,7 @@
 """The public names that `quorate.aio` and `quorate.blocking` re-export from `quorate` unchanged."""
 
 from quorate._admin.dead_letters import DeadLetter
-from quorate._admin.group_progress import GroupLag, GroupProgress
+from quorate._admin.group_progress import DelayedKey, GroupLag, GroupProgress
 from quorate._admin.groups import GroupDescription, GroupMember, GroupQueue, GroupSummary, OffsetReset
 from quorate._produce.receipt import SendReceipt
 from quorate._produce.transactions import Transaction
@@ -35,6 +35,7 @@ __all__ = [
     "CertificateError",
     "Credentials",
     "DeadLetter",
+    "DelayedKey",
     "FlushFailed",
     "GroupDescription",
     "GroupLag",

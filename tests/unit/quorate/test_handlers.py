@@ -98,9 +98,11 @@ async def test_messages_waiting_for_their_key_move_with_their_queue_to_another_m
     async with fake_client() as (cluster, mq), quorate.connect(cluster.namesrv, env=cluster.env) as other:
         fill_keys(cluster, "aabbaabb", queues=2)
         go_on = trio.Event()
-        done, theirs = [], []
+        started, done, theirs = set(), [], []
 
         async def handle(message: quorate.ReceivedMessage) -> None:
+            if not go_on.is_set():
+                started.add(message.body)  # from whichever queue was read first
             await go_on.wait()
             done.append(message.body)
 
@@ -115,7 +117,12 @@ async def test_messages_waiting_for_their_key_move_with_their_queue_to_another_m
                 await wait_until(lambda: len(done) + len(theirs) == 8, what="all messages")
                 inbox.stop()
                 second.stop()
-        assert len(theirs) == 2 and not set(done) & {message.body for message in theirs}
+        moved = {message.body for message in theirs}
+        queues = (
+            {b"a0", b"b2", b"a4", b"b6"},
+            {b"a1", b"b3", b"a5", b"b7"},
+        )  # the members' random ids decide which moves
+        assert len(started) == 2 and moved in [queue - started for queue in queues] and not moved & set(done)
 
 
 async def test_a_message_without_the_key_goes_back_as_if_its_handler_had_failed(
