@@ -77,6 +77,11 @@ class OwnerPresence:
             return True
         return False if RECONNECT_S <= now - self._detached.get(token, -math.inf) < DETACHED_KEPT_S else None
 
+    def popped(self, token: str) -> None:
+        """Note a new pop of an owner. If that owner counts as gone, it is back but not yet attached."""
+        if self.is_present(token, self._clock.monotonic()) is False:
+            del self._detached[token]
+
     def _is_attached(self, token: str, now: float) -> bool:
         return any(now < until for until in self._attached.get(token, {}).values())
 

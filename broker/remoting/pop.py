@@ -62,6 +62,8 @@ class PopProcessor:
             receiver=Receiver(group, topic, 0, require(ext, "clientID", str)) if token else None,
             owner=Owner(token, require(ext, "popSerial", int), invisible_ms) if token else None,
         )
+        if token:
+            self._presence.popped(token)
         revive_queue = ORDERED if pop.is_ordered else self._unordered_pops % REVIVE_QUEUES
         self._unordered_pops += not pop.is_ordered
         self._service.receive(conn, pop, partial(self._respond, _envelope(request), conn, pop, revive_queue))

@@ -115,6 +115,20 @@ async def test_a_consumer_that_dies_during_an_election_loses_its_message_to_the_
         assert await redelivery_s(other) < 4
 
 
+async def test_a_consumer_that_pops_again_before_it_has_attached_keeps_its_new_message(tmp_path, monkeypatch):
+    async with whole_cluster(tmp_path, 1) as (mq, namesrv, cluster), quorate.connect(namesrv) as client:
+        await fill(mq, 1)
+        async with client.subscribe("jobs", group="g", start="first", pop=True) as inbox:
+            (await receive(inbox)).ack()
+            await trio.sleep(1)
+            monkeypatch.setattr(cluster.nodes["n0"].broker.owner_presence, "attach", lambda *_: None)
+            client._instance.attachments._pool.close(cluster.address("n0"))
+            await trio.sleep(1.2)
+            await mq.send("jobs", "1")  # it ends the long poll, so that a new pop arrives
+            await receive(inbox)
+            assert await inbox.receive(timeout=10) is None
+
+
 async def test_an_idle_consumer_that_has_reconnected_to_a_follower_keeps_its_next_message(tmp_path):
     async with whole_cluster(tmp_path, 3) as (mq, namesrv, cluster), quorate.connect(namesrv) as client:
         await fill(mq, 0)
