@@ -59,6 +59,8 @@ class _Member:
     away_since: float = math.inf
     """Since when it has certainly reached no broker."""
     refused_at: float = -math.inf
+    gave_up_at: float = -math.inf
+    """When it last gave up a queue without having stored its progress."""
     is_steady: bool = True
     """Whether it was never cut off. Otherwise, its commits may arrive after those of its successor."""
 
@@ -130,6 +132,8 @@ class Handled(Checker):
                 self._mode = _POP
             case Warned(text="message kept for another try"):  # a broker has refused a retry or a dead letter
                 self._members[event.by].refused_at = event.at
+            case Warned(text="offsets not stored, messages will be redelivered"):
+                self._members[event.by].gave_up_at = event.at
             case MemberChanged():
                 self._changed(event)
             case Called():
@@ -194,7 +198,8 @@ class Handled(Checker):
             return  # it goes on with the messages that it has lost
         # An unordered pop retries a copy, so the original also returns if its acknowledgement is lost.
         outcomes = [last, *progress.failures] if mode == _POP else [last] if mode.commit_s else []
-        if self._group.mode == "by key" and not self._members[last.by].losses(last.at, call.at):
+        former = self._members[last.by]
+        if self._group.mode == "by key" and not former.losses(last.at, call.at) and former.gave_up_at < last.at:
             outcomes = []  # a member that keeps its queue commits later
         if is_repeat and not any(self._members[one.by].was_away(one.at, one.at + mode.commit_s) for one in outcomes):
             self.fail(f"{what}, although {last.by} had time to store the outcome of that attempt", last, call)

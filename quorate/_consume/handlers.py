@@ -192,7 +192,8 @@ class Handlers(Generic[M]):
             while parts and source._now() < source._stopped_at:
                 part: list[M] = []
                 for message in parts.popleft():
-                    (skipped if message._assignment in failed or message._is_lost else part).append(message)
+                    is_held = not message._is_lost and source._now() < message._held_until
+                    (part if is_held and message._assignment not in failed else skipped).append(message)
                 if part:
                     await self._handle_batch(part, failed)
         finally:

@@ -301,7 +301,11 @@ class PopBatch:
 
     @property
     def locked_until(self) -> float:
-        return self._member.held_until(self._leases[self.waiting[0].queue_offset]) if self.waiting else 0.0
+        return self.held_until(self.waiting[0]) if self.waiting else 0.0
+
+    def held_until(self, message: MessageExt) -> float:
+        lease = self._leases.get(message.queue_offset)
+        return 0.0 if lease is None else self._member.held_until(lease)
 
     def is_passed(self, offset: int) -> bool:
         return False  # messages are acknowledged one by one, so none holds back another

@@ -56,7 +56,7 @@ class AcknowledgementChecker:
             self._acknowledges(sender, message)
         elif type(message) is Vote:
             self._candidates[sender] = message
-        elif type(message) is VoteReply and message.granted:
+        elif type(message) is VoteReply and message.granted and receiver in self._candidates:  # it may have restarted
             self._grants(sender, self._candidates[receiver], message)
 
     def _acknowledges(self, sender: BaseProcess, reply: AppendReply) -> None:

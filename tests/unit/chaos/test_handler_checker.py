@@ -92,7 +92,7 @@ def test_only_some_modes_let_a_failed_message_be_overtaken(mode: str, count: int
 
 @pytest.mark.parametrize(
     ("what", "seconds", "count"),
-    [("disconnected", 2, 1), ("disconnected", 7, 0), ("cut off", 7, 1), ("cut off", 16, 0)],
+    [("disconnected", 1, 1), ("disconnected", 7, 0), ("cut off", 7, 1), ("cut off", 16, 0)],
 )
 def test_a_call_may_overlap_only_after_its_lock_has_ended(what: MemberChange, seconds: float, count: int) -> None:
     events = call(1, "a", 1), member(2, "a", what), member(2 + seconds, "a", "back"), call(30, "b", 1)

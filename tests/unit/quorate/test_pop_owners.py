@@ -309,6 +309,28 @@ async def test_an_ordered_pop_that_arrives_after_its_retry_takes_nothing(tmp_pat
             message.ack()
 
 
+async def test_an_ordered_batch_starts_no_retry_that_was_lost_during_an_earlier_one(tmp_path):
+    async with whole_cluster(tmp_path, 1) as (mq, _namesrv, _cluster):
+        await mq.admin.create_topic("jobs", queues=1)
+        for body in "012":
+            await mq.send("jobs", body)
+        calls = []
+        async with mq.subscribe("jobs", group="g", start="first", pop=True, orderly=True) as inbox:
+
+            async def handle(batch):
+                calls.append([each._assignment.holds(each.raw) for each in batch])
+                if len(calls) == 2:  # the first pop takes only one message
+                    raise LookupError
+                if len(calls) == 3:
+                    for popped in list(inbox._membership._batches):
+                        inbox._membership._give_up(popped, list(popped.leases))
+                if len(calls) == 4:
+                    inbox.stop()
+
+            await inbox.run_batches(handle, max_messages=2, max_wait=5)
+        assert calls[:3] == [[True], [True, True], [True]] and all(calls[3])
+
+
 async def test_a_checkpoint_keeps_the_owners(tmp_path):
     async with working(tmp_path, 1) as (_, _, cluster):
         leases, restored = cluster.nodes["n0"].broker.state.tables.pop_leases, PopLeases()
