@@ -72,6 +72,13 @@ class Refused(msgspec.Struct, frozen=True):
     reason: str
 
 
+class TransferWanted(msgspec.Struct, frozen=True):
+    """`target` would be a better leader. The driver appends the proposals that it has accepted, stops accepting more,
+    and then sends a `Transfer` event."""
+
+    target: str
+
+
 class TransferEnded(msgspec.Struct, frozen=True):
     """A leadership transfer has ended. If it failed (`done` is False), this node remains leader and accepts proposals
     again."""
@@ -160,6 +167,7 @@ Effect = (
     | RoleChanged
     | NoopNeeded
     | Refused
+    | TransferWanted
     | TransferEnded
     | Recovered
     | NoLongerNew

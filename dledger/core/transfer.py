@@ -206,7 +206,7 @@ class TransferManager:
         self._connected_since.pop(peer, None)
 
     def prefer_leader(self, now: float, *, has_space: bool) -> None:
-        """Start a leadership transfer if another voter would be a better leader.
+        """Ask the driver for a leadership transfer if another voter would be a better leader.
 
         Normally, the target must have a higher priority, and the group must have been stable for a while. If this
         node's disk is nearly full (`has_space` is False), the target only needs free space, and one election timeout of
@@ -234,8 +234,10 @@ class TransferManager:
             and self._replication.is_near(progress)
         ]
         target = preferred(fit, config.priorities, self._node_id) if has_space else best_successor(fit)
-        if target is not None and self.begin_transfer(now, target) is None and has_space:
-            self._preferred_at = now
+        if target is not None:
+            self._outbox.effects.append(fx.TransferWanted(target))
+            if has_space:
+                self._preferred_at = now
 
     def _ticket(self) -> int:
         return self._rng.getrandbits(48) | 1

@@ -612,6 +612,8 @@ class Driver:
                 self._change_role(effect)
             case fx.NoopNeeded(term):
                 self.leadership.noop_term = term
+            case fx.TransferWanted(target):
+                self.leadership.transfer(target)
             case fx.TransferEnded(target, done, reason):
                 self._log.info("leadership transfer ended", target=target, done=done, reason=reason)
                 self.leadership.transfer_ended(None if done else reason)

@@ -509,8 +509,9 @@ class Transfers:
 
     def ask(self, target: str | None, done: Done | None) -> None:
         """Request a leadership transfer to `target`, or to the most up-to-date member if None. If several requests
-        arrive before the transfer starts, the last target wins."""
-        self.wanted = (target,)
+        arrive before the transfer starts, the last target wins, but not over one whose outcome a caller awaits."""
+        if done is not None or not self._asked:
+            self.wanted = (target,)
         if done is not None:
             self._asked.append(done)
 

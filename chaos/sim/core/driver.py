@@ -34,6 +34,7 @@ from dledger.core.events import (
     Propose,
     ReadIndex,
     Tick,
+    Transfer,
     Written,
 )
 from dledger.core.invariants import InvariantChecker
@@ -433,6 +434,8 @@ class Driver:
                     if entry.type == EntryType.CONFIG:
                         timeline.reached("change-refused")
                         timeline.note(self.name, f"change refused: {effect.reason}")
+            case fx.TransferWanted():
+                follow_ups.append(Transfer(now, effect.target))
             case fx.TransferEnded():
                 if effect.done:
                     timeline.counts["transfers"] += 1

@@ -21,6 +21,7 @@ from dledger.core.events import (
     ReadIndex,
     Receive,
     Tick,
+    Transfer,
     Written,
 )
 from dledger.core.invariants import InvariantChecker
@@ -108,6 +109,8 @@ class Member:
                     self.committed.append(effect.index)
                 case fx.NoopNeeded():
                     later.append(Propose(now, (self.frame(b"", EntryType.NOOP),)))
+                case fx.TransferWanted():
+                    later.append(Transfer(now, effect.target))
                 case _:
                     pass
         for after in later:

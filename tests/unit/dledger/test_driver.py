@@ -225,6 +225,23 @@ async def test_a_transfer_tells_how_it_ended(tmp_path: Path) -> None:
         assert reason is not None and reason.startswith("not leader")
 
 
+async def test_a_transfer_to_a_preferred_node_first_appends_the_open_batch(tmp_path: Path) -> None:
+    async with cluster(tmp_path) as toy:
+        await toy.put(b"one")
+        await toy.level()
+        leader = await toy.leader()
+        driver, target = driver_of(leader), others(toy, leader)[0]
+        config = evolve(driver.core.config, priorities={target.node_id: 1}, preferred_after=0.0)
+        driver.core._transfers._config = config
+        outcomes: list[str] = []
+        leader.machine.put(leader.running, b"two", outcomes.append)
+        driver.core._heartbeat_due = driver._monotonic()
+        driver.iterate()
+        assert driver.core.is_transferring and not leader.running.is_ready_leader
+        await wait_until(lambda: target.running.is_ready_leader, what="the target to lead")
+        assert outcomes == ["applied"]
+
+
 async def test_an_operator_may_accept_what_a_power_loss_took(tmp_path: Path) -> None:
     async with cluster(tmp_path) as toy:
         await toy.put(b"one")

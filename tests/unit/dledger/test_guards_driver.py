@@ -70,15 +70,16 @@ async def test_a_refused_proposal_is_discarded_and_the_next_one_is_taken(tmp_pat
         assert [record.rstrip(b".") for record in leader.machine.applied] == [b"taken"]
 
 
-async def test_proposals_held_during_a_failed_transfer_are_logged_in_order(tmp_path: Path) -> None:
-    """The core hands over to a preferred leader by itself. If nobody sent anything, the batch stays open meanwhile."""
+async def test_proposals_are_accepted_again_after_a_failed_transfer(tmp_path: Path) -> None:
     async with cluster(tmp_path, 2) as toy:
         leader = await toy.leader()
         driver = driver_of(leader)
         succession = driver.core._transfers
         (target,) = [node.node_id for node in toy.alive() if node is not leader]
-        assert succession.begin_transfer(driver._monotonic(), target) is None
+        driver.leadership.transfer(target)
+        driver.iterate_now()
         succession.transfer.deadline = 0.0
+        driver.iterate_now()
         outcomes: list[str] = []
         for record in (b"sealed", b"open"):
             leader.running.seal()
