@@ -202,7 +202,7 @@ class BrokerContext:
         self.acks = AckService(state, batcher, waits)
         self.leases = LeaseService(state, self.pops, self.acks, batcher, jobs, access, self.sessions.is_alive)
         self.owner_presence = OwnerPresence(state, loop, self.health)
-        self.owners = OwnerService(state, self.owner_presence, self.acks)
+        self.owners = OwnerService(state, self.owner_presence, self.acks, access)
         self.dead_letters = DeadLetterService(state, self.acks, self.send_backs)
         self.reviver = PopReviver(state, batcher, waits, self.stats)
         self.retry_migration = RetryMigration(state, batcher, self.pops, self.clients)
@@ -213,7 +213,7 @@ class BrokerContext:
         readers = self.delays, self.timers, self.check_back_scheduler, self.reviver, self.retry_migration, self.expired
         yield from (_stopping_on_disk_errors(service.run) for service in (*readers, self.topic_retention, self.mover))
         yield _stopping_on_disk_errors(self.expired.count_delayed)
-        yield from (self.check_backs.run, self.leases.run, self.owners.run, self.rates.run)
+        yield from (self.check_backs.run, self.leases.run, self.owners.run, self.rates.run, self.subscribers.run)
         yield from (self.forwarder.run, self.replies.relay.run, self.lost_pulls.run)
         yield from [self.pulls.run_cold_reader] * COLD_READERS
 
@@ -273,6 +273,7 @@ class BrokerContext:
     def _rights_changed(self) -> None:
         """Check registered clients and waiting requests again, after users or access rules have changed."""
         self.consumers.drop_unauthorized()
+        self.owner_presence.detach_revoked(self.access)
         self.long_poll.wake_all()
         self.pop_waits.end_all()
         self.forwarder.reject_withdrawn()

@@ -56,6 +56,10 @@ OWNER_TOKEN_CHARS: Final = 64
 """The token with which a Python consumer owns its messages, its queue locks or a window."""
 POP_OWNERS: Final = 100_000
 """The Python POP consumers that are attached to one broker. Further ones keep their messages only while they run."""
+OWNER_POPS: Final = 2_048
+"""The unanswered pops, and the unreadable ones, that one CONFIRM_OWNED lists."""
+USER_OWNERS: Final = 25_000
+"""The part of `POP_OWNERS` that one user may take, if access control is on."""
 WINDOW_MESSAGES: Final = 2_048
 """The unfinished messages that one window lists, for a group that consumes in order by key."""
 WINDOW_ROWS: Final = 1_000_000

@@ -207,6 +207,15 @@ class AccessService:
         """Check that the principal may consume each of the topics as a member of `group`."""
         return self.check(principal, self.group_rights(Action.SUB, group, topics))
 
+    def check_consumer(self, principal: Principal | None) -> Failure | None:
+        """Check that a rule allows the principal to consume in some group."""
+        principal = principal or _NOBODY
+        user = self.control.user(principal.user)
+        rules = [rule for rule in (user.rules if user else ()) if rule.is_allowed and rule.actions & Action.SUB]
+        if self.control.is_super(principal) or any(rule.resource.kind in (Kind.GROUP, None) for rule in rules):
+            return None
+        return self._reject(principal, f"User:{principal.user} has no permission to consume in any group.")
+
     def can_cache_send(self, principal: Principal, topic: str) -> bool:
         """Return whether the principal may send to an existing topic, and that permission may be cached.
 

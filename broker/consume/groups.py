@@ -218,7 +218,11 @@ class GroupService:
         def logged(granted: list[MessageQueue] | Failure) -> None:
             done(OUTCOME_UNKNOWN if isinstance(granted, Failure) else Locks(granted, problems))
 
-        owner = holder[1:] if holder.owner and not self._state.raft.older_members(WINDOWS_SINCE) else ()
+        owner = (
+            (*holder[1:3], *(caller.principal or ())[:2])
+            if holder.owner and not self._state.raft.older_members(WINDOWS_SINCE)
+            else ()
+        )
         self._state.locks.lock(group, client_id, wanted, logged, *owner)
 
     def unlock(self, caller: Caller, group: str, client_id: str, queues: Sequence[MessageQueue], done: Done) -> None:

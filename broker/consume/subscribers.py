@@ -5,15 +5,23 @@ A subscription is stored as the group's starting offset in each queue of the top
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
+
+import trio
 
 from broker.consume.offsets import is_new_queue
 from broker.service import Done, ErrorCode, Failure
+from broker.state.offsets import ROWS_PER_ENTRY
+from broker.state.proposer import is_committed
 from broker.state.topics import is_subscribable
+from quorate._limits import HEARTBEAT_SUBSCRIPTIONS
 
 if TYPE_CHECKING:
     from broker.consume.clients import ClientTable
     from broker.state.machine import BrokerState
+
+RETRY_S: Final = 0.5
+"""The pause after the log has rejected offsets."""
 
 
 class Subscribers:
@@ -22,6 +30,26 @@ class Subscribers:
     def __init__(self, state: BrokerState, clients: ClientTable) -> None:
         self._state = state
         self._clients = clients
+        self._waiting: dict[tuple[str, str], None] = {}
+        """The (group, topic) of each member's subscription that has yet to be stored, oldest first."""
+        self._added = trio.Event()
+
+    async def run(self) -> None:
+        """Store the waiting subscriptions, about one log entry of offsets at a time. Runs until cancelled."""
+        state = self._state
+        while True:
+            while not self._waiting:
+                await self._added.wait()
+                self._added = trio.Event()
+            if not state.is_ready_leader:
+                self._waiting.clear()  # the members' next heartbeats reach the new leader
+            elif state.offsets.delta_size >= ROWS_PER_ENTRY:
+                if not await is_committed(state.proposer.log_offsets):
+                    await state.env.clock.sleep(RETRY_S)
+            else:
+                del self._waiting[first := next(iter(self._waiting))]
+                self.subscribe(*first)
+                await trio.lowlevel.checkpoint()
 
     def declare(self, group: str, topic: str, done: Done) -> None:
         """Subscribe a group to a topic, unless it is subscribed. It starts at the end of a topic that is not held."""
@@ -41,8 +69,13 @@ class Subscribers:
         state, connected = self._state, self._clients.consumer_group(group)
         if state.is_ready_leader and connected is not None and connected.message_model != "BROADCASTING":
             for topic in connected.reported.get(client_id, ()):
-                if topic in state.holds:
+                if topic not in state.holds or state.offsets.has_offsets(group, topic):
+                    continue
+                if state.offsets.delta_size < ROWS_PER_ENTRY:
                     self.subscribe(group, topic)
+                elif len(self._waiting) < HEARTBEAT_SUBSCRIPTIONS:  # otherwise a later heartbeat adds it
+                    self._waiting[group, topic] = None
+                    self._added.set()
 
     def has_start(self, topic: str) -> bool:
         """Return whether any group would start at the topic's first messages, whatever its members' setting."""

@@ -16,23 +16,28 @@ Only the leases are replicated. A new leader learns the rest from the members' r
 from __future__ import annotations
 
 import math
-from collections import OrderedDict
+from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Iterable
 from typing import Final, Protocol
 
 import msgspec
 
+from broker.access.service import AccessService
 from broker.cluster.health import BrokerHealth
 from broker.loop import NodeLoop
 from broker.peer_messages import OWNERS_ATTACHED, OWNERS_DETACHED, broadcast
 from broker.pop.ack import AckService
 from broker.service import ErrorCode, Failure, ignore_result
 from broker.state.changes import IdleWait
+from broker.state.locks import Holder
 from broker.state.machine import BrokerState
-from broker.state.pop_batches import bits_of
-from quorate._limits import POP_OWNERS
+from broker.state.pop_batches import BatchKey, bits_of
+from broker.state.pop_leases import Owner
+from quorate._limits import POP_OWNERS, USER_OWNERS
+from quorate.access.control import Principal
+from quorate.access.model import Action
 from quorate.remoting.fastjson import DECODE_ERRORS
-from quorate.remoting.pop_owners import Attachment, Confirmation, Offsets
+from quorate.remoting.pop_owners import OWNED_LOCK_S, Attachment, Confirmation, Offsets
 from quorate.runtime.clock import next_tick
 
 SCAN_INTERVAL_S: Final = 0.5
@@ -45,6 +50,11 @@ DETACHED_KEPT_S: Final = 5.0
 _FULL: Final = Failure(
     ErrorCode.OVERLOADED, f"[OVERLOAD]this broker has the limit of {POP_OWNERS} POP consumers: close unused clients"
 )
+_SHARE_USED: Final = Failure(
+    ErrorCode.OVERLOADED, f"[OVERLOAD]this user has the limit of {USER_OWNERS} POP consumers: close unused clients"
+)
+RECHECK_S: Final = 2 * OWNED_LOCK_S
+"""How long after a change of rights or of the leader the owners' rights are checked. A lock's lease must end first."""
 _decode_tokens = msgspec.msgpack.Decoder(list[str]).decode
 
 
@@ -68,7 +78,9 @@ class OwnerPresence:
         """When another member last reported each owner, oldest first."""
         self._detached: OrderedDict[str, float] = OrderedDict()
         """When each owner lost a connection, oldest first, unless it has been seen since."""
-        self._count = 0
+        self._principals: dict[OwnerConnection, Principal] = {}
+        self._counts: Counter[str] = Counter()
+        """The number of attachments by user. Without access control, the user is ""."""
         loop.peer_messages.subscribe(self._receive, OWNERS_ATTACHED, OWNERS_DETACHED)
 
     def is_present(self, token: str, now: float) -> bool | None:
@@ -85,21 +97,28 @@ class OwnerPresence:
     def _is_attached(self, token: str, now: float) -> bool:
         return any(now < until for until in self._attached.get(token, {}).values())
 
-    def attach(self, connection: OwnerConnection, attachment: Attachment) -> Failure | None:
+    def attach(
+        self, connection: OwnerConnection, attachment: Attachment, principal: Principal | None
+    ) -> Failure | None:
         """Replace the owners of a connection."""
+        principal = principal or Principal("", "")
+        if self._principals.get(connection, principal).user != principal.user:
+            self._detach(connection, set(self._tokens[connection]), has_gone=False)
         owners, before = attachment.owners, set(self._tokens.get(connection, ()))
-        if self._count + len(owners) - len(before) > POP_OWNERS:
+        if self._counts.total() + len(owners) - len(before) > POP_OWNERS:
             return _FULL
+        if principal.user and self._counts[principal.user] + len(owners) - len(before) > USER_OWNERS:
+            return _SHARE_USED
         self._detach(connection, before - owners.keys())
         now = self._clock.monotonic()
         for token, pause_s in owners.items():
             connections = self._attached.setdefault(token, {})
-            self._count += connection not in connections
+            self._counts[principal.user] += connection not in connections
             connections[connection] = now + pause_s
             self._detached.pop(token, None)
         self.report(sorted(owners.keys() - before), now)
         if owners:
-            self._tokens[connection] = set(owners)
+            self._tokens[connection], self._principals[connection] = set(owners), principal
             # The timer of keepalive probes starts again when the broker sends data, so the time can pass twice.
             connection.keep_open(attachment.unreachable_s / 2)
         return None
@@ -117,17 +136,23 @@ class OwnerPresence:
         for connection, tokens in list(self._tokens.items()):
             self._detach(connection, {token for token in tokens if self._attached[token][connection] <= now})
 
+    def detach_revoked(self, access: AccessService) -> None:
+        """Detach the owners whose user was deleted or disabled, or whose key was replaced."""
+        for connection, principal in list(self._principals.items()) if access.is_enforcing else ():
+            if not access.is_user(principal):
+                self._detach(connection, set(self._tokens[connection]))
+
     def _detach(self, connection: OwnerConnection, tokens: set[str], *, has_gone: bool = True) -> None:
         if not tokens:
             return
-        self._count -= len(tokens)
+        self._counts -= Counter({self._principals[connection].user: len(tokens)})
         for token in tokens:
             del self._attached[token][connection]
             if not self._attached[token]:
                 del self._attached[token]
         self._tokens[connection] -= tokens
         if not self._tokens[connection]:
-            del self._tokens[connection]
+            del self._tokens[connection], self._principals[connection]
             connection.keep_open(None)
         if has_gone and (gone := sorted(token for token in tokens if token not in self._attached)):
             self._note(OWNERS_DETACHED, gone)
@@ -166,8 +191,10 @@ class OwnerPresence:
 class OwnerService:
     """Releases the messages and locks of owners that have gone, and the messages that their owners do not have."""
 
-    def __init__(self, state: BrokerState, presence: OwnerPresence, acks: AckService) -> None:
+    def __init__(self, state: BrokerState, presence: OwnerPresence, acks: AckService, access: AccessService) -> None:
         self._state = state
+        self._access = access
+        self._checked_for, self._recheck_until = (-1, -1), 0.0
         self._clock = state.env.clock
         self._presence = presence
         self._acks = acks
@@ -182,24 +209,35 @@ class OwnerService:
         The caller must first confirm that this node is still the leader.
         """
         self._missing_since.pop(confirmation.owner, None)
-        listed = {(topic, queue_id): set(offsets) for topic, queue_id, offsets in confirmation.messages}
-        lost = {queue: set(offsets) for queue, offsets in listed.items()}
+        pending, unreadable = set(confirmation.pending_pops), set(confirmation.unreadable_pops)
+        owned: list[tuple[BatchKey, bool, list[int]]] = []
+        # Only the broker's own offsets go into sets. A client could choose numbers whose hashes collide.
+        in_flight: defaultdict[tuple[str, int], set[int]] = defaultdict(set)
         for lease in self._leases.of_owner(confirmation.owner):
             assert lease.owner is not None
             serial = lease.owner.serial
-            if lease.receiver.group != group or serial >= confirmation.next_pop or serial in confirmation.pending_pops:
+            if lease.receiver.group != group or serial >= confirmation.next_pop or serial in pending:
                 continue
-            if serial in confirmation.unreadable_pops:
+            if serial in unreadable:
                 self._acks.expire(lease)
                 continue
-            for key, bits in list(lease.batches.items()):
-                queue = key.topic, key.queue_id
-                in_flight = set(self._acks.offsets_in_flight(key, bits, is_ordered=lease.is_ordered))
-                floor = self._state.queues.floor(*queue)  # a purge hides the messages below it
-                lost.get(queue, set()).difference_update(offset for offset in in_flight if offset >= floor)
-                if unlisted := in_flight - listed.get(queue, set()):
-                    self._acks.release(key, bits_of(key.start, unlisted), ignore_result, is_ordered=lease.is_ordered)
-        return [(*queue, sorted(offsets)) for queue, offsets in lost.items() if offsets]
+            for key, bits in lease.batches.items():
+                owned.append(
+                    (key, lease.is_ordered, self._acks.offsets_in_flight(key, bits, is_ordered=lease.is_ordered))
+                )
+                in_flight[key.topic, key.queue_id].update(owned[-1][2])
+        unlisted = {queue: set(offsets) for queue, offsets in in_flight.items()}
+        lost: Offsets = []
+        for topic, queue_id, offsets in confirmation.messages:
+            unlisted.get((topic, queue_id), set()).difference_update(offsets)
+            kept = in_flight.get((topic, queue_id), ())
+            floor = self._state.queues.floor(topic, queue_id) if kept else 0  # a purge hides the messages below it
+            if gone := [offset for offset in offsets if offset not in kept or offset < floor]:
+                lost.append((topic, queue_id, gone))
+        for key, is_ordered, offsets in owned:
+            if released := unlisted[key.topic, key.queue_id].intersection(offsets):
+                self._acks.release(key, bits_of(key.start, released), ignore_result, is_ordered=is_ordered)
+        return lost
 
     async def run(self) -> None:
         """Report and check the owners that have messages or locks. Runs until cancelled."""
@@ -212,10 +250,28 @@ class OwnerService:
             now, tokens = self._clock.monotonic(), [*self._leases.owners(), *self._locks.owned]
             self._presence.report(tokens, now)
             missing, self._missing_since = self._missing_since, {}
+            if self._checked_for != (latest := (state.term, self._access.control.version)) and state.is_ready_leader:
+                self._checked_for, self._recheck_until = latest, now + RECHECK_S
             for token in tokens if state.is_ready_leader else ():
+                if self._access.is_enforcing and now < self._recheck_until:
+                    self._release_denied(token)
                 is_present = self._presence.is_present(token, now)
                 if not is_present:
                     self._check(token, -math.inf if is_present is False else missing.get(token, now), now)
+
+    def _release_denied(self, token: str) -> None:
+        """Release the messages and locks for which an owner's user no longer has the rights."""
+        for lease in self._leases.of_owner(token):
+            if lease.owner is not None and self._is_denied(lease.owner, *lease.receiver[:2]):
+                for key, bits in list(lease.batches.items()):
+                    self._acks.release(key, bits, ignore_result, is_ordered=lease.is_ordered)
+        if any(self._is_denied(holder, *key[:2]) for key, holder in self._locks.owned.get(token, {}).items()):
+            self._locks.release_expired(token)
+
+    def _is_denied(self, owner: Owner | Holder, group: str, topic: str) -> bool:
+        access, principal = self._access, Principal(owner.user, owner.host)
+        rights = access.group_rights(Action.SUB, group, [topic])
+        return bool(owner.user) and not (access.is_user(principal) and access.allows(principal, rights))
 
     def _check(self, token: str, missing_since: float, now: float) -> None:
         leases = self._leases.of_owner(token)

@@ -23,7 +23,7 @@ from broker.consume.rates import ConsumeRates
 from broker.consume.subscriptions import is_tag_type, tag_hashes, validate_filter, waiting_slots
 from broker.jobs import Jobs
 from broker.loop import NodeLoop
-from broker.peer_versions import LEASES_SINCE, OWNERS_SINCE, RETRY_LIMITS_SINCE
+from broker.peer_versions import LEASES_SINCE, OWNER_USERS_SINCE, OWNERS_SINCE, RETRY_LIMITS_SINCE
 from broker.pop.ack import validate_invisible_time
 from broker.pop.batcher import PopBatcher
 from broker.pop.select import DiskNeeded, MessageFilter, OrderedSelector, Selection, Selector
@@ -410,7 +410,9 @@ class PopService:
     def _lease_operations(self, pop: _Pop, selections: list[Selection], pop_ms: int) -> list[tuple[Any, ...]]:
         """Return the log operation that leases the selected messages to the client, or nothing if there is no lease."""
         request = pop.request
-        owner = request.owner or ()
+        owner: tuple[Any, ...] = request.owner.fields if request.owner else ()
+        if owner and pop.principal and pop.principal.user and not self._state.raft.older_members(OWNER_USERS_SINCE):
+            owner += pop.principal[:2]
         if request.receiver is None or self._state.raft.older_members(OWNERS_SINCE if owner else LEASES_SINCE):
             return []
         rows = [[*key, batch.bits] for key, batch, _next in (selection.opened(pop_ms, 0) for selection in selections)]

@@ -146,7 +146,7 @@ class PopProcessor:
 
     def attach_owners(self, request: Command, conn: DirectClient) -> bytes:
         """Handle ATTACH_OWNERS: tie POP consumers to this connection."""
-        failure = self._presence.attach(conn, decode_strict_request(request.body, Attachment))
+        failure = self._presence.attach(conn, decode_strict_request(request.body, Attachment), conn.principal)
         return encode_response(request, ResponseCode.SUCCESS) if failure is None else failure_response(request, failure)
 
     def confirm_owned(self, request: Command, conn: Client) -> bytes:

@@ -256,7 +256,7 @@ def _pops(pop: PopProcessor, acks: PopAckProcessor) -> Routes:
         ),
         RequestCode.NOTIFICATION: Route(pop.notification, LEADER, ASSUMED, LOG, READS, needs.POP),
         RequestCode.POLLING_INFO: Route(pop.polling_info, LEADER, ASSUMED, LOG, READS, needs.POP),
-        RequestCode.ATTACH_OWNERS: Route(pop.attach_owners, ANY, ASSUMED, NO_LOG, READS, needs.ANY_USER),
+        RequestCode.ATTACH_OWNERS: Route(pop.attach_owners, ANY, ASSUMED, NO_LOG, READS, needs.ATTACH),
         RequestCode.CONFIRM_OWNED: Route(pop.confirm_owned, LEADER, CONFIRMED, LOG, READS, needs.CONFIRM),
     }
 

@@ -40,6 +40,9 @@ class Holder(NamedTuple):
     """The token of the consumer to which the lock is tied, if any."""
     invisible_ms: int = 0
     """How long the owner keeps the lock if nothing is known about it."""
+    user: str = ""
+    host: str = ""
+    """The principal whose rights the owner needs. Empty without access control."""
 
     @property
     def fields(self) -> list[Any]:
@@ -69,21 +72,22 @@ class QueueLocks:
         client_id: str,
         queues: Sequence[MessageQueue],
         done: Callback[list[MessageQueue]],
-        owner: str = "",
-        invisible_ms: int = 0,
+        *owner_fields: Any,
     ) -> None:
         """Acquire or renew locks, on the leader only. `done` gets the queues that the client now holds, or a Failure.
 
-        `done` is called immediately if no holder changes, and otherwise after the commit.
+        `done` is called immediately if no holder changes, and otherwise after the commit. `owner_fields` are the
+        further fields of a `Holder`.
         """
         now = self._monotonic()
-        asking, until = Holder(client_id, owner, invisible_ms), now + (OWNED_LOCK_S if owner else self._lease_s)
+        asking = Holder(client_id, *owner_fields)
+        until = now + (OWNED_LOCK_S if asking.owner else self._lease_s)
         granted: list[MessageQueue] = []
         changes: list[LockRow] = []
         for queue in queues:
             key = (group, queue.topic, queue.queue_id)
             holder = self._holders.get_pending(key)
-            if holder == asking:
+            if holder is not None and holder[:2] == asking[:2]:
                 self._leases[key] = until
                 if self._holders.is_pending(key):
                     # The lock is not committed yet. Log it again, so that the response waits for the commit.
@@ -106,7 +110,7 @@ class QueueLocks:
                         leases[key] = earlier
             done(granted if failure is None else failure)
 
-        self.release_expired(owner)  # an owner lists all of its queues in each request
+        self.release_expired(asking.owner)  # an owner lists all of its queues in each request
         if changes:
             self._propose(changes, logged)
         else:

@@ -38,6 +38,14 @@ class Owner(NamedTuple):
     """The number of the pop among those of this owner."""
     invisible_ms: int
     """How long the owner keeps its messages if nothing is known about it."""
+    user: str = ""
+    host: str = ""
+    """The principal of the pop, whose rights the owner needs. Empty without access control."""
+
+    @property
+    def fields(self) -> tuple[Any, ...]:
+        """The owner's part of a row. Without a user, it has the form that release 0.5.0 reads."""
+        return self if self.user else self[:3]
 
 
 @define(eq=False)
@@ -180,7 +188,7 @@ class PopLeases:
                 [[*key, bits] for key, bits in lease.batches.items()],
                 [lease.term, lease.path, lease.attempt_id],
                 self.is_confirmed(lease),
-                *(lease.owner or ()),
+                *(lease.owner.fields if lease.owner else ()),
             ]
             for lease in self._all
         ]

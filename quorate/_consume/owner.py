@@ -11,6 +11,7 @@ import msgspec
 from attrs import Factory, define
 
 from quorate._consume.pop import Popped
+from quorate._limits import OWNER_POPS
 from quorate.errors import AccessDenied, PullFailed, RequestRefused, Unavailable
 from quorate.remoting.codes import RequestCode
 from quorate.remoting.fastjson import DECODE_ERRORS
@@ -102,8 +103,8 @@ class Owner:
             owner=self._token,
             messages=[(*queue, list(offsets)) for queue, offsets in queues.items()],
             next_pop=self._next_pop,
-            pending_pops=source.pending,
-            unreadable_pops=set(source.unreadable),
+            pending_pops=list(source.pending),
+            unreadable_pops=list(source.unreadable)[:OWNER_POPS],
         )
         fields, body = {"consumerGroup": self._group}, msgspec.json.encode(confirmation)
         try:
@@ -121,5 +122,5 @@ class Owner:
             self._client.log.debug("messages not confirmed", broker=broker_name, reason=str(error))
         finally:
             source.is_confirming = False
-            source.unreadable -= confirmation.unreadable_pops
+            source.unreadable.difference_update(confirmation.unreadable_pops)
         return None

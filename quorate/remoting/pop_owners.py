@@ -10,7 +10,8 @@ from typing import Annotated, Final
 
 import msgspec
 
-from quorate._limits import CONNECTION_GROUPS, OWNER_TOKEN_CHARS
+from quorate._limits import CONNECTION_GROUPS, OWNER_POPS, OWNER_TOKEN_CHARS
+from quorate.remoting.command import Int32
 
 LONGEST_S: Final = 86_400
 OWNED_LOCK_S: Final = 6.0
@@ -18,7 +19,9 @@ OWNED_LOCK_S: Final = 6.0
 
 Token = Annotated[str, msgspec.Meta(min_length=1, max_length=OWNER_TOKEN_CHARS)]
 Seconds = Annotated[float, msgspec.Meta(gt=0, le=LONGEST_S)]
-Offsets = list[tuple[str, int, list[int]]]
+Serials = Annotated[list[Annotated[int, msgspec.Meta(ge=0, lt=1 << 60)]], msgspec.Meta(max_length=OWNER_POPS)]
+"""Few and small enough to be hashed quickly, however they were chosen."""
+Offsets = list[tuple[str, Int32, list[int]]]
 """Rows of (stored topic, queue id, queue offsets)."""
 
 
@@ -39,7 +42,7 @@ class Confirmation(msgspec.Struct, kw_only=True):
     """All messages of this Raft group that the owner has, or has yet to acknowledge."""
     next_pop: int
     """The serial number of the owner's next pop."""
-    pending_pops: set[int]
+    pending_pops: Serials
     """The earlier pops whose responses may still arrive."""
-    unreadable_pops: set[int]
+    unreadable_pops: Serials
     """The pops whose responses the owner could not decode. Their messages lose an attempt."""

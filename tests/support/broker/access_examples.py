@@ -200,9 +200,7 @@ POPPING = {
     Code.CHANGE_MESSAGE_INVISIBLETIME: Example("consumer", _ack, True),
     Code.NOTIFICATION: Example("consumer", fixed(QUEUE)),
     Code.POLLING_INFO: Example("consumer", fixed(QUEUE)),
-    Code.ATTACH_OWNERS: Example(
-        " ".join(user.name for user in USERS[1:]), fixed(body={"owners": {}, "unreachable_s": 30})
-    ),
+    Code.ATTACH_OWNERS: Example("consumer group-owner other", fixed(body={"owners": {}, "unreachable_s": 30})),
     Code.CONFIRM_OWNED: Example("consumer group-owner", fixed({"consumerGroup": G}, _CONFIRMATION)),
 }
 CLIENTS = {

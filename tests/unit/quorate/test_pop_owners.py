@@ -159,7 +159,7 @@ async def test_a_consumer_that_may_no_longer_acknowledge_loses_its_message(tmp_p
             await receive(inbox)
             await (mq.admin.access.delete_user("ann") if is_deleted else mq.admin.access.revoke("ann", "Group:g"))
             async with mq.subscribe("jobs", **join) as other:
-                assert await redelivery_s(other) < 20
+                assert await redelivery_s(other, attempts=0) < 5
 
 
 async def test_an_ordered_message_that_was_moved_after_its_consumer_died_survives_a_restart(tmp_path):
@@ -347,8 +347,8 @@ async def test_a_client_without_pop_consumers_keeps_no_extra_connection(tmp_path
         assert not pool.connected_addresses()
         async with mq.subscribe("jobs", group="g", start="first", pop=True) as inbox:
             (await receive(inbox)).ack()
-            assert pool.connected_addresses() and presence._count == 1
-        await wait_until(lambda: not pool.connected_addresses() and not presence._count)
+            assert pool.connected_addresses() and presence._counts.total() == 1
+        await wait_until(lambda: not pool.connected_addresses() and not presence._counts)
         assert not presence._attached and not presence._tokens
 
 
