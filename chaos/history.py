@@ -41,6 +41,8 @@ class Sent(Event, tag="sent", frozen=True):
     outcome: Outcome
     queue: int = -1
     offset: int = -1
+    attempts: int = 1
+    """How many requests an acknowledged send took, if the client reports that."""
 
 
 class Deciding(Event, tag="deciding", frozen=True):

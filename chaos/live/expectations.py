@@ -28,6 +28,7 @@ class ExpectationsMet(Checker):
         self._expect = expect
         self._acknowledged = 0
         self._failed = 0
+        self._retried = 0
         self._leader_changes = 0
         self._last: Sent | None = None
         self._longest_s = 0.0
@@ -56,6 +57,10 @@ class ExpectationsMet(Checker):
 
     def _on_acknowledged(self, event: Sent) -> None:
         self._acknowledged += 1
+        if event.attempts > 1:
+            self._retried += 1
+            if (most := self._expect.max_retried) is not None and self._retried > most:
+                self.fail(f"{self._retried} of the sends needed a retry, and the scenario allows {most}", event)
         last, self._last = self._last, event
         if last is None:
             return
@@ -70,6 +75,7 @@ class ExpectationsMet(Checker):
             "longest_outage_s": round(self._longest_s, 3),
             "leader_changes": self._leader_changes,
             "failed": self._failed,
+            "retried": self._retried,
         }
         sentence = (
             f"{self._elected()}, {self._failures()}, "

@@ -19,6 +19,8 @@ from quorate.runtime.env import Env
 
 CLIENTS: Final = "clients"
 """The name that stands for all clients when it is the source or destination of a network link."""
+NAMESRVS: Final = "namesrvs"
+"""The name that stands for all name servers. The proxy backend has no links to them."""
 
 Direction = tuple[str, str]
 """A directed link, as (source, destination)."""
@@ -40,6 +42,12 @@ class Shape:
     """The fraction of packets that are duplicated. The proxy backend ignores this, since it works above TCP."""
     overtaken: float = 0.0
     """The fraction of packets that are reordered. The proxy backend ignores this."""
+    mtu: int = 0
+    """The size of the largest packet that passes, or 0 for any. The sender is not told about a dropped packet."""
+
+    def blocks(self, nbytes: int) -> bool:
+        """Return whether a packet of this size cannot pass, however often it is retransmitted."""
+        return self.is_cut or 0 < self.mtu < nbytes
 
 
 @define
@@ -49,7 +57,7 @@ class Counts:
     passed: int = 0
     """The number of bytes delivered."""
     held: int = 0
-    """The number of packets or chunks that were blocked by a partition."""
+    """The number of packets or chunks that were blocked by a partition or by their size."""
     slowed: int = 0
     """The number of packets or chunks that were delayed or lost."""
 

@@ -104,6 +104,8 @@ class Nemesis:
             return
         history = self._history
         fault = FAULTS[step.do](self._cluster, targets, self._rng)
+        if step.delay_s is not None:
+            fault.delay_s = step.delay_s
         self._active[step.number] = fault
         history.add(FaultBegan(history.now(), step.do, step.number, targets))
         try:

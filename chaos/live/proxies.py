@@ -140,16 +140,17 @@ class Proxies(Links):
             if due > clock.monotonic():
                 counts.slowed += 1
                 await clock.sleep_until(due)
-            if self._is_cut(direction):
+            if self._is_cut(direction, len(data)):
                 counts.held += 1
-                await self._wait_while_cut(direction)
+                await self._wait_while_cut(direction, len(data))
             await target.send_parts([data])
             counts.passed += len(data)
 
-    async def _wait_while_cut(self, direction: Direction) -> None:
-        while self._is_cut(direction):
+    async def _wait_while_cut(self, direction: Direction, nbytes: int = 0) -> None:
+        while self._is_cut(direction, nbytes):
             await self._env.clock.sleep(_POLL_S)
 
-    def _is_cut(self, direction: Direction) -> bool:
+    def _is_cut(self, direction: Direction, nbytes: int) -> bool:
+        """Return whether the link blocks a chunk of this size. As in TCP, later data then waits behind the chunk."""
         shape = self._shapes.get(direction)
-        return shape is not None and shape.is_cut
+        return shape is not None and shape.blocks(nbytes)

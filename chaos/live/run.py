@@ -22,6 +22,7 @@ from chaos.live.expectations import ExpectationsMet
 from chaos.live.faults.catalogue import FAULTS
 from chaos.live.faults.machines import WALL_CLOCK_FAULTS
 from chaos.live.final_checks import Known, broken, check_exceptions, compare, open_files
+from chaos.live.latency import LatencyRecovers
 from chaos.live.nemesis import Nemesis
 from chaos.live.replication import watch_routes
 from chaos.live.scenario import Scenario, Step, draw_steps, unplayed_faults
@@ -155,6 +156,8 @@ class Run:
             OneLeaderPerTerm(self._cluster.leader()),
             ExpectationsMet(self._scenario.expect, 0.0 if self._java_orders is None else JAVA_ROUTE_POLL_S),
         ]
+        if (expect := self._scenario.expect).recovery_max is not None:
+            self._checkers.append(LatencyRecovers(expect.recovery_max.longest, expect.max_slowdown))
         for checker in self._checkers:
             checker.early_seconds = EARLY_SECONDS_MAX
         self._history.listeners += [checker.feed for checker in self._checkers]

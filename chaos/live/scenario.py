@@ -95,6 +95,8 @@ class FaultLine(Struct, forbid_unknown_fields=True, frozen=True, kw_only=True):
     at: Span | None = None
     every: Span | None = None
     lasts: Span = field(name="for", default=Span(0.0))
+    delay: Span | None = None
+    """Replaces the fault's default delay."""
 
 
 class NemesisLine(Struct, forbid_unknown_fields=True, frozen=True, kw_only=True):
@@ -116,10 +118,15 @@ class Expect(Struct, forbid_unknown_fields=True, frozen=True, kw_only=True):
     max_leader_changes: Count | None = None
     max_failed: Count | None = None
     """The maximum number of sends that are not acknowledged."""
+    max_retried: Count | None = None
+    """The maximum number of sends that are acknowledged only after a retry. They would fail in a client without one."""
     max_installs: int | None = None
     """How often a lagging broker may catch up by copying whole log segments. A restart resets the broker's count."""
     outage_max: Span | None = None
     """The longest allowed period in which no send is acknowledged."""
+    recovery_max: Span | None = None
+    """How long after a fault begins the median send latency may exceed `max_slowdown` times its healthy value."""
+    max_slowdown: Annotated[float, Meta(ge=1, le=1e6)] = 2.0
 
     def __post_init__(self) -> None:
         if self.max_leader_changes is not None and self.min_leader_changes > self.max_leader_changes:
@@ -156,6 +163,7 @@ class Step(Struct, frozen=True, kw_only=True):
 
     None if the step comes from the `[nemesis]` section, which picks faults at random.
     """
+    delay_s: float | None = None
 
 
 def read_scenario(text: str, source: str) -> Scenario:
@@ -195,6 +203,7 @@ def draw_steps(scenario: Scenario, seconds: float, rng: Random) -> list[Step]:
             target=line.target,
             seconds=round(lasts, 3),
             fault=fault,
+            delay_s=None if line.delay is None else line.delay.draw(rng),
         )
         for number, (at, line, lasts, fault) in enumerate(drawn)
     ]

@@ -17,13 +17,11 @@ from typing import Final
 import attrs
 import trio
 
-from chaos.live.links import CLIENTS, Direction, Links, Shape
+from chaos.live.links import CLIENTS, NAMESRVS, Direction, Links, Shape
 from quorate.cluster.config import Address, ClusterConfig
 from quorate.runtime.env import Env
 from quorate.runtime.faults.namespaces import Namespace, returning
 
-NAMESRVS: Final = "namesrvs"
-"""The name of the namespace that all name servers share."""
 NETWORK: Final = "198.18"
 """The first two octets of the nodes' IP addresses. RFC 2544 reserves this range for tests."""
 NETMASK: Final = "255.255.0.0"
@@ -155,7 +153,7 @@ class Switch(Links):
     def arrivals(self, direction: Direction, nbytes: int, now: float) -> list[float]:
         """Return the arrival times of a packet that is sent now: none if it is lost, two if it is duplicated."""
         shape, counts = self._shapes.get(direction, _PLAIN), self.counts(direction)
-        if shape.is_cut:
+        if shape.blocks(nbytes):
             counts.held += 1
             return []
         due = now + shape.delay_s + self._rng.random() * shape.jitter_s

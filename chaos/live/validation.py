@@ -27,6 +27,8 @@ def check_names(scenario: Scenario, node_kinds: Mapping[str, str]) -> None:
         where = f"fault {number}"
         _check_known(where, "kind of fault", line.do, FAULTS)
         _check_known(where, "target", line.target, [*TARGETS, *node_kinds])
+        if line.delay is not None and FAULTS[line.do].delay_s is None:
+            raise BadScenario(f'{where}: {line.do} takes no "delay"; its duration is "for"')
         is_name_server = node_kinds.get(line.target, line.target) in ("namesrv", "namesrvs")
         if is_name_server and line.do not in ON_NAME_SERVERS and not FAULTS[line.do].needs_links:
             raise BadScenario(f'{where}: {line.do} applies only to brokers, not to target "{line.target}"')

@@ -138,7 +138,7 @@ class Workload(ABC):
             history.add(Sent(history.now(), name, message, "unknown" if error.maybe_stored else "refused"))
         else:
             place = (receipt.queue_id, receipt.queue_offset) if is_placed else ()
-            history.add(Sent(history.now(), name, message, "done", *place))
+            history.add(Sent(history.now(), name, message, "done", *place, attempts=receipt.attempts))
             return receipt
         return None
 

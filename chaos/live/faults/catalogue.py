@@ -11,6 +11,7 @@ KINDS: Final[tuple[type[Fault], ...]] = (
     processes.Kill,
     processes.KillForGood,
     processes.Pause,
+    processes.Starve,
     processes.Restart,
     processes.FallBehind,
     operators.Transfer,
@@ -37,5 +38,6 @@ KINDS: Final[tuple[type[Fault], ...]] = (
     links.ClientsCut,
     links.Slow,
     links.Lossy,
+    links.BlackHole,
 )
 FAULTS: Final[dict[str, type[Fault]]] = {fault.kind: fault for fault in KINDS}

@@ -34,6 +34,8 @@ class Fault(ABC):
     """Whether the nodes must be started with metrics ports."""
     causes: ClassVar[type[Exception] | None] = None
     """The exception that this fault may raise anywhere in a node. A disk fault may always raise OSError."""
+    delay_s: float | None = None
+    """The delay that this fault adds, if a scenario may choose it."""
 
     def __init__(self, cluster: Cluster, targets: Sequence[str], rng: Random) -> None:
         """Create a fault for the nodes named in `targets`, without injecting it yet."""

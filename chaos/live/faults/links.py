@@ -1,4 +1,4 @@
-"""Network faults: partitions, one-way partitions, and slow or lossy links."""
+"""Network faults: partitions, one-way partitions, slow or lossy links, and MTU black holes."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from itertools import permutations
 from typing import Final
 
 from chaos.live.faults.fault import Fault, NoEffect
-from chaos.live.links import CLIENTS, Direction, Links, Shape
+from chaos.live.links import CLIENTS, NAMESRVS, Direction, Links, Shape
 
 POLL_S: Final = 0.02
 SHOWS_WITHIN_S: Final = 15.0
@@ -56,14 +56,18 @@ class _LinkFault(Fault):
                     if self._strikes((source, end)) > count
                 ]
                 if struck:
-                    what = "held back" if self.shape.is_cut else "slowed down"
+                    what = "held back" if self._is_blocking else "slowed down"
                     return f"{what} on {len(struck)} of {len(directions)} links, first on {struck[0]}"
                 await clock.sleep(POLL_S)
         raise NoEffect(f"no traffic was affected within {SHOWS_WITHIN_S:g} s")
 
+    @property
+    def _is_blocking(self) -> bool:
+        return self.shape.is_cut or self.shape.mtu > 0
+
     def _strikes(self, direction: Direction) -> int:
         counts = self.links.counts(direction)
-        return counts.held if self.shape.is_cut else counts.slowed
+        return counts.held if self._is_blocking else counts.slowed
 
     async def end(self) -> str:
         directions, links = self.directions(), self.links
@@ -147,3 +151,13 @@ class Lossy(_LinkFault):
             if not {*direction}.isdisjoint(self.targets)
         ]
         return [*between, *self.to_clients]
+
+
+class BlackHole(Lossy):
+    kind = "mtu-black-hole"
+    sentence = "the hosts of the targets silently drop all packets above 1,500 bytes"
+    shape = Shape(mtu=1500)
+
+    def directions(self) -> list[Direction]:
+        to_namesrvs = [direction for one in self.targets for direction in ((NAMESRVS, one), (one, NAMESRVS))]
+        return [*super().directions(), *to_namesrvs]

@@ -26,6 +26,10 @@ class _DiskFault(Fault):
     disks = HEALTHY
     faults: ClassVar[Mapping[str, Any]]
 
+    def settings(self) -> Mapping[str, Any]:
+        """Return this fault's entries in the fault plan."""
+        return self.faults
+
     @property
     def _disks(self) -> Disks:
         disks = self.cluster.disks
@@ -35,7 +39,7 @@ class _DiskFault(Fault):
     async def begin(self) -> str:
         before = {name: len(self._disks.struck(name)) for name in self.targets}
         for name in self.targets:
-            self._disks.change(name, **self.faults)
+            self._disks.change(name, **self.settings())
         clock = self.cluster.env.clock
         with clock.move_on_after(STRIKES_WITHIN_S):
             while not all(len(self._disks.struck(name)) > count for name, count in before.items()):
@@ -46,7 +50,7 @@ class _DiskFault(Fault):
 
     async def end(self) -> str:
         for name in self.targets:
-            self._disks.change(name, **dict.fromkeys(self.faults))
+            self._disks.change(name, **dict.fromkeys(self.settings()))
         nodes = self.cluster.nodes()
         ended = [name for name in self.targets if nodes[name].state == "down"]
         await self.cluster.start(*ended)
@@ -67,8 +71,11 @@ class DiskHang(_DiskFault):
 
 class DiskSlow(_DiskFault):
     kind = "disk-slow"
-    sentence = "each write takes 80 ms longer"
-    faults: ClassVar[Mapping[str, Any]] = {"write_delay_ms": 80}
+    sentence = "each write takes 100 ms longer, or the given `delay`"
+    delay_s: float = 0.1
+
+    def settings(self) -> Mapping[str, Any]:
+        return {"write_delay_ms": self.delay_s * 1000}
 
 
 class SyncError(_DiskFault):

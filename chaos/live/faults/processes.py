@@ -1,10 +1,12 @@
-"""Process faults: kills, pauses and graceful restarts."""
+"""Process faults: kills, pauses, CPU starvation and graceful restarts."""
 
 from __future__ import annotations
 
 import signal
 from collections.abc import Callable, Iterable
 from typing import Final
+
+import trio
 
 from chaos.live.cluster import Cluster
 from chaos.live.faults.fault import Fault, NoEffect
@@ -14,6 +16,8 @@ from quorate.runtime.system.processes import ProcessId, is_stopped
 POLL_S: Final = 0.005
 TAKES_EFFECT_WITHIN_S: Final = 5.0
 CAUGHT_UP_POLL_S: Final = 0.25
+QUOTA_S: Final = 0.02
+STARVED_S: Final = 0.08
 
 
 async def see(cluster: Cluster, processes: Iterable[ProcessId], is_so: Callable[[ProcessId], bool], what: str) -> None:
@@ -88,6 +92,30 @@ class Pause(Fault):
         hit = self.cluster.signal(self.targets, signal.SIGCONT)
         await see(self.cluster, hit.values(), lambda process: not is_stopped(process.pid), "running")
         return f"{', '.join(hit)} running again"
+
+
+class Starve(Pause):
+    kind = "starve"
+    sentence = "the targets are stopped for 80 of every 100 ms, as by a CPU quota"
+
+    async def last(self, seconds: float) -> None:
+        with self.cluster.env.clock.move_on_after(seconds):
+            async with trio.open_nursery() as nursery:
+                for name in self.targets:
+                    nursery.start_soon(self._throttle, name)
+
+    async def _throttle(self, name: str) -> None:
+        """Let a stopped node run for a part of each period. However this ends, the node runs afterwards."""
+        clock = self.cluster.env.clock
+        try:
+            await clock.sleep(self.rng.random() * STARVED_S)  # the periods of different hosts are not aligned
+            while True:
+                self.cluster.signal([name], signal.SIGCONT)
+                await clock.sleep(QUOTA_S)
+                self.cluster.signal([name], signal.SIGSTOP)
+                await clock.sleep(STARVED_S)
+        finally:
+            self.cluster.signal([name], signal.SIGCONT)
 
 
 class Restart(Fault):

@@ -22,7 +22,7 @@ EVENTS: tuple[Event, ...] = (
     Sent(1.0, "ann", 1, "done", 0, 0),
     ELECTED,
     Sent(3.5, "ann", 2, "unknown"),
-    Sent(4.0, "ann", 3, "done", 0, 1),
+    Sent(4.0, "ann", 3, "done", 0, 1, attempts=2),
 )
 
 
@@ -42,6 +42,8 @@ EVENTS: tuple[Event, ...] = (
         ),
         (Expect(min_acknowledged=2, max_leader_changes=0), "broken", "1 leader was elected, and the scenario allows"),
         (Expect(min_acknowledged=2, max_failed=0), "broken", "1 send failed, and the scenario allows 0"),
+        (Expect(max_retried=0), "broken", "1 of the sends needed a retry, and the scenario allows 0"),
+        (Expect(min_acknowledged=2, max_retried=1), "valid", "1 send failed"),
         (Expect(outage_max=Span(2.5)), "broken", "nothing was acknowledged for 3.0 s, and the scenario allows 2.5 s"),
     ],
 )

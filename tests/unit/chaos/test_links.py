@@ -67,6 +67,18 @@ async def test_a_one_way_cut_holds_bytes_back_in_that_direction_only(pair):
     await expect(pair.far, b"late")
 
 
+async def test_a_black_hole_passes_small_chunks_until_a_large_one_blocks_the_connection(pair):
+    pair.links.shape(OUT, Shape(mtu=10))
+    await pair.near.send_parts([b"small"])
+    await expect(pair.far, b"small")
+    await pair.near.send_parts([b"larger than ten"])
+    await wait_until(lambda: pair.links.counts(OUT).held, what="bytes that are held back")
+    await pair.near.send_parts([b"small"])
+    assert pair.links.counts(OUT).passed == len(b"small")
+    pair.links.heal(OUT)
+    await expect(pair.far, b"larger than tensmall")
+
+
 async def test_a_close_does_not_cross_a_cut_link(pair):
     pair.links.shape(OUT, Shape(is_cut=True))
     pair.links.shape(BACK, Shape(is_cut=True))

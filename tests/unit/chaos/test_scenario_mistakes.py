@@ -22,6 +22,8 @@ HEAD = 'name = "mine"\nsummary = "Mine."\n'
         ('[[fault]]\ndo = "disk-full"\ntarget = "namesrv"', "fault 1: disk-full applies only to brokers"),
         ('[[fault]]\ndo = "replace"\ntarget = "ns0"', "fault 1: replace applies only to brokers"),
         ('[nemesis]\nkinds = ["kill", "paws"]', '[nemesis]: unknown kind of fault "paws"'),
+        ('[[fault]]\ndo = "pause"\ndelay = "1s"', 'fault 1: pause takes no "delay"; its duration is "for"'),
+        ("[expect]\nmax_slowdown = 0.5", "$.expect.max_slowdown"),
         ("[nemesis]\nkinds = []", "$.nemesis.kinds"),
         ('[workload]\nkinds = ["order"]', '[workload]: unknown workload "order"; did you mean "orders"?'),
         ('[workload]\nkinds = ["orders", "orders"]', '[workload]: "orders" is listed twice'),

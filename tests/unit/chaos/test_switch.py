@@ -27,6 +27,12 @@ def test_a_packet_arrives_at_once_unless_its_link_is_cut(switch: Switch) -> None
     assert switch.arrivals(OUT, PACKET, 2.0) == [2.0]
 
 
+def test_a_black_hole_drops_only_packets_above_its_mtu(switch: Switch) -> None:
+    switch.shape(OUT, Shape(mtu=PACKET))
+    assert [switch.arrivals(OUT, nbytes, 1.0) for nbytes in (PACKET + 1, PACKET)] == [[], [1.0]]
+    assert switch.counts(OUT).held == 1
+
+
 def test_delayed_packets_keep_their_order_also_when_the_delay_ends(switch: Switch) -> None:
     switch.shape(OUT, Shape(delay_s=0.1, jitter_s=0.2))
     arrived = [time for number in range(50) for time in switch.arrivals(OUT, PACKET, 1.0 + number / 100)]
