@@ -651,6 +651,7 @@ def _statistics_of(driver: Driver, config: GroupConfig, now: float) -> GroupStat
         disk_usage=driver.disk.usage.share,
         disk_watermarks=config.disk_watermarks,
         is_disk_slow=store.is_slow,
+        health=driver.peers.health,
         loop_saturation=driver.saturation.share,
         histograms=driver.metrics.distributions(),
         steps_down=dict(driver.metrics.steps_down),

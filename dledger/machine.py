@@ -9,6 +9,7 @@ from attrs import field, frozen
 
 from dledger.core.types import HEADER_BYTES, Entry, Role
 from dledger.metrics import Distribution
+from quorate.runtime.node_health import Health
 
 
 class EntryView:
@@ -199,6 +200,8 @@ class GroupStatistics:
     disk_watermarks: tuple[float, float, float] = (0.75, 0.85, 0.90)
     is_disk_slow: bool = False
     """Whether log writes currently run in a thread because a recent one was slow."""
+    health: Health = field(factory=Health)
+    """This node's recent delays, and whether it is much slower than another voter."""
     loop_saturation: float = 0.0
     """The fraction of the last second that the event loop spent running Raft for this group."""
     counters: Mapping[str, int] = field(factory=dict)

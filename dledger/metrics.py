@@ -59,16 +59,18 @@ class Distribution:
 class Histogram:
     """A histogram of durations in seconds."""
 
-    __slots__ = ("_counts", "_maximum", "_total")
+    __slots__ = ("_counts", "_maximum", "_total", "last")
 
     def __init__(self) -> None:
         self._counts = [0] * (len(BOUNDS) + 1)
         self._total = 0.0
         self._maximum = 0.0
+        self.last = 0.0
 
     def record(self, seconds: float) -> None:
         self._counts[bisect_left(BOUNDS, seconds)] += 1
         self._total += seconds
+        self.last = seconds
         if seconds > self._maximum:
             self._maximum = seconds
 
@@ -91,6 +93,7 @@ COUNTERS = (
     "app_dropped",
     "damage_found",
     "writes_in_thread",
+    "slow_transfers",
 )
 
 

@@ -321,6 +321,8 @@ def _settings(broker: BrokerContext) -> dict[str, Any]:
 
 
 def _plain(_instance: Any, _field: Any, value: Any) -> Any:
+    if isinstance(value, msgspec.Struct):
+        return msgspec.to_builtins(value)
     return value.name.lower() if hasattr(value, "name") and hasattr(value, "value") else value
 
 

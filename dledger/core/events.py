@@ -104,6 +104,14 @@ class DiskState(msgspec.Struct, frozen=True):
     has_space: bool = True
 
 
+class SlowMembers(msgspec.Struct, frozen=True):
+    """Names the members that are much slower than another voter (`dledger.health`). They are no target for a leadership
+    transfer, and let the others campaign first."""
+
+    now: float
+    names: frozenset[str]
+
+
 class ReadIndex(msgspec.Struct, frozen=True):
     """Start a linearizable read, identified by `token` (Raft dissertation 6.4).
 
@@ -141,6 +149,7 @@ Event = (
     | PeerLost
     | PeerUp
     | DiskState
+    | SlowMembers
     | Transfer
     | ReadIndex
     | AcceptLoss

@@ -186,6 +186,7 @@ class Raft:
         self.failed: str | None = None
         self.is_disk_ok = True
         self.has_space = True
+        self._yielded_term = -1
         self._announced: tuple[Role, int, str | None] = (self.role, self.term, self.leader)
         self._now = now
 
@@ -231,6 +232,14 @@ class Raft:
     @property
     def is_transferring(self) -> bool:
         return self._transfers.transfer is not None
+
+    @property
+    def slow(self) -> frozenset[str]:
+        return self._transfers.slow
+
+    def successors(self, now: float) -> list[str]:
+        """Return the voters that could take over from this leader at once."""
+        return [each.peer for each in self._transfers.ready_voters() if self._replication.is_alive(each.peer, now)]
 
     @property
     def reads_waiting(self) -> int:
@@ -342,6 +351,8 @@ class Raft:
                 self._peer_up(event.now, event.peer)
             elif isinstance(event, ev.DiskState):
                 self._disk_state(event.now, event.ok, event.has_space)
+            elif isinstance(event, ev.SlowMembers):
+                self._transfers.slow = event.names
             elif isinstance(event, ev.Transfer):
                 self._begin_transfer(event.now, event.target)
             elif isinstance(event, ev.AcceptLoss):
@@ -506,6 +517,9 @@ class Raft:
                 self._timer.arm(now)
             else:
                 self._follow(now, Cause.ROUND_LOST, self.term, None)
+        elif self.role is Role.FOLLOWER and self.node_id in self.slow and self._yielded_term < self.term:
+            self._yielded_term = self.term  # only once, because no other node may be able to win
+            self._timer.arm(now)
         elif self.role is Role.FOLLOWER:
             self._campaign(now, Cause.ELECTION_TIMEOUT, 0)
         else:

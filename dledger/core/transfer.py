@@ -3,12 +3,13 @@
 A leader that must step down picks the most up-to-date voter. After 30 s of stable leadership, a leader transfers to a
 voter of higher priority, if that voter has been connected for 30 s, has nearly caught up and has a healthy disk. A
 leader whose disk is nearly full transfers to a voter with free space. A high priority also shortens a node's random
-delay before a campaign, but never deposes a leader.
+delay before a campaign, but never deposes a leader. A slow member (`dledger.health`) is chosen only by a leader that
+must step down and has no other choice.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Container, Iterable, Mapping
 from typing import TYPE_CHECKING
 
 from attrs import define
@@ -47,17 +48,17 @@ class TransferInProgress:
     is_sent: bool = False
 
 
-def best_successor(voters: Iterable[Progress]) -> str | None:
+def best_successor(voters: Iterable[Progress], slow: Container[str] = ()) -> str | None:
     """Return the id of the voter that is best suited to become the next leader, or None if there is no voter.
 
-    Connected voters with a healthy disk are preferred. Among them, the most up-to-date one is chosen, because the
-    others could be denied votes. Entries still on their way to a voter count as received, since they will arrive before
-    the voter is told to campaign.
+    Connected voters that have a healthy disk and are not `slow` are preferred. Among them, the most up-to-date one is
+    chosen, because the others could be denied votes. Entries still on their way to a voter count as received, since
+    they will arrive before the voter is told to campaign.
     """
 
-    def fitness(voter: Progress) -> tuple[bool, bool, int, int]:
+    def fitness(voter: Progress) -> tuple[bool, bool, bool, int, int]:
         last = voter.next_index - 1 if voter.state is PeerState.REPLICATE else voter.written
-        return voter.is_connected, voter.disk_ok, last, voter.written
+        return voter.is_connected, voter.disk_ok, voter.peer not in slow, last, voter.written
 
     best = max(voters, key=fitness, default=None)
     return None if best is None else best.peer
@@ -104,6 +105,7 @@ class TransferManager:
         "_preferred_at",
         "_replication",
         "_rng",
+        "slow",
         "transfer",
         "undisturbed_since",
     )
@@ -126,6 +128,7 @@ class TransferManager:
         self._replication = replication
         self._outbox = outbox
         self.transfer: TransferInProgress | None = None
+        self.slow: frozenset[str] = frozenset()
         self.undisturbed_since = 0.0
         self._patience = 1
         self._preferred_at: float | None = None
@@ -142,10 +145,12 @@ class TransferManager:
             return f"a transfer to {self.transfer.target} is in progress"
         if target is not None and target not in voting_peers:
             return f"{target} is not another voter of this group"
+        if target in self.slow:
+            return f"{target} is much slower than another voter; `quorate doctor` shows why"
         if not voting_peers:
             return "there is no other voter"
         if target is None:
-            target = best_successor(self._replication.of(voting_peers))
+            target = best_successor(self._replication.of(voting_peers), self.slow)
             assert target is not None
         deadline = now + self._config.election_timeout_min
         self.transfer = TransferInProgress(target, self._ticket(), deadline)
@@ -178,7 +183,7 @@ class TransferManager:
 
     def name_successor(self) -> None:
         """Send TimeoutNow to the best successor, so that it campaigns at once. Called when this leader steps down."""
-        successor = best_successor(self._replication.of(self._membership.voting_peers))
+        successor = best_successor(self._replication.of(self._membership.voting_peers), self.slow)
         if successor is not None:
             self._outbox.send(successor, TimeoutNow(self._replication.term, self._ticket()))
 
@@ -225,19 +230,22 @@ class TransferManager:
         if now - self.undisturbed_since < wait:
             return
         fit = [
-            progress
-            for progress in peers
-            if progress.is_connected
-            and (not has_space or now - since[progress.peer] >= config.preferred_after)
-            and progress.disk_ok
-            and progress.state is PeerState.REPLICATE
-            and self._replication.is_near(progress)
+            each for each in self.ready_voters() if not has_space or now - since[each.peer] >= config.preferred_after
         ]
         target = preferred(fit, config.priorities, self._node_id) if has_space else best_successor(fit)
         if target is not None:
             self._outbox.effects.append(fx.TransferWanted(target))
             if has_space:
                 self._preferred_at = now
+
+    def ready_voters(self) -> list[Progress]:
+        """Return the other voters that have caught up, have a healthy disk and are not slow."""
+        replication = self._replication
+        return [
+            progress
+            for progress in replication.of(self._membership.voting_peers)
+            if progress.disk_ok and progress.peer not in self.slow and replication.has_caught_up(progress.peer)
+        ]
 
     def _ticket(self) -> int:
         return self._rng.getrandbits(48) | 1

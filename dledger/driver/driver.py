@@ -42,6 +42,7 @@ from dledger.core.events import (
     PeerUp,
     ReadIndex,
     Receive,
+    SlowMembers,
     Tick,
     Written,
 )
@@ -54,6 +55,7 @@ from dledger.driver.applier import Applier
 from dledger.driver.batch import OpenBatch
 from dledger.driver.flusher import LogFlusher
 from dledger.driver.hard_state import HardStateKeeper
+from dledger.driver.health_monitor import HealthMonitor
 from dledger.driver.leader import STOPS, Leadership
 from dledger.driver.log_feed import LogFeed
 from dledger.driver.reads import Done, Reads
@@ -153,6 +155,7 @@ class Driver:
         self._hard_state = self._new_hard_state_keeper(meta)
         self.batch = batch
         self.leadership = self._new_leadership(segment_bytes)
+        self._health = self._new_health_monitor()
         self._reads = Reads()
         self._role_log = RoleLog(log, self._monotonic)
         self.role = self.core.role
@@ -261,6 +264,19 @@ class Driver:
             schedule_iteration=self.schedule_iteration,
             schedule_proposal=self._schedule_proposal,
             end_iteration=self._end_iteration,
+        )
+
+    def _new_health_monitor(self) -> HealthMonitor:
+        return HealthMonitor(
+            self._env,
+            self._config,
+            self._log,
+            core=self.core,
+            store=self.store,
+            peers=self.peers,
+            metrics=self.metrics,
+            set_slow=self._set_slow,
+            transfer=self.leadership.transfer,
         )
 
     # Incoming events. Call `iterate_now` or `schedule_iteration` afterwards.
@@ -733,6 +749,7 @@ class Driver:
                 self.feed.run,
                 self.retention.run,
                 self.disk.run,
+                self._health.run,
             ):
                 nursery.start_soon(self._serve, service)
             await self._run_iterations(lambda: self._leaving is not None)
@@ -817,6 +834,7 @@ class Driver:
         """Fail requests that have waited too long, update metrics, and queue an event if the disk's health changed."""
         self._housekeeping_from = now + HOUSEKEEPING_SECONDS / 2
         self.applier.orphan_before(now - self._config.orphan_after_ms / 1000)
+        self._health.watch_commits(now)
         if now >= self._samples_from:
             self._samples_from = now + HOUSEKEEPING_SECONDS
             self.saturation.update(now)
@@ -838,6 +856,10 @@ class Driver:
             return {peer: each.written for peer, each in self.core.progress.items()}
         last_index = self.store.last_index
         return {peer: last_index if self.peers.is_connected(peer) else -1 for peer in self.roster.members.all}
+
+    def _set_slow(self, names: frozenset[str]) -> None:
+        self._inbox.append(SlowMembers(self._monotonic(), names))
+        self.schedule_iteration()
 
     def _hard_state_saved(self, term: int, vote: str | None) -> None:
         self._inbox.append(HardStateSaved(self._monotonic(), term, vote))

@@ -33,6 +33,7 @@ from dledger.transport.wire import (
     WireError,
     decode_fetch,
     decode_fetched,
+    decode_ping,
     decode_pong,
     decode_raft,
     decode_trim_wanted,
@@ -45,6 +46,7 @@ from dledger.transport.wire import (
 from dledger.wake_up import WakeUp
 from quorate.runtime.env import File, Stream
 from quorate.runtime.net import receive_into, receive_while, send_written
+from quorate.runtime.node_health import Health
 
 QUEUE_BYTES_MAX = 16 * 1024 * 1024
 QUEUE_MESSAGES_MAX = 1024
@@ -76,7 +78,10 @@ class Link:
         self.since = now
         self.last_received = now
         self.is_closed = False
+        self.is_for_probes = False
         self.dropped = 0
+        self.report: tuple[float, Health] | None = None
+        """When the peer last reported its health on this connection, and what it reported."""
         self.early: Sequence[Received] = ()
         """Messages that were received together with the last handshake message. They are delivered before anything else
         is read."""
@@ -182,7 +187,7 @@ class Link:
         self._writer.notify()
         return True
 
-    def send_control(self, kind: int, *fields: int) -> None:
+    def send_control(self, kind: int, *fields: object) -> None:
         """Send a ping or pong, unless other messages are already queued."""
         if not self._has_backlog:
             self._send_now(encode(kind, fields))
@@ -351,6 +356,8 @@ class LinkReader:
                 events.on_app_message(peer, bytes(received.raw))
             elif kind == KIND_PING:
                 link.send_control(KIND_PONG, self._ages.own_ms())
+                if (health := decode_ping(received)) is not None:
+                    link.report = link.last_received, health
             elif kind == KIND_PONG and (time_ms := decode_pong(received)) is not None:
                 self._ages.heard(peer, time_ms)
             elif kind == KIND_TRIM_WANTED:

@@ -2,6 +2,7 @@
 
 Every node dials every other one. A node's requests (votes, appends, application messages, fetches) go out on the
 connection that it dialled, and the responses come back on it, both in order. `link.py` handles a single connection.
+A second connection to each peer carries only probes (`probes.py`).
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 
+import msgspec
 import trio
 
 from dledger.ages import LogAges
@@ -17,8 +19,11 @@ from dledger.config import Address, GroupConfig
 from dledger.core.messages import AppendReply, Message, PreVoteReply, VoteReply
 from dledger.store.format import Format
 from dledger.transport.link import Fetching, Link, LinkReader, PeerEvents, PlaceOf, nowhere
+from dledger.transport.probes import Prober, echo
 from dledger.transport.wire import (
     APP_BYTES_MAX,
+    FOR_PROBES,
+    HEALTH_VERSION,
     KIND_HELLO,
     KIND_PING,
     KIND_PONG,
@@ -48,6 +53,7 @@ from quorate.runtime.clock import next_tick
 from quorate.runtime.env import Env, Listener, Stream
 from quorate.runtime.logs import Logger
 from quorate.runtime.net import TlsError, channel_binding, give_up_after, negotiate
+from quorate.runtime.node_health import Health
 from quorate.runtime.slots import Slots
 
 RECONNECT_SECONDS_MIN = 0.020
@@ -113,6 +119,7 @@ class Peers:
         self._logged_rejections: dict[tuple[str, str], float] = {}
         self._addresses: dict[str, tuple[Address, ...]] = {}
         """The candidate addresses of each peer, the most likely first."""
+        self._reached_at: dict[str, Address] = {}
         self._dialling: dict[str, trio.CancelScope] = {}
         self._calls: dict[str, trio.Event] = {}
         """For each peer, an event that is set when the peer connects to this node. This node then redials the peer at
@@ -126,7 +133,16 @@ class Peers:
         self._boundaries = boundaries or Boundaries(env.clock, log)
         self._place_of = place_of
         self.ages = LogAges(env.clock, log, config.node_id)
+        self.health = Health()
+        """This member's health, which every ping reports."""
+        self.probers: dict[str, Prober] = {}
+        self._echoed: dict[str, Stream] = {}
         self.set_members(dict(config.peers))
+
+    def reports(self) -> dict[str, Health]:
+        """Return the health of each peer that has recently reported it."""
+        since = self._monotonic() - SILENT_SECONDS_MAX
+        return {peer: link.report[1] for peer, link in self._accepted.items() if link.report and link.report[0] > since}
 
     def is_connected(self, peer: str) -> bool:
         return peer in self._dialled
@@ -170,6 +186,8 @@ class Peers:
         self._addresses = wanted
         for name in gone:
             self.handshake_errors.pop(name, None)
+            self.probers.pop(name, None)
+            self._reached_at.pop(name, None)
             self._dialling.pop(name, trio.CancelScope()).cancel()
             for link in (self._dialled.get(name), self._accepted.get(name)):
                 if link is not None:
@@ -282,11 +300,23 @@ class Peers:
         The cancel scope is created first, so that the task can be cancelled even if the peer is removed before it runs.
         """
         scope = self._dialling[peer] = trio.CancelScope()
-        nursery.start_soon(self._keep_dialled, peer, scope)
+        prober = self.probers[peer] = Prober(self._env.clock, partial(self._dial_for_probes, peer))
+        nursery.start_soon(self._keep_dialled, peer, prober, scope)
 
-    async def _keep_dialled(self, peer: str, scope: trio.CancelScope) -> None:
+    async def _keep_dialled(self, peer: str, prober: Prober, scope: trio.CancelScope) -> None:
         with scope:
-            await self._dial_forever(peer)
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(prober.run)
+                await self._dial_forever(peer)
+
+    async def _dial_for_probes(self, peer: str) -> Stream | None:
+        link = self._dialled.get(peer)
+        if link is not None and link.version >= HEALTH_VERSION and not link.is_closed:
+            expected = (Refused, TlsError, OSError, trio.TooSlowError, trio.BrokenResourceError, WireError)
+            with self._boundaries.connection(peer), suppress(*expected):  # `_dial_forever` reports these
+                stream = await self._env.net.dial(*self._reached_at[peer], timeout=DIAL_SECONDS_MAX)
+                return (await self._introduce(peer, stream, FOR_PROBES)).stream
+        return None
 
     async def _dial_forever(self, peer: str) -> None:
         pause, short_lived_pause = RECONNECT_SECONDS_MIN, 0.0
@@ -301,7 +331,8 @@ class Peers:
             call = self._calls[peer] = trio.Event()
             with self._boundaries.connection(peer):
                 try:
-                    stream = await self._env.net.dial(*places[attempt % len(places)], timeout=DIAL_SECONDS_MAX)
+                    place = self._reached_at[peer] = places[attempt % len(places)]
+                    stream = await self._env.net.dial(*place, timeout=DIAL_SECONDS_MAX)
                     link = await self._introduce(peer, stream)
                 except ConnectionRefusedError:
                     refused = True
@@ -429,7 +460,7 @@ class Peers:
         await stream.send_parts(encode(KIND_HELLO, hello_fields(hello, self._versions[1])))
         return hello, await _receive_one(stream, reader)
 
-    async def _introduce(self, peer: str, stream: Stream) -> Link:
+    async def _introduce(self, peer: str, stream: Stream, purpose: bytes = b"") -> Link:
         """Perform the dialling side of the handshake. Raises Refused, WireError or trio's errors, after closing the
         stream."""
         reader = MessageReader()
@@ -447,7 +478,7 @@ class Peers:
                 )
                 shown = [response.fields[1], *([bytes(response.raw)] if response.raw else [])]
                 secret = self._proven_secret(proof_of, b"accept", shown)
-                await stream.send_parts(encode(KIND_PROOF, (proof_of(secret, b"dial"),)))
+                await stream.send_parts(encode(KIND_PROOF, (proof_of(secret, b"dial"),), purpose))
                 response, *early = await _receive(stream, reader)
                 if response.kind != KIND_PONG:
                     raise Refused(f"refused us: {_reason(response)}")
@@ -481,6 +512,9 @@ class Peers:
                 stream.abort()
         if link is None:
             return
+        if link.is_for_probes:
+            await self._echo(link)
+            return
         former = self._accepted.get(link.peer)
         if former is not None:
             former.close()
@@ -499,6 +533,18 @@ class Peers:
             # Messages that were read after the loss was reported made the peer look alive, so report it again.
             self._events.on_peer_lost(link.peer, True)
             self._events.iterate_now()
+
+    async def _echo(self, link: Link) -> None:
+        if link.peer in self._echoed:
+            self._echoed[link.peer].abort()
+        self._echoed[link.peer] = link.stream
+        try:
+            with self._boundaries.connection(link.peer):
+                await echo(link.stream)
+        finally:
+            link.close()
+            if self._echoed.get(link.peer) is link.stream:
+                del self._echoed[link.peer]
 
     async def _admit(self, stream: Stream) -> Link:
         """Perform the accepting side of the handshake."""
@@ -531,7 +577,9 @@ class Peers:
                 raise
             await stream.send_parts(encode(KIND_PONG, (self.ages.own_ms(),)))
         reader.end_handshake()
-        return Link(hello.node_id, stream, reader, self._monotonic(), version)
+        link = Link(hello.node_id, stream, reader, self._monotonic(), version)
+        link.is_for_probes = proof.raw == FOR_PROBES
+        return link
 
     # Established connections
 
@@ -558,6 +606,8 @@ class Peers:
             for link in list(self._dialled.values()):
                 if now - link.last_received > SILENT_SECONDS_MAX:
                     link.close()
+                elif link.version >= HEALTH_VERSION:
+                    link.send_control(KIND_PING, msgspec.to_builtins(self.health))
                 else:
                     link.send_control(KIND_PING)
             for link in list(self._accepted.values()):

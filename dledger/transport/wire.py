@@ -16,6 +16,7 @@ Each node announces a range of protocol versions, and a connection uses the newe
 - 2: adds `AppendReply.disk_ok`, SegmentsOffer, Fetch and Fetched (`dledger.recovery.fetch`), and TrimWanted.
 - 3: Append and AppendReply have fixed-length headers (`append_header`).
 - 4 to 6: no new messages.
+- 7: a Ping carries its sender's `Health`. A Proof with the raw bytes `FOR_PROBES` opens a connection for `probes.py`.
 
 In every version, a Pong may carry its sender's wall-clock time (`dledger.ages`). Releases up to 0.4.0 ignore it.
 
@@ -53,10 +54,13 @@ from dledger.core.messages import (
 )
 from dledger.core.types import BODY_BYTES_MAX, BadFrame, Buffer, Entry, parse_entry
 from quorate._native import hot
+from quorate.runtime.node_health import Health
 
 PROTOCOL_VERSION = 7
 PROTOCOL_VERSION_MIN = 1
 FIXED_HEADERS_VERSION = 3
+HEALTH_VERSION = 7
+FOR_PROBES = b"probes"
 NONCE_BYTES = 16
 HANDSHAKE_BYTES_MAX = 4096
 APP_BYTES_MAX = BODY_BYTES_MAX + 1024 * 1024
@@ -499,6 +503,14 @@ def decode_pong(received: Received) -> int | None:
     """Return the sender's time in milliseconds, or None if the Pong has none."""
     time_ms = received.fields[0] if received.fields else None
     return time_ms if type(time_ms) is int and 0 <= time_ms <= TIME_MS_MAX else None
+
+
+def decode_ping(received: Received) -> Health | None:
+    """Return the sender's health, or None if the Ping has none that this node can read."""
+    try:
+        return msgspec.convert(received.fields[0], Health) if received.fields else None
+    except msgspec.ValidationError:
+        return None
 
 
 def decode_fetch(received: Received) -> Fetch:

@@ -58,6 +58,9 @@ class RealClock:
         """Return milliseconds since the Unix epoch. The value may jump."""
         return time.time_ns() // 1_000_000
 
+    def cpu_seconds(self) -> float:
+        return time.process_time()
+
     async def sleep(self, seconds: float) -> None:
         """Sleep for `seconds`. Cancel-safe."""
         await trio.sleep(max(seconds, 0.0))

@@ -34,6 +34,9 @@ class Clock(Protocol):
     def monotonic(self) -> float:
         """Return seconds on a clock that never goes backwards. All deadlines use this clock."""
 
+    def cpu_seconds(self) -> float:
+        """Return the CPU time that this process has used."""
+
     async def sleep(self, seconds: float) -> None:
         """Sleep for `seconds`. Cancel-safe."""
 

@@ -64,6 +64,9 @@ class LogSettings:
     election_timeout_ms_max: int = setting(
         2000, "maximum of that time; above the minimum", "maxVoteIntervalMs", _ELECTION_TIMEOUT
     )
+    replace_slow_leader: bool = setting(
+        True, "move leadership away from a node whose disk, CPU or network stays much slower than another voter's"
+    )
     retention_hours: float = setting(
         72.0, "age after which a log segment expires", "fileReservedTime", Range(0, 1_000_000, is_open=True)
     )

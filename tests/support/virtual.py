@@ -100,6 +100,9 @@ async def sleep(seconds: float, *, shield: bool = False) -> None:
 
 
 class _Clock(RealClock):
+    def cpu_seconds(self) -> float:
+        return 0.0
+
     def wall_ms(self) -> int:
         return EPOCH_MS + int(self.monotonic() * 1000)
 

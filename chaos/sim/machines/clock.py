@@ -153,6 +153,10 @@ class NodeClock:
             return self._frozen_at
         return max(self._spent_until, self._own_zero + (self._time.now - self._world_zero) * self._rate)
 
+    def cpu_seconds(self) -> float:
+        """Return 0, because simulated code takes no time."""
+        return 0.0
+
     @property
     def ahead(self) -> float:
         """How many seconds this machine's clock is ahead of the simulation's global time.
