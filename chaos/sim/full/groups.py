@@ -45,6 +45,8 @@ class Operation:
     node: str = ""
     life: int = 0
     born: float = 0.0
+    seconds: float = 0.0
+    """How long the proposer waited for the outcome."""
 
 
 @define
@@ -96,7 +98,7 @@ class GroupOracle:
         """Record the outcome of a proposal, and check that it agrees with the committed log."""
         if operation.outcome != "waiting":
             self.world.fail(f"operation {operation.number} has two outcomes: {operation.outcome}, then {outcome}")
-        operation.outcome = outcome
+        operation.outcome, operation.seconds = outcome, self.world.time.now - operation.born
         if outcome == "acknowledged":
             self.acknowledged_to = max(self.acknowledged_to, operation.offset)
             place = self.places.get(operation.number)

@@ -9,7 +9,9 @@ from collections.abc import Sequence
 
 import trio
 
+from chaos.sim.full.groups import GroupSystem
 from chaos.sim.full.nemesis import Nemesis
+from chaos.sim.full.sickness import Sickness
 from chaos.sim.full.world import Broken, SystemUnderTest, World
 from chaos.sim.scenario import Fault
 
@@ -38,6 +40,9 @@ async def run_phases(
 async def _play_to_the_end(world: World, system: SystemUnderTest, faults: Sequence[Fault]) -> None:
     async with trio.open_nursery() as workload:
         workload.start_soon(world.watch, system.run_workload)
+        if world.plan.sickness:
+            assert isinstance(system, GroupSystem)
+            workload.start_soon(world.watch, Sickness(world, system).run)
         nemesis = Nemesis(world, system, workload)
         await nemesis.run(faults)
         await nemesis.heal()

@@ -114,6 +114,16 @@ CATCH_UP: Final[Mapping[str, Any]] = {
 They make the leader's log grow a little faster than the follower can copy log segments.
 """
 
+SLOW_WRITES: Final = "slow writes"
+STARVED: Final = "CPU starvation"
+PACKET_LOSS: Final = "packet loss"
+BLACK_HOLE: Final = "an MTU black hole"
+SICKNESSES: Final = (SLOW_WRITES, STARVED, PACKET_LOSS, BLACK_HOLE)
+"""The lasting faults of `sickness.py`. One seed in `SICK_EVERY` runs one of them, and no other fault."""
+SICK_EVERY: Final = 20
+SICK_FROM_SECONDS: Final = 5.0
+SICK_SECONDS: Final = 20.0
+
 ANY_LENGTH: Final = (0.3, 2.0, 5.0)
 DOWN_LENGTH: Final = (0.05, 0.5, 3.0)
 LENGTHS: Final[Mapping[str, tuple[float, ...]]] = {
@@ -170,6 +180,9 @@ class FullPlan(RunPlan):
     """What happens in the "held" or the "handlers" workload. See their `FEATURES`."""
     outage_s: float = 0.0
     """How long the "handlers" workload cuts off a member."""
+    sickness: str = ""
+    """One of SICKNESSES, or "" for none."""
+    sick: Literal["leader", "follower", "all", "none"] = "none"
     delete_when_full: bool = True
     hot_bytes: int = 0
     """How much of the end of its log a broker assumes to be in the page cache, or 0 for the real figure."""
@@ -208,6 +221,8 @@ class FullPlan(RunPlan):
             return f"names of topics have {NAME_LENGTH_MIN} to {TOPIC_LENGTH_MAX} characters"
         if not NAME_LENGTH_MIN <= self.group_letters <= GROUP_LENGTH_MAX:
             return f"names of groups have {NAME_LENGTH_MIN} to {GROUP_LENGTH_MAX} characters"
+        if self.sickness and (self.sickness not in SICKNESSES or self.kind != "groups"):
+            return f'a sickness needs the kind "groups", and is one of: {", ".join(SICKNESSES)}'
         if unknown := sorted(set(self.workloads) - SIMULATED.keys()):
             return f"unknown workload {unknown[0]!r}; known are {', '.join(SIMULATED)}"
         features = handlers.CHOICES if HANDLERS in self.workloads else tuple(FEATURES)
@@ -220,6 +235,7 @@ class FullPlan(RunPlan):
         names = f", names of {self.topic_letters} and {self.group_letters} characters" if self.kind == "cluster" else ""
         names += f", {' and '.join(self.workloads)}" if self.workloads else ""
         names += f" ({', '.join(self.features)})" if self.features else ""
+        names += f", {self.sickness} on {self.sick}" if self.sickness else ""
         names += f", an outage of {self.outage_s:g} s" if self.outage_s else ""
         return (
             f"{self.kind}, {self.spares} spares, flush={self.flush}, latency {self.latency * 1000:.1f} ms, "
@@ -238,6 +254,8 @@ def draw_plan(seed: int) -> FullPlan:
     if seed % CATCH_UP_EVERY == CATCH_UP_EVERY - 1:
         limit = stream(seed, "catch-up plan").choice((0, 4 * CATCH_UP["segment_bytes"]))
         return evolve(draw_wide(seed), retention_bytes=limit, **CATCH_UP)
+    if seed % SICK_EVERY == 13:
+        return draw_sick(seed)
     if seed % MIXED_EVERY == 2:
         return with_policies(draw_mixed(seed)) if seed % 2 else draw_mixed(seed)
     plan = draw_wide(seed) if seed % 4 == 0 else _narrowed(draw_wide(seed))
@@ -247,6 +265,31 @@ def draw_plan(seed: int) -> FullPlan:
         return with_handlers(plan)
     rng = stream(seed, "mistakes")
     return evolve(plan, kinds=(*plan.kinds, *(kind for kind in MISTAKES if rng.random() < MISTAKE_SHARE)))
+
+
+def draw_sick(seed: int) -> FullPlan:
+    """Derive the settings for a run in which the leader, a follower, all nodes or none stay slow."""
+    rng = stream(seed, "sick plan")
+    sickness = rng.choice(SICKNESSES)
+    sick: Any = rng.choice(("leader", "leader", "leader", "follower", "all", "all", "none"))
+    return evolve(
+        draw_wide(seed),
+        kind="groups",
+        spares=0,
+        latency=0.0005,
+        jitter=0.0,
+        segment_bytes=262_144,
+        retention_bytes=0,
+        retention_seconds=72 * 3600.0,
+        rate=rng.choice((20.0, 60.0)),
+        record_bytes_max=rng.choice((32, 2000)),
+        fault_interval=1e9,
+        fault_seconds=SICK_FROM_SECONDS + SICK_SECONDS,
+        kinds=("transfer",),
+        workloads=(),
+        sickness=sickness,
+        sick=sick,
+    )
 
 
 def draw_mixed(seed: int) -> FullPlan:

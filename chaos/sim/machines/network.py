@@ -24,6 +24,8 @@ WINDOW_BYTES: Final = (16_384, 65_536, 262_144)
 BACKLOG: Final = 128
 SYN_PAUSE_SECONDS: Final = 0.25
 RETRANSMIT_SECONDS: Final = (0.05, 0.4)
+PACKET_BYTES: Final = 1400
+RETRANSMIT_TIMEOUT_SECONDS: Final = 0.2
 _END: Final = b""
 """The value that is sent through a `Pipe` to signal a graceful close of the connection (TCP FIN)."""
 
@@ -43,6 +45,10 @@ class Link:
         self.latency = latency
         self.jitter = jitter
         self.is_cut = False
+        self.loss = 0.0
+        """The probability that a packet is lost and must be sent again."""
+        self.drops_large = False
+        """Whether full-sized packets are lost (an MTU black hole). Their connection then stalls."""
         self.pipes: dict[Pipe, None] = {}
 
     def draw(self) -> float:
@@ -50,6 +56,16 @@ class Link:
         seconds = self.latency * (0.5 + rng.random())
         if self.jitter and rng.random() < self.jitter:
             seconds += rng.random() * 0.1
+        return seconds
+
+    def retransmissions(self, nbytes: int) -> float:
+        """Return how long packet loss delays `nbytes`. Later packets reveal a loss, but the last needs a timeout."""
+        if not self.loss:
+            return 0.0
+        seconds = 2 * self.latency * sum(self.rng.random() < self.loss for _ in range(nbytes // PACKET_BYTES))
+        timeout = RETRANSMIT_TIMEOUT_SECONDS
+        while self.rng.random() < self.loss:
+            seconds, timeout = seconds + timeout, 2 * timeout
         return seconds
 
 
@@ -70,10 +86,11 @@ class Pipe:
     def put(self, data: bytes, after: float = 0.0) -> None:
         """Deliver `data` to the receiving end after a delay of `after` seconds. Data arrives in the order sent, and is
         held back during a network partition."""
-        if self.link.is_cut or self.held:
+        if self.link.is_cut or self.held or (self.link.drops_large and len(data) > PACKET_BYTES):
             self.held.append(data)
             return
         network = self.network
+        after += self.link.retransmissions(len(data))
         self.arrives = max(self.arrives, network.now + after + self.link.draw())
         network.event_queue.call_at(self.arrives, lambda: self._arrive(data))
 
@@ -415,8 +432,9 @@ class Network:
 
     def heal(self, origin: str, target: str) -> None:
         link = self.link(origin, target)
-        if link.is_cut:
-            link.is_cut = False
+        link.loss = 0.0
+        if link.is_cut or link.drops_large:
+            link.is_cut = link.drops_large = False
             for pipe in list(link.pipes):
                 if pipe.held:
                     pipe.release()

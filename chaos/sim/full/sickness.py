@@ -1,0 +1,88 @@
+"""Makes nodes slow without stopping them, and checks that leadership moves if and only if that helps."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from statistics import median
+from typing import Final
+
+import trio
+
+from chaos.sim.full.groups import GroupSystem, Operation
+from chaos.sim.full.plan import BLACK_HOLE, PACKET_LOSS, SICK_FROM_SECONDS, SLOW_WRITES, STARVED
+from chaos.sim.full.world import World
+
+WRITE_SECONDS: Final = 0.1
+STOPPED_SECONDS: Final = 0.08
+PERIOD_SECONDS: Final = 0.1
+LOSS: Final = 0.1
+RECOVERY_SECONDS: Final = 15.0
+SLOWDOWN_MAX: Final = 2
+
+
+class Sickness:
+    """Applies `plan.sickness` to the nodes that `plan.sick` names, until the fault phase ends."""
+
+    def __init__(self, world: World, system: GroupSystem) -> None:
+        self._world = world
+        self._system = system
+
+    async def run(self) -> None:
+        world, plan = self._world, self._world.plan
+        await trio.sleep_until(SICK_FROM_SECONDS)
+        leader = self._system.leader()
+        followers = [name for name in plan.members if name != leader]
+        names = {"leader": [leader], "follower": followers[:1], "all": plan.members, "none": []}[plan.sick]
+        begin: dict[str, Callable[[str], None]] = {
+            SLOW_WRITES: self._slow_writes,
+            STARVED: self._starve,
+            PACKET_LOSS: self._lose_packets,
+            BLACK_HOLE: self._drop_large_packets,
+        }
+        for name in filter(None, names):
+            world.note("!!", f"{name} is sick: {plan.sickness}")
+            world.faults_applied[plan.sickness] += 1
+            begin[plan.sickness](name)
+        await trio.sleep_until(plan.fault_seconds - 1)
+        if problem := self._problem(leader):
+            world.fail(f"with {plan.sickness} on {plan.sick}, {problem}")
+
+    def _slow_writes(self, name: str) -> None:
+        self._world.machines[name].disk.write_seconds = WRITE_SECONDS
+
+    def _starve(self, name: str) -> None:
+        world, machine = self._world, self._world.machines[name]
+        if world.time.now < world.plan.fault_seconds:
+            number = machine.pause(stops=False)
+            world.event_queue.call_after(STOPPED_SECONDS, lambda: machine.resume(number))
+            world.event_queue.call_after(PERIOD_SECONDS, lambda: self._starve(name))
+
+    def _lose_packets(self, name: str) -> None:
+        for origin, target in self._world.links_of(name):
+            self._world.network.link(origin, target).loss = LOSS
+
+    def _drop_large_packets(self, name: str) -> None:
+        for origin, target in self._world.links_of(name):
+            self._world.network.link(origin, target).drops_large = True
+
+    def _problem(self, first_leader: str | None) -> str | None:
+        system, sick = self._system, self._world.plan.sick
+        moves = sum(group.statistics().counters["slow_transfers"] for group in system.groups.values())
+        if sick != "leader" and moves:
+            return f"health caused {moves} leadership transfers"
+        if sick == "all":
+            return None
+        before = _latencies(system.operations, 0.0, SICK_FROM_SECONDS)
+        after = _latencies(system.operations, SICK_FROM_SECONDS + RECOVERY_SECONDS, self._world.time.now)
+        if not before or not after:
+            return f"{len(before)} proposals were acknowledged before, and {len(after)} after {RECOVERY_SECONDS:g} s"
+        if median(after) > SLOWDOWN_MAX * median(before):
+            return f"the median latency stays at {median(after) * 1000:.1f} ms, from {median(before) * 1000:.1f} ms"
+        # Proposers run inside the leader's process, so their latency hides what its clients would wait for.
+        if sick == "leader" and system.leader() == first_leader:
+            return f"{first_leader} still leads"
+        return None
+
+
+def _latencies(operations: Sequence[Operation], start: float, stop: float) -> list[float]:
+    return [each.seconds for each in operations if each.outcome == "acknowledged" and start <= each.born < stop]
