@@ -137,8 +137,8 @@ class Workload(ABC):
         except SendFailed as error:
             history.add(Sent(history.now(), name, message, "unknown" if error.maybe_stored else "refused"))
         else:
-            place = (receipt.queue_id, receipt.queue_offset) if is_placed else ()
-            history.add(Sent(history.now(), name, message, "done", *place, attempts=receipt.attempts))
+            queue, offset = (receipt.queue_id, receipt.queue_offset) if is_placed else (-1, -1)
+            history.add(Sent(history.now(), name, message, "done", queue, offset, receipt.attempts))
             return receipt
         return None
 
