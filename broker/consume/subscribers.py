@@ -90,9 +90,8 @@ class Subscribers:
             return
         if offsets.was_recreated(topic) and connected is not None and connected.pulls(topic):
             return  # a stored offset would hide that the members must be redirected, which subscribes the group too
-        for queue_id in range(max(config.read_queue_nums, config.write_queue_nums)):
-            if not offsets.has_unlogged(group, topic, queue_id):
-                start = (
-                    state.queues.max_offset(topic, queue_id) if at_end else state.holds.start(group, topic, queue_id)
-                )
-                offsets.update(group, topic, queue_id, start)
+        count = max(config.read_queue_nums, config.write_queue_nums)
+        new = [queue_id for queue_id in range(count) if not offsets.has_unlogged(group, topic, queue_id)]
+        ends = (state.queues.max_offset(topic, queue_id) for queue_id in new)
+        for queue_id, start in zip(new, ends if at_end else state.holds.starts(group, topic, new), strict=True):
+            offsets.update(group, topic, queue_id, start)

@@ -7,7 +7,7 @@ needed. In a *held* topic, so are all unfinished ones, and the subscribers' retr
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterator
+from collections.abc import Generator, Iterable, Iterator
 from itertools import islice, repeat
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 
@@ -176,13 +176,21 @@ class Holds:
         In a work queue, that excludes what the subscribers have received, even before the queue's floor has followed.
         Any of them shows where that ends for a new group, and so does a deleted group that has left its offsets.
         """
-        offsets, (low, high) = self._tables.offsets, self._queues.offsets_of(topic, queue_id)
-        if not self.is_work_queue(topic) or not self.are_subscribers_known(topic):
-            return low
-        self.started.add(topic)
-        groups = list(islice(self.subscribers(topic), READERS_SAMPLED)) or list(islice(offsets.groups_of(topic), 1))
-        groups += [group] * offsets.has_offsets(group, topic)
-        return min(high, max(low, min((offsets.query(each, topic, queue_id) or 0 for each in groups), default=0)))
+        return self.starts(group, topic, [queue_id])[0]
+
+    def starts(self, group: str, topic: str, queue_ids: Iterable[int]) -> list[int]:
+        """Return `start` for several queues, with one search for the subscribers."""
+        offsets, groups = self._tables.offsets, []
+        if self.is_work_queue(topic) and self.are_subscribers_known(topic):
+            self.started.add(topic)
+            groups = list(islice(self.subscribers(topic), READERS_SAMPLED)) or list(islice(offsets.groups_of(topic), 1))
+            groups += [group] * offsets.has_offsets(group, topic)
+        found = []
+        for queue_id in queue_ids:
+            low, high = self._queues.offsets_of(topic, queue_id)
+            received = (offsets.query(each, topic, queue_id) or 0 for each in groups if low < high)
+            found.append(min(high, max(low, min(received, default=0))))
+        return found
 
     def first_needed(self, topic: str) -> Steps[dict[int, tuple[int, str | None]]]:
         """Find the first needed offset in each queue of a topic that has one, and the group that needs it.

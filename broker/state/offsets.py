@@ -35,7 +35,7 @@ _NO_TOPICS: Final[Mapping[str, dict[int, int]]] = {}
 
 
 def _has_any(queues: dict[int, int]) -> bool:
-    return bool(queues) and max(queues.values()) >= 0
+    return any(offset >= 0 for offset in queues.values())
 
 
 def _offsets_in(queues: dict[int, int]) -> dict[int, int]:
