@@ -156,7 +156,8 @@ class Bucket:
         status = _status_of(error)
         if status is None:  # Before the first response, a wrong address is the likelier cause.
             return self._has_answered and re.search("kind: (Connect|Request|Interrupted)", str(error)) is not None
-        return status in (408, 429, 500, 502, 503, 504) or "<Code>RequestTimeout<" in str(error)
+        has_temporary_code = re.search("<Code>(RequestTimeout|OperationAborted)<", str(error)) is not None
+        return has_temporary_code or status in (408, 429, 500, 502, 503, 504)
 
 
 def _variables_of(environment: Mapping[str, str]) -> dict[str, str]:

@@ -98,7 +98,15 @@ def test_a_private_ca_is_trusted_only_through_the_bundle(tmp_path, opened, pause
         assert (list(store.objects), pauses_s) == (["key"], [])
 
 
-@pytest.mark.parametrize("refusal", [SLOW_DOWN, DISCONNECT, (400, "RequestTimeout", "The connection was idle.")])
+@pytest.mark.parametrize(
+    "refusal",
+    [
+        SLOW_DOWN,
+        DISCONNECT,
+        (400, "RequestTimeout", "The connection was idle."),
+        (409, "OperationAborted", "Another operation on this object is in progress."),
+    ],
+)
 def test_every_kind_of_request_outlasts_a_temporary_failure(store, opened, pauses_s, refusal):
     bucket = opened(store.variables)
     assert bucket.objects("folder") == {}
