@@ -140,7 +140,10 @@ class LogStore(LogReader):
         self._is_write_full = False
         self._is_spare_full = False
         is_whole = self._segments[-1].base or self._spare is not None or segment_bytes <= RESERVED_BYTES_MIN
-        self._reserved = segment_bytes if is_whole else 0
+        # Reservations are multiples of the minimum. Rounding down leaves out the file system's own blocks.
+        allocated = self._segments[-1].file.allocated_bytes()
+        is_whole = is_whole or allocated >= segment_bytes
+        self._reserved = segment_bytes if is_whole else allocated - allocated % RESERVED_BYTES_MIN
         """How much of the active segment is known to be allocated. A spare is created only once all of it is."""
         self._recent_bytes = 0
         self._recent_first = self.last_index + 1
@@ -422,7 +425,7 @@ class LogStore(LogReader):
         # A failed fallocate keeps what it got, which would leave no space for votes and checkpoints.
         if self._env.files.free_space(self._folder)[0] < nbytes - max(self._reserved, self.position_end):
             raise OSError(errno.ENOSPC, "No space left on device")
-        self._segments[-1].file.allocate(nbytes)
+        self._segments[-1].file.allocate(nbytes, self._reserved)
 
     def _create_spare(self, base: int) -> Segment:
         spare = begin_segment(self._env.files, self._folder, base, self._segment_bytes, warm=self._options.warm)

@@ -110,8 +110,14 @@ class File(Protocol):
     def sync_now(self) -> None:
         """Run fdatasync on the calling thread, for startup and shutdown."""
 
-    def allocate(self, nbytes: int) -> None:
-        """Preallocate the first `nbytes`, so that a full disk fails this call rather than a later write."""
+    def allocated_bytes(self) -> int:
+        """Return the disk space that the file takes, including preallocated space."""
+
+    def allocate(self, nbytes: int, start: int = 0) -> None:
+        """Preallocate the first `nbytes`, so that a full disk fails this call rather than a later write.
+
+        The bytes before `start` must be allocated already. XFS would demand free space for them again.
+        """
 
     def truncate(self, nbytes: int) -> None: ...
 

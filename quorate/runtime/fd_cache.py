@@ -183,8 +183,11 @@ class SharingFile:
     def sync_now(self) -> None:
         self._file().sync_now()
 
-    def allocate(self, nbytes: int) -> None:
-        self._file().allocate(nbytes)
+    def allocated_bytes(self) -> int:
+        return self._file().allocated_bytes()
+
+    def allocate(self, nbytes: int, start: int = 0) -> None:
+        self._file().allocate(nbytes, start)
 
     def truncate(self, nbytes: int) -> None:
         self._file().truncate(nbytes)

@@ -290,12 +290,15 @@ class RealFile:
         """Run fdatasync on the calling thread, for startup and shutdown."""
         _data_sync(self._descriptor)
 
-    def allocate(self, nbytes: int) -> None:
-        """Preallocate the first `nbytes` of the file. Raises OSError (ENOSPC) if the disk is too full."""
+    def allocated_bytes(self) -> int:
+        return os.fstat(self._descriptor).st_blocks * 512
+
+    def allocate(self, nbytes: int, start: int = 0) -> None:
+        """Preallocate the file from `start` up to `nbytes`. Raises OSError (ENOSPC) if the disk is too full."""
         fallocate = getattr(os, "posix_fallocate", None)
         if fallocate is not None:
             try:
-                fallocate(self._descriptor, 0, nbytes)
+                fallocate(self._descriptor, start, nbytes - start)
             except OSError as error:
                 if error.errno not in _NOT_SUPPORTED:
                     raise

@@ -90,7 +90,10 @@ class OverlayFile:
     def sync_now(self) -> None:
         """Do nothing, because changes are never written to disk."""
 
-    def allocate(self, nbytes: int) -> None:
+    def allocated_bytes(self) -> int:
+        return self._size
+
+    def allocate(self, nbytes: int, start: int = 0) -> None:
         self._size = max(self._size, nbytes)
 
     def truncate(self, nbytes: int) -> None:

@@ -118,7 +118,10 @@ class SimFile:
     def _wait_here(self) -> None:
         _wait_here(self._process)
 
-    def allocate(self, nbytes: int) -> None:
+    def allocated_bytes(self) -> int:
+        return self.size()
+
+    def allocate(self, nbytes: int, start: int = 0) -> None:
         self._check()
         self._process.crash_point()
         if nbytes > len(self._inode.cached):

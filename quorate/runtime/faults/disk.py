@@ -531,11 +531,11 @@ class FaultyFile(RealFile):
         else:
             super().sync_now()
 
-    def allocate(self, nbytes: int) -> None:
+    def allocate(self, nbytes: int, start: int = 0) -> None:
         self._folder.before_write(self._path)
         self._folder.grow(max(0, nbytes - self.size()), self._path)
         if self._inode is None:
-            super().allocate(nbytes)
+            super().allocate(nbytes, start)
         elif nbytes > self.size():
             self._inode.truncate(nbytes)
 

@@ -73,7 +73,10 @@ class CrashFile:
         self._files.operation(f"sync {self._path}")
         self.inode.durable = bytes(self.inode.cached)
 
-    def allocate(self, nbytes: int) -> None:
+    def allocated_bytes(self) -> int:
+        return self.size()
+
+    def allocate(self, nbytes: int, start: int = 0) -> None:
         self._files.operation(f"allocate {self._path}")
         self.inode.cached.extend(bytes(max(0, nbytes - len(self.inode.cached))))
 

@@ -10,6 +10,7 @@ import pytest
 import trio
 from attrs import evolve
 
+from dledger.errors import StoreFailed
 from dledger.store.log_store import LogStore, format_folder
 from dledger.store.meta import MetaFile
 from dledger.store.segments import segment_name
@@ -90,6 +91,56 @@ async def test_a_full_disk_is_detected_before_a_write_fails(tmp_path, monkeypatc
         assert not store.disk_full and not store.needs_spare
 
 
+@pytest.mark.parametrize("mebibytes", [1, 20])
+async def test_a_restart_on_a_full_disk_keeps_the_reservation(tmp_path, monkeypatch, mebibytes):
+    framer = Framer(SEGMENT)
+    async with opened(tmp_path) as store:
+        await grow(store, framer, mebibytes)
+    fill_the_disk(monkeypatch)
+    async with opened(tmp_path) as store:
+        await grow(store, framer, 1)
+        assert not store.disk_full and store.written_index == mebibytes + 1
+
+
+async def test_the_reservation_grows_without_space_for_what_it_already_has(tmp_path, monkeypatch):
+    fallocate = os.posix_fallocate
+
+    def like_xfs(descriptor, offset, nbytes):
+        if nbytes > 90 * MIB:  # XFS needs free space for the whole range, even if a part of it is allocated
+            raise OSError(errno.ENOSPC, "No space left on device")
+        fallocate(descriptor, offset, nbytes)
+
+    monkeypatch.setattr(os, "posix_fallocate", like_xfs)
+    async with opened(tmp_path) as store:
+        await grow(store, Framer(SEGMENT), 32)
+        assert used(tmp_path / "log") >= SEGMENT
+
+
+async def test_a_truncation_that_finds_no_space_stops_the_log_and_loses_no_other_entry(tmp_path, monkeypatch):
+    """On a copy-on-write file system, an overwrite needs space too."""
+    pwrite, pages = RealFile.pwrite, iter(range(300))
+
+    def write(file, data, offset):
+        if "/log/" in file.path and next(pages, None) is None:
+            raise OSError(errno.ENOSPC, "No space left on device")
+        pwrite(file, data, offset)
+
+    async with opened(tmp_path) as store:
+        await grow(store, Framer(SEGMENT), 5)
+        before = [bytes(entry.frame) for entry in read_all(store)]
+    with monkeypatch.context() as patch:
+        patch.setattr(RealFile, "pwrite", write)
+        with pytest.raises(StoreFailed, match=r"truncating the log in .* No space"):
+            async with opened(tmp_path) as store:
+                await store.truncate(3)
+        store.abandon()
+        with pytest.raises(OSError, match="No space"):
+            async with opened(tmp_path):
+                pass
+    async with opened(tmp_path) as store:
+        assert [bytes(entry.frame) for entry in read_all(store)] == before[:3]
+
+
 async def test_a_truncation_needs_no_space(tmp_path, monkeypatch):
     framer = Framer(SEGMENT)
     async with opened(tmp_path) as store:
@@ -116,7 +167,7 @@ async def test_erasing_a_torn_tail_needs_no_space(tmp_path, monkeypatch):
 
 
 async def test_a_disk_that_is_smaller_than_a_segment_fails_the_first_start(tmp_path, monkeypatch):
-    def allocate(file, nbytes):
+    def allocate(file, nbytes, start=0):
         if nbytes > 100 * MIB:
             raise OSError(errno.ENOSPC, "No space left on device")
 
