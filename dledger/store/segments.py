@@ -206,7 +206,8 @@ class Segment:
         """Overwrite the bytes [start, end) of the segment file with zeros, without a sync. Blocks.
 
         Pages are zeroed one at a time, from the last to the first. If the process is killed midway, the remaining data
-        then looks like an incomplete write, not like damage. Holes are skipped, so this works on a full disk.
+        then looks like an incomplete write, not like damage. Holes are skipped, so this works on a full disk,
+        unless the file system copies on write. After an OSError, the rest also looks like an incomplete write.
         """
         for first, last in reversed(self.file.data_extents(start)):
             stop = min(last, end)

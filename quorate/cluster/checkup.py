@@ -20,13 +20,15 @@ from quorate.runtime.cluster_secrets import ClusterSecrets
 from quorate.runtime.env import Env, Files
 from quorate.runtime.limits import open_files_max
 from quorate.runtime.owners import can_read, locked_out_owner
+from quorate.runtime.system.mounts import copy_on_write_type
 from quorate.runtime.system.processes import outgoing_ports
 from quorate.runtime.tls.files import TlsFileError, load_node_contexts
 
 
 def machine_findings(files: Files, data: str) -> list[Finding]:
-    """Check this machine's open file limit, and the free space for the data directory `data`, which may not exist."""
-    return list(check_machine(*files.free_space(nearest_existing(files, data)), open_files_max(), data))
+    """Check this machine's open file limit, and the file system of the data directory `data`, which may not exist."""
+    folder = nearest_existing(files, data)
+    return list(check_machine(*files.free_space(folder), open_files_max(), data, copy_on_write_type(folder)))
 
 
 def nearest_existing(files: Files, path: str) -> str:

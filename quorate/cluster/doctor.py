@@ -44,11 +44,13 @@ class Finding:
     next_step: str = ""
 
 
-def check_machine(free_bytes: int, total_bytes: int, descriptors_max: int, data: str) -> Iterator[Finding]:
+def check_machine(
+    free_bytes: int, total_bytes: int, descriptors_max: int, data: str, copy_on_write: str | None = None
+) -> Iterator[Finding]:
     """Check this machine's free disk space and open file limit.
 
     `free_bytes` and `total_bytes` describe the file system of the data directory `data`. `descriptors_max` is the
-    highest open file limit that a node can get.
+    highest open file limit that a node can get. `copy_on_write` is the file system's type if it is of that kind.
     """
     if free_bytes < FREE_BYTES_MIN:
         yield Finding(
@@ -60,6 +62,13 @@ def check_machine(free_bytes: int, total_bytes: int, descriptors_max: int, data:
     else:
         yield Finding(
             "disk", "ok", f"{free_bytes >> 30:,} of {total_bytes >> 30:,} GiB free on the file system of {data}"
+        )
+    if copy_on_write is not None:
+        yield Finding(
+            "file system",
+            "warning",
+            f"{data} is on {copy_on_write}, which copies on write: if it fills up, a node may stop until it has space",
+            "use ext4 or XFS" + ", or a new, empty directory after `chattr +C DIR`" * (copy_on_write == "btrfs"),
         )
     if descriptors_max < DESCRIPTORS_NEEDED:
         yield _low_file_limit("open files", "a process", descriptors_max)
