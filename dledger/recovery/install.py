@@ -13,14 +13,15 @@ with the segments, and restarts Raft. Term and vote are kept.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import math
+from collections.abc import Callable, Iterator
 from zlib import crc32
 
 import trio
 from attrs import frozen
 
 from dledger.errors import LogDamaged
-from dledger.recovery.fetch import FetchClient, FetchResponse
+from dledger.recovery.fetch import CHUNK_BYTES_MAX, PER_PEER_MAX, FetchClient, FetchResponse
 from dledger.store.checkpoint import Checkpoint, unpack_checkpoint
 from dledger.store.incoming import (
     INCOMING_FOLDER,
@@ -39,10 +40,9 @@ from dledger.wake_up import WakeUp
 from quorate.runtime.env import Env, Files
 from quorate.runtime.logs import Logger
 
-REQUEST_BYTES = 128 * 1024
-REQUESTS_IN_FLIGHT = 2
-"""The number of concurrent requests for segment data. It is small so that at most 256 KiB can be queued ahead of a
-heartbeat."""
+REQUEST_BYTES_MIN = 64 * 1024
+QUEUE_SECONDS = 0.030
+"""How long requested data may queue on its way. Heartbeats on the same connection wait behind it."""
 TABLES_FILE = "tables"
 """The name of the file in `incoming/` that holds the checkpoint fetched from a peer."""
 CHECKPOINT_BYTES_MAX = 2 * 1024 * 1024 * 1024
@@ -70,6 +70,25 @@ class FetchedLog:
     @property
     def last_index(self) -> int:
         return self.manifest.segments[-1].last_index
+
+
+class _Pacer:
+    """Sizes the requests to one peer so that they fill a long link, but build no long queue on a slow one.
+
+    As in TCP Vegas, the time that a response takes beyond the quickest one counts as queueing.
+    """
+
+    def __init__(self) -> None:
+        self.request_bytes = REQUEST_BYTES_MIN
+        self._quickest_s = math.inf
+
+    def record(self, request_bytes: int, seconds: float) -> None:
+        """Adapt to a response that took `seconds`. `request_bytes` is the size that applied when it was requested."""
+        self._quickest_s = min(self._quickest_s, seconds)
+        # On a full link, each response also takes its own share of the round trip.
+        target_s = self._quickest_s * PER_PEER_MAX / (PER_PEER_MAX - 1) + QUEUE_SECONDS
+        wanted = int(request_bytes * target_s / max(seconds, target_s / 2))
+        self.request_bytes = max(REQUEST_BYTES_MIN, min(wanted, CHUNK_BYTES_MAX))
 
 
 def adds_to(own: LogStore, manifest: Manifest) -> bool:
@@ -117,6 +136,7 @@ class Installer:
         self._failed_installs = failed_installs
         self._needs_space = needs_space
         self._first_position = 0
+        self._putting = trio.Lock()
         self.total_bytes = 0
         self.missing_bytes = 0
         self.waits_for = ""
@@ -155,7 +175,7 @@ class Installer:
                 except _Failed as error:
                     self.waits_for = f"{source}: {error}"
                     self._log.info("segments are not available now", source=source, reason=str(error))
-                if self._client.bytes_received - before > REQUEST_BYTES:
+                if self._client.bytes_received - before > REQUEST_BYTES_MIN:
                     pause = PAUSE_SECONDS_MIN
             await self._env.clock.sleep(pause)
             pause = min(2 * pause, PAUSE_SECONDS_MAX)
@@ -185,6 +205,7 @@ class Installer:
                 resumed=begun is not None,
             )
             common = self._common(pulled.manifest)
+            remote = []
             for base, offset, nbytes in missing:
                 if not is_needed():
                     return None
@@ -192,9 +213,12 @@ class Installer:
                 if base in common and self._own is not None:
                     data = await self._own.read_in_thread(base + offset, nbytes)
                 if data is None:
-                    data = await self._pull_chunk(source, base, offset, nbytes)
-                await env.run_in_thread(incoming.put, base, offset, data, crc32(data))
-                self.missing_bytes -= nbytes
+                    remote.append((base, offset, nbytes))
+                else:
+                    await self._put(incoming, base, offset, data)
+            await self._pull_chunks(source, remote, incoming, is_needed)
+            if self.missing_bytes:
+                return None
         finally:
             incoming.close()
         for peer in self._lease_holders:
@@ -273,33 +297,49 @@ class Installer:
                     continue
         return frozenset(found)
 
-    async def _pull_chunk(self, source: str, base: int, offset: int, nbytes: int) -> bytes:
-        """Fetch `nbytes` at `offset` of the segment that starts at log position `base`.
+    async def _put(self, incoming: IncomingLog, base: int, offset: int, data: bytes) -> None:
+        async with self._putting:
+            await self._env.run_in_thread(incoming.put, base, offset, data, crc32(data))
+        self.missing_bytes -= len(data)
 
-        The chunk is fetched in small requests, two at a time, from the peer `source` or else from any other replica.
+    async def _pull_chunks(
+        self, source: str, chunks: list[tuple[int, int, int]], incoming: IncomingLog, is_needed: Callable[[], bool]
+    ) -> None:
+        """Fetch and store `chunks`, as `IncomingLog.missing` lists them, for as long as `is_needed()`.
+
+        They are fetched in parts, as many at a time as a peer accepts, from `source` or else from any other replica.
         """
-        starts = range(offset, offset + nbytes, REQUEST_BYTES)
-        parts: dict[int, bytes] = {}
-        waiting = iter(starts)
-        failures: list[_Failed] = []
+        pacer, monotonic = _Pacer(), self._env.clock.monotonic
+        failures: list[_Failed | OSError] = []
+
+        def plan() -> Iterator[tuple[tuple[int, int, int], dict[int, bytes], int, int]]:
+            for chunk in chunks:
+                parts: dict[int, bytes] = {}
+                start, end = chunk[1], chunk[1] + chunk[2]
+                while start < end:
+                    if failures or not is_needed():
+                        return
+                    step = (end - start) // max(1, round((end - start) / pacer.request_bytes))  # no tiny last part
+                    yield chunk, parts, start, step
+                    start += step
 
         async def pull_parts() -> None:
-            for start in waiting:
-                if failures:
-                    return
-                try:
-                    parts[start] = await self._pull_part(
-                        source, base, start, min(REQUEST_BYTES, offset + nbytes - start)
-                    )
-                except _Failed as error:
-                    failures.append(error)
+            try:
+                for (base, offset, nbytes), parts, start, step in planned:
+                    request_bytes, started = pacer.request_bytes, monotonic()
+                    parts[start] = await self._pull_part(source, base, start, step)
+                    pacer.record(request_bytes, monotonic() - started)
+                    if sum(map(len, parts.values())) == nbytes:
+                        await self._put(incoming, base, offset, b"".join([parts[at] for at in sorted(parts)]))
+            except (_Failed, OSError) as error:
+                failures.append(error)
 
+        planned = plan()
         async with trio.open_nursery() as nursery:
-            for _ in range(REQUESTS_IN_FLIGHT):
+            for _ in range(PER_PEER_MAX):
                 nursery.start_soon(pull_parts)
         if failures:
             raise failures[0]
-        return b"".join([parts[start] for start in starts])
 
     async def _pull_part(self, source: str, base: int, offset: int, nbytes: int) -> bytes:
         reasons = []
@@ -317,8 +357,11 @@ class Installer:
         """Fetch the content of a peer's checkpoint file, or return None if it has none."""
         parts: list[bytes] = []
         offset = identity = 0
+        pacer, monotonic = _Pacer(), self._env.clock.monotonic
         while True:
-            response = await self._client.ask(source, FetchKind.CHECKPOINT, offset, REQUEST_BYTES, identity)
+            started = monotonic()
+            response = await self._client.ask(source, FetchKind.CHECKPOINT, offset, pacer.request_bytes, identity)
+            pacer.record(pacer.request_bytes, monotonic() - started)
             if response.status is FetchStatus.ABSENT and offset == 0:
                 return None
             if not response.is_ok or not response.data or response.total > CHECKPOINT_BYTES_MAX:
