@@ -278,7 +278,7 @@ class Checkpoints:
         run = self.runs
         await indexes.queues.settle(run_in_thread)
         await indexes.keys.persist(run_in_thread)
-        await indexes.queues.flush_long()
+        await indexes.queues.flush_in_thread(self._env.wait_in_thread, all_long=True)
         if self.runs != run or self._rebuild_bounds is not None:
             return
         if indexes.queues.is_full:

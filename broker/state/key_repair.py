@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from typing import Any
 
 from broker.errors import TRANSIENT_ERRNOS
 from broker.state.staging import Staged, Staging
@@ -11,7 +13,9 @@ from broker.storage.queue_repair import Log, read_records
 from broker.storage.records import RecordError, decode_record
 
 
-async def repair_keys(index: KeyIndex, staging: Staging, log: Log) -> None:
+async def repair_keys(
+    index: KeyIndex, staging: Staging, log: Log, run_in_thread: Callable[..., Awaitable[Any]]
+) -> None:
     """Rebuild the key index's unreadable segments from the log. Raises OSError.
 
     A segment is skipped if its messages cannot be read from the log right now. If there is nothing to repair, this
@@ -22,7 +26,7 @@ async def repair_keys(index: KeyIndex, staging: Staging, log: Log) -> None:
         if rows is None or segment not in index.lost:
             continue
         try:
-            index.replace(segment, rows)
+            await index.replace(segment, rows, run_in_thread)
         except OSError as error:
             if error.errno not in TRANSIENT_ERRNOS:
                 raise

@@ -33,7 +33,12 @@ class Maintenance:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._log_offsets)
             nursery.start_soon(self._keep_files)
+            nursery.start_soon(self._flush_busy_queues)
             task_status.started()
+
+    async def _flush_busy_queues(self) -> None:
+        while True:
+            await self._state.queues.flush_due(self._state.env.wait_in_thread)
 
     async def _log_offsets(self) -> None:
         state = self._state
@@ -63,7 +68,7 @@ class Maintenance:
     async def _flush(self) -> None:
         state = self._state
         self._note_time()
-        await state.queues.flush_in_steps()
+        await state.queues.flush_in_thread(state.env.wait_in_thread)
         if not state.in_flight:
             clock = state.env.clock
             state.dedup.forget_old(clock.wall_ms(), clock.monotonic(), state.staging.last_store_ms)
@@ -79,7 +84,7 @@ class Maintenance:
         state = self._state
         await state.index.persist(state.env.run_in_thread)
         if state.index.lost and state.raft.is_serving:
-            await repair_keys(state.index, state.staging, state.raft)
+            await repair_keys(state.index, state.staging, state.raft, state.env.run_in_thread)
 
     async def _empty_trash(self) -> None:
         state = self._state

@@ -1,9 +1,9 @@
 """ConsumeQueues: per-queue lists of 20-byte index entries ("units") that point to messages in the log.
 
 Writing: units are appended in memory when their log entry is applied, so only committed messages are visible. A queue's
-unwritten units (its "tail") go to its files every second, or when they reach 32 KiB. With thousands of active queues,
-writing a few units to every file would stall the node. Short tails then stay in memory and are saved inside
-checkpoints.
+unwritten units (its "tail") are written to its files by a thread every second, or when they reach 32 KiB. With
+thousands of active queues, writing a few units to every file would cost too much. Short tails then stay in memory and
+are saved inside checkpoints.
 
 Startup: the files are truncated to the last checkpoint, and the log is replayed from there. If the files hold fewer
 units than the checkpoint says, all units are rebuilt from the log. With thousands of queues, startup verifies only the
@@ -19,16 +19,18 @@ from __future__ import annotations
 import heapq
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Iterator
+from contextlib import contextmanager
 from itertools import islice
 from typing import Any, Final, Protocol
 
 import trio
 
 from broker.errors import TRANSIENT_ERRNOS, InvariantBroken
-from broker.storage.queue_files import DOUBT, QueueFiles, first_untrimmed, folder_name
-from broker.storage.queue_repair import Log, UnitsLost, is_transient
+from broker.storage.queue_files import DOUBT, QueueFiles, TailWrite, first_untrimmed, folder_name
+from broker.storage.queue_repair import Log, is_transient
 from broker.storage.queue_state import QueueState
 from broker.storage.records import UNIT_BYTES
+from dledger.wake_up import WakeUp
 from quorate.runtime.env import Files
 
 SETTLED_AT_ONCE: Final = 64
@@ -42,7 +44,11 @@ The more queues are being read, the smaller the read-ahead, down to AHEAD_UNITS.
 FLUSHED_AT_ONCE: Final = 256
 """If more queues than this have unwritten entries, a flush skips the queues with at most LONG_TAIL_BYTES of them."""
 LONG_AT_ONCE: Final = 64
-"""Number of queues that `flush_long` writes before other tasks may run."""
+"""Number of queues that such a flush writes."""
+WRITTEN_AT_ONCE: Final = 16
+"""Number of queues in one call of the writing thread. The busiest queues can have their turn between two calls."""
+OVERDUE_BYTES_MAX: Final = 16 << 20
+"""Once this many bytes have been added to full tails since the writer last took them, `append` waits for the disk."""
 LONG_TAIL_BYTES: Final = 1_024
 """A flush always writes a queue that has more buffered bytes than this.
 
@@ -89,6 +95,11 @@ class QueueTable:
         """The queues that have index entries in memory that are not written to their files yet."""
         self._long: dict[QueueState, None] = {}
         """Queues with more than LONG_TAIL_BYTES of unflushed data."""
+        self._due: dict[QueueState, None] = {}
+        """Queues with at least `flush_bytes` of unflushed data, which `flush_due` writes next."""
+        self._overdue_bytes = 0
+        self._has_due = WakeUp()
+        self._flushing = trio.Lock()
         self.is_full = False
         """True while queue files cannot be written, because the disk is full or a file is being repaired.
 
@@ -130,7 +141,12 @@ class QueueTable:
         if len(tail) > LONG_TAIL_BYTES:
             self._long[queue] = None
         if len(tail) >= self._flush_bytes and not self.is_full:
-            self._try_write(queue)
+            self._overdue_bytes += len(units)
+            if self._overdue_bytes > OVERDUE_BYTES_MAX:
+                self._write_now([queue])
+            elif queue not in self._due:
+                self._due[queue] = None
+                self._has_due.notify()
 
     def _show(self, queue: QueueState) -> None:
         queue.visible = True
@@ -267,62 +283,68 @@ class QueueTable:
 
     # ----------------------------------------------------------------------------------------------------- flushing
 
-    def _try_write(self, queue: QueueState) -> None:
-        if self.files.lost and self.files.lost.has(queue):
-            return
-        try:
-            self.files.write_tail(queue)
-        except UnitsLost:
-            return
-        except OSError as error:
-            if error.errno not in TRANSIENT_ERRNOS:
-                raise
-            self.is_full = True
-
     def flush(self) -> None:
-        """Write the queues' in-memory index entries to their files, without fsync.
+        """Write the queues' in-memory index entries to their files, without fsync. Blocks.
 
         If many queues need writing, the queues with few unwritten entries are skipped. A full disk sets `is_full`.
         Other errors raise OSError.
         """
         self.is_full = False
-        self._write_tails(self._to_flush())
+        self._write_now(self._to_flush())
         self.is_full = self.is_full or bool(self.files.lost)
+
+    async def flush_in_thread(self, run_in_thread: Callable[..., Awaitable[Any]], *, all_long: bool = False) -> None:
+        """Like `flush`, but in a thread. With `all_long`, no queue with over 1 KiB of unwritten entries is skipped."""
+        self.is_full = False
+        is_crowded = len(self._dirty) > FLUSHED_AT_ONCE
+        await self._write_in_thread(list(self._long) if all_long and is_crowded else self._to_flush(), run_in_thread)
+        self.is_full = self.is_full or bool(self.files.lost)
+
+    async def flush_due(self, run_in_thread: Callable[..., Awaitable[Any]]) -> None:
+        """Wait until some tails have reached `flush_bytes`, and write those in a thread. Raises OSError."""
+        await self._has_due.wait()
+        due, self._due, self._overdue_bytes = self._due, {}, 0
+        await self._write_in_thread([queue for queue in due if len(queue.tail) >= self._flush_bytes], run_in_thread)
 
     def _to_flush(self) -> list[QueueState]:
         return list(islice(self._long, LONG_AT_ONCE) if len(self._dirty) > FLUSHED_AT_ONCE else self._dirty)
 
-    async def flush_in_steps(self) -> None:
-        """Like `flush`, but other tasks run after the first write of each queue, which creates its directory and file.
+    def _write_now(self, queues: list[QueueState]) -> None:
+        with self._finishing(queues) as writes:
+            self.files.write(self._plan(queues, writes))
 
-        That takes ten times as long as a later write.
-        """
-        for queue in self._to_flush():
-            if queue in self._dirty and not queue.tail_offset and not self.is_full:
-                self._write_tails([queue])
-                await trio.lowlevel.checkpoint()
-        self.flush()
+    async def _write_in_thread(self, queues: list[QueueState], run_in_thread: Callable[..., Awaitable[Any]]) -> None:
+        for start in range(0, len(queues), WRITTEN_AT_ONCE):
+            some = queues[start : start + WRITTEN_AT_ONCE]
+            async with self._flushing:
+                with self._finishing(some) as writes:
+                    if self._plan(some, writes):
+                        await run_in_thread(self.files.write, writes)
 
-    def _write_tails(self, queues: list[QueueState]) -> None:
+    def _plan(self, queues: list[QueueState], writes: list[TailWrite]) -> list[TailWrite]:
+        for queue in queues:
+            if queue in self._dirty and not self.is_full:
+                writes += self.files.plan_writes(queue)
+        return writes
+
+    @contextmanager
+    def _finishing(self, queues: list[QueueState]) -> Iterator[list[TailWrite]]:
+        """Yield a list for the writes of `queues`, and afterwards take note of those that have succeeded."""
+        writes: list[TailWrite] = []
+        try:
+            yield writes
+        except OSError as error:
+            if error.errno not in TRANSIENT_ERRNOS:
+                raise
+            self.is_full = True
+        self.files.finish(writes)
         for queue in queues:
             self._long.pop(queue, None)
-            if queue.tail and not self.is_full:
-                self._try_write(queue)
             if not queue.tail:
                 queue.dirty = False
-                del self._dirty[queue]
-            elif len(queue.tail) > LONG_TAIL_BYTES:
+                self._dirty.pop(queue, None)
+            elif len(queue.tail) > LONG_TAIL_BYTES and not queue.gone:
                 self._long[queue] = None  # move it to the back
-
-    async def flush_long(self) -> None:
-        """Flush until no queue has over 1 KiB of unwritten index entries. Raises OSError.
-
-        Other tasks can run between the flushes.
-        """
-        self.flush()
-        while not self.is_full and self._long:
-            await trio.lowlevel.checkpoint()
-            self.flush()
 
     def bounds(self) -> list[tuple[str, int, int, int, int]]:
         """Return (topic, queue id, min offset, max offset, last log position) of every queue, for a checkpoint.
@@ -484,7 +506,7 @@ class QueueTable:
         if self.all_settled_to < self.trimmed_to:
             self.all_settled_to = await self._settle_all(self.trimmed_to, run_in_thread)
         if self.files.lost and self.log is not None:
-            await self.files.lost.repair(self.files.unit, self.log)
+            await self.files.lost.repair(self.files.unit, self.log, run_in_thread)
 
     async def _settle_all(self, first_position: int, run_in_thread: Callable[..., Awaitable[Any]]) -> int:
         """Advance every queue's minimum offset past the messages that lie before log position `first_position`.
@@ -547,6 +569,7 @@ class QueueTable:
         self._deleting.clear()
         self._dirty.clear()
         self._long.clear()
+        self._due.clear()
         self._shrunk.clear()
         self.trimmed_to = 0
         self.all_settled_to = 0

@@ -21,7 +21,7 @@ from array import array
 from bisect import bisect_left, bisect_right
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterator, Sequence, Set
-from contextlib import suppress
+from contextlib import closing, suppress
 from errno import EIO
 from functools import partial
 from heapq import merge
@@ -33,7 +33,7 @@ from attrs import frozen
 from broker.errors import TRANSIENT_ERRNOS, InvariantBroken, sync_or_stop
 from quorate.runtime.env import File, Files
 from quorate.runtime.fd_cache import UNREADABLE
-from quorate.runtime.files import sync_dirs
+from quorate.runtime.files import sync_dirs, thread_lock
 
 MAX_LOOKUP: Final = 64
 LAST_SECOND: Final = (1 << 32) - 1
@@ -200,6 +200,8 @@ class KeyIndex:
         self._segments: list[KeySegment] = []
         self._unsynced: list[str] = []
         self._dropped: list[str] = []
+        self._persisting = trio.Lock()
+        self._writing = thread_lock()
         self.lost: list[KeySegment] = []
         """Segments that cannot be read and wait to be rebuilt (`broker.state.key_repair`)."""
         self.last_store_timestamp = 0
@@ -235,9 +237,8 @@ class KeyIndex:
             self._sealed.append(head)
             self._active = rest
         while len(self._sealed) > SEALED_IN_MEMORY_LIMIT:
-            oldest = self._sealed[0]
             try:
-                self._write(oldest, encode_segment(oldest))
+                self._add(self._write(self._sealed[0]))
             except OSError as error:
                 if error.errno not in TRANSIENT_ERRNOS:
                     raise
@@ -249,36 +250,40 @@ class KeyIndex:
         return bool(self._sealed)
 
     async def persist(self, run_in_thread: Callable[..., Awaitable[Any]]) -> None:
-        """Write the key index's full segments from memory to files. Encoding runs in a thread. Raises OSError."""
-        while self._sealed:
-            rows = self._sealed[0]
-            data = await run_in_thread(encode_segment, rows)
-            if self._sealed and self._sealed[0] is rows:
-                self._write(rows, data)
+        """Write the key index's full segments from memory to files, in a thread. Raises OSError."""
+        async with self._persisting:
+            for rows in list(self._sealed):
+                if rows in self._sealed:
+                    segment = await run_in_thread(self._write, rows)
+                    if rows in self._sealed:  # otherwise the file is unused, and the next `restore` deletes it
+                        self._add(segment)
 
     def _path(self, first_position: int) -> str:
         return f"{self.folder}/{first_position:020d}"
 
-    def _write(self, rows: Rows, data: bytes) -> None:
-        """Write one segment of the key index to a new file. The fsync is left to the next checkpoint."""
-        self._files.make_dirs(self.folder)
-        segment = self._describe(self._path(rows.positions[0]), data)
-        path = segment.path
-        suffix = 0
-        while self._files.exists(path):
-            # A record with very many keys can fill more than one segment from the same position.
-            suffix += 1
-            path = f"{segment.path}.{suffix}"
-        file = self._files.open(path, create=True)
-        try:
-            file.pwrite(data, 0)
-        except OSError:
-            self._files.unlink(path)  # leave no half segment, so that the next attempt starts from the beginning
-            raise
-        finally:
-            file.close()
-        self._segments.append(self._describe(path, data))
-        self._unsynced.append(path)
+    def _write(self, rows: Rows) -> KeySegment:
+        """Write one segment of the key index to a new file, without fsync. May run in a thread."""
+        data = encode_segment(rows)
+        with self._writing:
+            self._files.make_dirs(self.folder)
+            path = name = self._path(rows.positions[0])
+            suffix = 0
+            while self._files.exists(path):
+                # A record with very many keys can fill more than one segment from the same position.
+                suffix += 1
+                path = f"{name}.{suffix}"
+            with closing(self._files.open(path, create=True)) as file:
+                try:
+                    file.pwrite(data, 0)
+                except OSError:
+                    self._files.unlink(path)  # leave no half segment for the next attempt
+                    raise
+        return self._describe(path, data)
+
+    def _add(self, segment: KeySegment) -> None:
+        """Replace the oldest full segment in memory with its file. The fsync is left to the next checkpoint."""
+        self._segments.append(segment)
+        self._unsynced.append(segment.path)
         self._sealed.popleft()
 
     async def sync(self, run_in_thread: Callable[..., Awaitable[Any]]) -> None:
@@ -393,23 +398,17 @@ class KeyIndex:
                 self._files.unlink(segment.path)
         raise KeysLost(segment.path)
 
-    def replace(self, segment: KeySegment, rows: Rows) -> None:
+    async def replace(self, segment: KeySegment, rows: Rows, run_in_thread: Callable[..., Awaitable[Any]]) -> None:
         """Replace an unreadable segment with `rows`, its index entries as rebuilt from the log. Raises OSError.
 
         It is harmless if `rows` also repeats some entries of the neighboring segments.
         """
-        self.lost.remove(segment)
-        if segment not in self._segments:
-            return
-        number = self._segments.index(segment)
-        data = encode_segment(rows)
-        file = self._files.open(segment.path, create=True)
-        try:
-            file.pwrite(data, 0)
-        finally:
-            file.close()
-        self._segments[number] = self._describe(segment.path, data)
-        self._unsynced.append(segment.path)
+        written = await run_in_thread(self._write, rows) if segment in self._segments else None
+        if segment in self.lost:  # unless a `restore` came in between
+            self.lost.remove(segment)
+            if written is not None and segment in self._segments:
+                self._segments[self._segments.index(segment)] = written
+                self._unsynced.append(written.path)
 
     # ------------------------------------------------------------------------------------------- checkpoint, restart
 
@@ -440,7 +439,7 @@ class KeyIndex:
         self.lost = []
         self.last_store_timestamp = self.last_physical_offset = 0
         if snapshot is None:
-            if self._files.exists(self.folder):
+            with self._writing:
                 self._files.remove_tree(self.folder)
             return True
         wanted = dict(snapshot["segments"])
@@ -449,9 +448,10 @@ class KeyIndex:
             if segment is None or segment.count != count:
                 return False
             self._segments.append(segment)
-        for name in self._files.listdir(self.folder):
-            if name not in wanted:
-                self._files.unlink(f"{self.folder}/{name}")
+        with self._writing:
+            for name in self._files.listdir(self.folder):
+                if name not in wanted:
+                    self._files.unlink(f"{self.folder}/{name}")
         self._active.hashes.frombytes(snapshot["hashes"])
         self._active.positions.frombytes(snapshot["positions"])
         self._active.seconds.frombytes(snapshot["seconds"])

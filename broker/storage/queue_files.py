@@ -7,8 +7,10 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from typing import Any, Final
+
+from attrs import define
 
 from broker.errors import DISK_FULL, sync_or_stop
 from broker.storage.queue_repair import LostFiles, UnitsLost
@@ -16,7 +18,7 @@ from broker.storage.queue_state import QueueState
 from broker.storage.records import UNIT, UNIT_BYTES
 from quorate.runtime.env import File, Files
 from quorate.runtime.fd_cache import UNREADABLE, OpenFiles
-from quorate.runtime.files import sync_dirs
+from quorate.runtime.files import sync_dirs, thread_lock
 
 DOUBT: Final = "~doubt"
 """Name of a directory that is created among the topic directories when a damaged queue file is found.
@@ -64,6 +66,21 @@ class QueueFilesShort(Exception):
     """Raised when the queue files hold fewer entries than the checkpoint says. They must be rebuilt from the log."""
 
 
+@define
+class TailWrite:
+    """One write of a queue's buffered index entries, from byte `at` of its index on, within one file."""
+
+    queue: QueueState
+    at: int
+    units: bytes
+    extends_file: bool
+    """Whether the file must already hold the entries before `at`."""
+    losses: int
+    """`LostFiles.losses` when the write was planned."""
+    is_done: bool = False
+    is_file_short: bool = False
+
+
 class QueueFiles:
     """Reads, writes, verifies and deletes a node's ConsumeQueue files, on behalf of `QueueTable`."""
 
@@ -82,6 +99,8 @@ class QueueFiles:
         self._have_new_names: set[str] = set()
         """Directories that have gained files or subdirectories since the last checkpoint."""
         self._trash_count = 0
+        self._writing = thread_lock()
+        """Keeps a late write of a deleted queue from overwriting the entries of a new queue of the same name."""
 
     def _folder_of(self, queue: QueueState) -> str:
         return f"{self.folder}/{folder_name(queue.topic)}/{queue.queue_id}"
@@ -89,12 +108,12 @@ class QueueFiles:
     def _path(self, queue: QueueState, first_byte: int) -> str:
         return f"{self._folder_of(queue)}/{first_byte:020d}"
 
-    def _opened(self, path: str, *, create: bool = False) -> File | None:
+    def _opened(self, path: str) -> File | None:
         """Return the cached open file, or None if it does not exist."""
         file = self._open.get(path)
         if file is None:
             try:
-                file = self._open.open(lambda: self._files.open(path, create=create))
+                file = self._open.open(lambda: self._files.open(path))
             except FileNotFoundError:
                 return None
             self._open.keep(path, file)
@@ -172,34 +191,64 @@ class QueueFiles:
             self._files.make_dirs(f"{self.folder}/{DOUBT}")
         return self.lost.lose(queue, first_byte, path)
 
-    def write_tail(self, queue: QueueState) -> None:
-        """Write a queue's buffered index entries to its files, without fsync.
-
-        Raises UnitsLost if a file is damaged, or another OSError.
-        """
+    def plan_writes(self, queue: QueueState) -> list[TailWrite]:
+        """Return the writes that store a queue's buffered index entries, or none during a repair. Raises OSError."""
         if queue.is_unread:
-            self._verify_last(queue)
-        tail = queue.tail
-        at = queue.tail_offset * UNIT_BYTES
-        done = 0
-        while done < len(tail):
-            first = at - at % self._file_bytes
-            nbytes = min(len(tail) - done, first + self._file_bytes - at)
+            with suppress(UnitsLost):
+                self._verify_last(queue)
+        writes: list[TailWrite] = []
+        at, rest = queue.tail_offset * UNIT_BYTES, b"" if self.lost.has(queue) else queue.tail
+        while rest:
+            space = self._file_bytes - at % self._file_bytes
+            extends_file = space < self._file_bytes and queue.min_offset < queue.tail_offset
+            writes.append(TailWrite(queue, at, rest[:space], extends_file, self.lost.losses))
+            at, rest = at + space, rest[space:]
+        return writes
+
+    def write(self, writes: Sequence[TailWrite]) -> None:
+        """Perform `writes`, without fsync. Raises OSError. May run in a thread; call `finish` afterwards."""
+        for write in writes:
+            with self._writing:
+                try:
+                    if not write.queue.gone:
+                        self._write_one(write)
+                except FileNotFoundError:
+                    write.is_file_short = write.extends_file
+
+    def _write_one(self, write: TailWrite) -> None:
+        offset = write.at % self._file_bytes
+        path = self._path(write.queue, write.at - offset)
+        if not write.extends_file:
+            self._files.make_dirs(self._folder_of(write.queue))
+        # Not through the shared cache: the event loop may delete or replace the file meanwhile.
+        with closing(self._open.open(lambda: self._files.open(path, create=not write.extends_file))) as file:
+            write.is_file_short = write.extends_file and file.size() < offset
+            if not write.is_file_short:
+                file.pwrite(write.units, offset)
+                write.is_done = True
+
+    def finish(self, writes: Sequence[TailWrite]) -> None:
+        """Drop from memory the index entries that `write` has stored. Until then, readers and checkpoints use those."""
+        losses = self.lost.losses
+        for write in writes:
+            queue = write.queue
+            # After a loss, the write may have gone to a file that was set aside.
+            if queue.gone or write.losses != losses or write.at != queue.tail_offset * UNIT_BYTES:
+                continue
+            first = write.at - write.at % self._file_bytes
             path = self._path(queue, first)
-            file = self._opened(path)
-            if file is None:
-                self._files.make_dirs(self._folder_of(queue))
-                file = self._opened(path, create=True)
-                assert file is not None
-                folder = self._folder_of(queue)
-                self._have_new_names |= {folder, folder.rpartition("/")[0], self.folder, self._data_dir}
-            file.pwrite(tail[done : done + nbytes], at - first)
-            self._unsynced[path] = queue
-            at += nbytes
-            done += nbytes
-        queue.tail_offset += len(tail) // UNIT_BYTES
-        queue.last_position = int.from_bytes(tail[-UNIT_BYTES : 8 - UNIT_BYTES])
-        queue.tail = b""
+            if write.is_file_short:
+                self._lose(queue, first, path)
+            elif write.is_done:
+                self._unsynced[path] = queue
+                with suppress(OSError):  # while a file is open, the kernel keeps its writeback errors for the next sync
+                    self._opened(path)
+                if not write.extends_file:
+                    folder = self._folder_of(queue)
+                    self._have_new_names |= {folder, folder.rpartition("/")[0], self.folder, self._data_dir}
+                queue.tail_offset += len(write.units) // UNIT_BYTES
+                queue.last_position = int.from_bytes(write.units[-UNIT_BYTES : 8 - UNIT_BYTES])
+                queue.tail = queue.tail[len(write.units) :]
 
     async def sync(self, run_in_thread: Callable[..., Awaitable[Any]]) -> None:
         """Fsync the queue files written since the last checkpoint. Raises OSError."""
@@ -301,7 +350,8 @@ class QueueFiles:
         except OSError as error:
             if error.errno not in DISK_FULL:
                 raise
-            self._files.remove_tree(path)  # a full disk has no space for the trash directory
+            with self._writing:
+                self._files.remove_tree(path)  # a full disk has no space for the trash directory
 
     def _place_in_trash(self) -> str:
         """Return an unused path in the trash directory, whose contents are deleted in the background."""

@@ -9,9 +9,9 @@ from __future__ import annotations
 
 import errno
 import struct
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import Final, Protocol
+from typing import Any, Final, Protocol
 
 import trio
 
@@ -124,6 +124,8 @@ class LostFiles:
         self._file_bytes = file_bytes
         self._lost: dict[str, tuple[QueueState, int]] = {}
         self._is_repairing = False
+        self.losses = 0
+        """How many files have been found damaged so far."""
 
     def __bool__(self) -> bool:
         return bool(self._lost)
@@ -142,11 +144,12 @@ class LostFiles:
         """
         if path not in self._lost:
             self._lost[path] = queue, first_byte
+            self.losses += 1
             with suppress(OSError):  # if it is missing or the disk rejects writes, it stays as it is
                 self._files.rename(path, f"{path}{_ASIDE}")
         return UnitsLost(path)
 
-    async def repair(self, unit: FindUnit, log: Log) -> None:
+    async def repair(self, unit: FindUnit, log: Log, run_in_thread: Callable[..., Awaitable[Any]]) -> None:
         """Rebuild the damaged ConsumeQueue files from the log. Skips a file if its messages cannot be read right now.
 
         `unit(queue, offset)` looks up an existing ConsumeQueue entry. Raises OSError. Raises InvariantBroken if the log
@@ -159,7 +162,7 @@ class LostFiles:
         facts = PropertyFacts()
         try:
             for path, (queue, first_byte) in list(self._lost.items()):
-                if queue.gone or await self._repair_file(unit, facts, log, queue, first_byte, path):
+                if queue.gone or await self._repair_file(unit, facts, log, queue, first_byte, path, run_in_thread):
                     self._lost.pop(path, None)
                     with suppress(FileNotFoundError):
                         self._files.unlink(f"{path}{_ASIDE}")
@@ -170,7 +173,14 @@ class LostFiles:
             self._is_repairing = False
 
     async def _repair_file(
-        self, unit: FindUnit, facts: PropertyFacts, log: Log, queue: QueueState, first_byte: int, path: str
+        self,
+        unit: FindUnit,
+        facts: PropertyFacts,
+        log: Log,
+        queue: QueueState,
+        first_byte: int,
+        path: str,
+        run_in_thread: Callable[..., Awaitable[Any]],
     ) -> bool:
         first = first_byte // UNIT_BYTES
         count = min(queue.tail_offset - first, self._file_bytes // UNIT_BYTES)
@@ -205,7 +215,7 @@ class LostFiles:
                     raise InvariantBroken(f"{queue!r} lost the unit at {offset}, and the log has no such message")
                 at = (offset - first) * UNIT_BYTES
                 content[at : at + UNIT_BYTES] = units[offset]
-        await self._write(path, content)
+        await self._write(path, content, run_in_thread)
         return True
 
     async def _salvage(self, path: str, nbytes: int) -> tuple[bytearray, set[int]]:
@@ -232,13 +242,13 @@ class LostFiles:
             file.close()
         return content, missing
 
-    async def _write(self, path: str, content: bytearray) -> None:
+    async def _write(self, path: str, content: bytearray, run_in_thread: Callable[..., Awaitable[Any]]) -> None:
         """Write and sync a temporary file, then rename it to `path`."""
         self._files.make_dirs(path.rpartition("/")[0])
         file = self._files.open(f"{path}.new", create=True)
         try:
             file.truncate(0)
-            file.pwrite(content, 0)
+            await run_in_thread(file.pwrite, content, 0)
             await file.sync()
         finally:
             file.close()

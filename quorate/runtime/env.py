@@ -278,8 +278,8 @@ class Env:
     `owner` identifies the node. The attribute is None if the environment cannot store such markers.
     """
     wait_in_thread: Callable[..., Any] = Factory(lambda env: env.run_in_thread, takes_self=True)
-    """Like `run_in_thread`, but uses threads reserved for the Raft log's disk I/O, so that other work cannot delay
-    it."""
+    """Like `run_in_thread`, but uses threads reserved for the disk I/O of the log and the ConsumeQueues, so that
+    it neither delays other work nor is delayed by it."""
     cpu_wait: Callable[[], float] = lambda: math.nan
     """Returns the total seconds for which the calling thread was ready to run but had no CPU, or NaN if unknown."""
     resolve_host: Callable[[str], str | None] = lambda _host: None

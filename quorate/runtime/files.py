@@ -536,6 +536,12 @@ def copy_tree(source: str, target: str) -> None:
     shutil.copytree(source, target, symlinks=True)
 
 
+def thread_lock() -> AbstractContextManager[object]:
+    """Return a lock for files that threads share with the event loop. Hold it across no `await`: the simulator's
+    threads run on the event loop."""
+    return threading.Lock()
+
+
 def sync_dirs(files: Files, folders: Iterable[str]) -> None:
     """Sync each of the directories, skipping any that no longer exists. Raises OSError."""
     for folder in folders:

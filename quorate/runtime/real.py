@@ -31,7 +31,7 @@ FAULTS_VARIABLE = "QUORATE_FAULTS"
 BOOT_ID_FILE = "/proc/sys/kernel/random/boot_id"
 _WORKERS = 2
 _WAITERS = 16
-"""Number of threads reserved for the Raft log's disk I/O (`Env.wait_in_thread`).
+"""Number of threads reserved for the disk I/O of the log and the ConsumeQueues (`Env.wait_in_thread`).
 
 There are more threads than tasks that use them, so no task has to wait for a free thread.
 """

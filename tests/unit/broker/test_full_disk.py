@@ -52,7 +52,8 @@ def test_units_wait_in_memory_and_are_readable(disk: _Disk, tmp_path: Path) -> N
             disk.set_room(0)
         table.append(queue, UNIT.pack(number * 100, 100, number))
         table.append(other, UNIT.pack(number * 100 + 50, 50, number))
-    assert table.is_full
+        if number == 29:
+            table.flush()
     table.flush()
     assert table.is_full
     assert b"".join(bytes(table.units("T", 1, n, 1)) for n in range(200)) == b"".join(

@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from itertools import pairwise
 from pathlib import Path
 
 import pytest
-import trio
 
 from broker.storage.consume_queue import QueueTable
 from broker.storage.queue_files import DOUBT
@@ -129,19 +127,3 @@ def test_some_queues_stand_for_thousands(tmp_path: Path) -> None:
         found = {queue.topic for queue in table.some(3)}
         assert len(found) <= 3 and (number > 2 or len(found) == number + 1)
     assert [queue.queue_id for queue in table.some(1)] == [0, 1]
-
-
-async def test_other_tasks_run_between_the_first_writes_of_new_queues(tmp_path: Path) -> None:
-    files = CountedOpens()
-    table = QueueTable(files, str(tmp_path))
-    for queue_id in range(8):
-        table.append(table.pending_queue(b"T", queue_id), UNIT.pack(100 * queue_id, 100, 0))
-    seen = [0]
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(table.flush_in_steps)
-        while nursery.child_tasks:
-            await trio.lowlevel.checkpoint()
-            seen.append(len(files.opened))
-    table.close()
-    assert (seen[-1], table.tails()) == (8, [])
-    assert max(after - before for before, after in pairwise(seen)) <= 2, "trio runs the two tasks in either order"

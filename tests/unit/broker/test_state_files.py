@@ -224,6 +224,7 @@ def test_units_are_kept_for_few_queues(tmp_path: Path) -> None:
     table, _queue = filled(tmp_path, 0)
     for queue_id in range(AHEAD_QUEUES + 9):
         table.append(table.pending_queue(b"T", queue_id), units_from(queue_id, 4))
+        table.flush()
         assert table.units("T", queue_id, 1, 2) == units_from(queue_id + 1, 2)
     assert len(table.ahead) == AHEAD_QUEUES
     assert table.units("T", 0, 1, 2) == units_from(1, 2)
