@@ -184,7 +184,7 @@ class LifeCycle:
         with env.files.lock(f"{folder}/lock"):
             identity = identify(env, self._config, self._log)
             self.group_uuid = identity.group_uuid
-            meta = MetaFile.open(env.files, folder, identity)
+            meta = MetaFile.open(env.files, folder, identity, env.wait_in_thread)
             is_doubtful = self._acknowledges_from_cache(meta) and not meta.saved.clean
             detector = self._lost_writes = LostWriteDetector(env, folder, identity, is_doubtful=is_doubtful)
             if detector.is_copy:

@@ -449,7 +449,7 @@ class LogStore(LogReader):
                     await segment.file.sync()
                 if target > self.durable_index:
                     self.durable_index = target
-                self._flush_rows()
+                await self._flush_rows()
             except OSError as error:
                 raise self._failed(f"sync of the log in {self._folder} failed: {error}") from error
             self._share_closed()
@@ -465,7 +465,7 @@ class LogStore(LogReader):
                 self._segments[number].share(self._shared, self._folder)
                 self._unsynced_rows.add(self._segments[number].base)
 
-    def _flush_rows(self) -> None:
+    async def _flush_rows(self) -> None:
         """Add the newly synced entries to their segments' index files.
 
         Unsynced entries are left out, because recovery takes an index record as proof that its entry was synced.
@@ -475,8 +475,12 @@ class LogStore(LogReader):
         while index <= self.durable_index:
             segment = self._segment_of(index)
             stop = self._last_of(self._segments.index(segment), self.durable_index)
+            data = b"".join([rows[each] for each in range(index, stop + 1)])
             try:
-                segment.write_rows(index, b"".join([rows[each] for each in range(index, stop + 1)]))
+                if self.is_slow:
+                    await self._env.wait_in_thread(segment.write_rows, index, data)
+                else:
+                    segment.write_rows(index, data)
             except OSError as error:
                 if error.errno not in DISK_FULL:
                     raise

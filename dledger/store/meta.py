@@ -19,6 +19,7 @@ from __future__ import annotations
 import errno
 import hashlib
 import struct
+from collections.abc import Awaitable, Callable
 from zlib import crc32
 
 import trio
@@ -175,8 +176,11 @@ class MetaFile:
     """The open metadata file, which holds a node's term, vote, durable index and flags. Saves run one at a time and are
     synced."""
 
-    def __init__(self, file: File, identity: bytes, meta: Meta) -> None:
+    def __init__(
+        self, file: File, identity: bytes, meta: Meta, in_thread: Callable[..., Awaitable[None]] | None
+    ) -> None:
         self._file = file
+        self._in_thread = in_thread
         self._identity = identity
         self._wanted = meta
         self._saved = meta
@@ -187,9 +191,11 @@ class MetaFile:
         self._lock = trio.Lock()
 
     @classmethod
-    def open(cls, files: Files, folder: str, identity: Format) -> MetaFile:
+    def open(
+        cls, files: Files, folder: str, identity: Format, in_thread: Callable[..., Awaitable[None]] | None = None
+    ) -> MetaFile:
         """Open and read the metadata file. Raises MetaDamaged if it is missing, unreadable, too new or another
-        node's."""
+        node's. With `in_thread`, such as `Env.wait_in_thread`, saves do not block the event loop."""
         path = f"{folder}/{META_FILE}"
         try:
             file = files.open(path)
@@ -215,7 +221,7 @@ class MetaFile:
         if not found:
             file.close()
             raise MetaDamaged(f"all slots of {path} are unreadable: {_FORGOT}")
-        return cls(file, own, max(found, key=lambda meta: meta.sequence))
+        return cls(file, own, max(found, key=lambda meta: meta.sequence), in_thread)
 
     @property
     def saved(self) -> Meta:
@@ -277,7 +283,10 @@ class MetaFile:
                 # not allow that.
                 slot = pack_slot(latest, self._identity).ljust(SLOT_DISTANCE, b"\0")
                 for offset in _pair(latest.sequence):
-                    self._file.pwrite(slot, offset)
+                    if self._in_thread is None:
+                        self._file.pwrite(slot, offset)
+                    else:
+                        await self._in_thread(self._file.pwrite, slot, offset)
             except OSError as error:
                 # Copy-on-write file systems need free space even for an overwrite. A retry uses the same pair of slots.
                 kind = NoSpace if error.errno in DISK_FULL else StoreFailed

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import threading
+from pathlib import Path
 
 from broker.storage.records import UNIT_BYTES
+from dledger.store.format import META_FILE, ROWS_FOLDER
 from quorate.runtime.files import RealFile
 from tests.support.broker.queue_files import SMALL, all_units
 from tests.support.broker.state_over_raft import running
@@ -38,3 +40,20 @@ async def test_a_broker_serves_messages_while_writes_of_its_indexes_hang(tmp_pat
         assert not on_loop and any("/index/" in path for path in waiting)
     async with running(tmp_path, **SMALL) as broker:
         assert broker.state.checkpoints.covered_index and all_units(broker) == before
+
+
+async def test_a_log_on_a_slow_disk_writes_its_metadata_and_entry_index_in_threads(tmp_path, monkeypatch):
+    pwrite, loop, is_on_loop = RealFile.pwrite, threading.get_ident(), {}
+
+    def write(file, data, offset):
+        if Path(file.path).is_relative_to(tmp_path / "raft"):
+            is_on_loop[Path(file.path).relative_to(tmp_path / "raft").parts[0]] = threading.get_ident() == loop
+        pwrite(file, data, offset)
+
+    monkeypatch.setattr("dledger.store.log_store.SLOW_WRITE_SECONDS", -1.0)
+    async with running(tmp_path) as broker:
+        with monkeypatch.context() as patch:
+            patch.setattr(RealFile, "pwrite", write)
+            await broker.put_all([b"message"])
+            await broker.raft.stop_gracefully()
+    assert (is_on_loop[META_FILE], is_on_loop[ROWS_FOLDER]) == (False, False)
