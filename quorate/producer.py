@@ -85,6 +85,10 @@ A broker waits up to 2 s for a leader before it rejects a send. With less time, 
 not know whether the message was stored.
 """
 
+SLOW_S = 0.02
+SLOW_POLL_S = 3.0
+"""How often a topic's route is refreshed while its sends take `SLOW_S` or longer."""
+
 ADDED_PROPERTIES_BYTES = 128
 """Room to leave within the size limit of a message's properties, because brokers and this client add their own."""
 
@@ -255,6 +259,15 @@ class Producer:
             return None, None
         queue = self._pick(route, ())
         return queue, route.leader(queue.broker_name)
+
+    def note_slow(self, topic: str) -> None:
+        """Look for a new leader after a slow send, unless the route is recent.
+
+        A leader that was replaced for being slow still forwards sends, so no error reveals its successor.
+        """
+        route = self._client.routes.known(topic)
+        if route is not None and self._clock.monotonic() - route.fetched_at >= SLOW_POLL_S:
+            self._client.settle_route(topic)
 
     def signed_request(self, message: Message, queue: MessageQueue) -> Command:
         """Return the request that sends `message`, which already has its id, to `queue`. Thread-safe."""
@@ -673,11 +686,13 @@ class _Send:
             return None
 
     def _stored(self, responder: str, response: Command, leader: str | None) -> SendReceipt:
+        topic, elapsed_s = self.message.topic, self.clock.monotonic() - self.started
         if self.attempts > 1 or responder != leader:
-            self.client.settle_route(self.message.topic)
-        elapsed_ms = (self.clock.monotonic() - self.started) * 1e3
+            self.client.settle_route(topic)
+        elif elapsed_s >= SLOW_S:
+            self.producer.note_slow(topic)
         count = 1 if self.batch is None else len(self.batch)
-        return receipt_of(self.message, self.targets[responder], response, elapsed_ms, self.attempts, count)
+        return receipt_of(self.message, self.targets[responder], response, elapsed_s * 1e3, self.attempts, count)
 
     async def _choose_again(self, tries: Tries) -> None:
         """Refresh the route and make the next attempt select a new queue. Called when the selected queue no longer

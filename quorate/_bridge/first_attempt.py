@@ -19,7 +19,7 @@ from quorate._bridge.thread_side import ThreadPortal
 from quorate._session.compression import DEFLATE_UP_TO_BYTES
 from quorate._session.hedging import DIAL_AGAIN_S, LATE_AFTER_S
 from quorate.client import Client
-from quorate.producer import FirstAttempt, Preferred, SendReceipt, receipt_of
+from quorate.producer import SLOW_S, FirstAttempt, Preferred, SendReceipt, receipt_of
 from quorate.remoting.codes import STORED
 from quorate.remoting.command import Command, encode_command
 from quorate.remoting.errors import RemoteProtocolError
@@ -137,7 +137,10 @@ class SendingPortal(ThreadPortal[Client]):
         if response is None or response.code not in STORED:
             return self._hand_over(message, queue, connection, started, timeout)
         self._give_back(connection)
-        return receipt_of(message, queue, response, (now() - started) * 1e3, 1, 1)
+        elapsed_s = now() - started
+        if elapsed_s >= SLOW_S:
+            self.post(producer.note_slow, message.topic)
+        return receipt_of(message, queue, response, elapsed_s * 1e3, 1, 1)
 
     def _hand_over(
         self, message: Message, queue: MessageQueue, connection: _Connection, started: float, timeout: float

@@ -114,3 +114,14 @@ async def test_a_connection_that_was_closed_while_idle_costs_no_attempt() -> Non
         await wait_until(lambda: any(each.peer == local for each in leader.connections))
         next(each for each in leader.connections if each.peer == local).close("idle")
         assert (await send(mq, "later")).attempts == 1
+
+
+async def test_a_slow_response_makes_the_client_look_for_a_new_leader(monkeypatch) -> None:
+    async with connected() as (mq, group):
+        monkeypatch.setattr("quorate._bridge.first_attempt.SLOW_S", 0.0)
+        monkeypatch.setattr("quorate.producer.SLOW_POLL_S", 0.0)
+        monkeypatch.setattr("quorate._session.routes.COALESCE_S", 0.0)
+        monkeypatch.setattr("quorate._session.routes.POLL_S", 3600.0)
+        group.nodes[1].lead()
+        await send(mq, "forwarded")
+        await wait_until(lambda: mq._portal.value.routes.known("t").leader("broker-a") == group.nodes[1].address)

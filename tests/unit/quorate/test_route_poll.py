@@ -29,6 +29,36 @@ async def test_a_producer_uses_new_queues_and_groups_after_one_poll() -> None:
     assert used == {quorate.MessageQueue("t", name, number) for name in cluster.groups for number in range(2)}
 
 
+async def test_a_producer_leaves_a_former_leader_that_forwards_slowly() -> None:
+    async with fake_client() as (cluster, mq), trio.open_nursery() as nursery:
+        cluster.topics["t"] = 1
+        group = cluster.groups["broker-a"]
+        await mq.send("t", b"x")
+        group.nodes[1].lead()
+        group.nodes[0].is_frozen = True
+
+        async def respond_slowly() -> None:
+            while True:
+                await trio.sleep(0.08)
+                group.nodes[0].respond_later()
+
+        nursery.start_soon(respond_slowly)
+        began = trio.current_time()
+        while (await mq.send("t", b"x")).elapsed_ms > 20:
+            assert trio.current_time() - began < 4
+        assert group.requests[-1][0] == 1 and cluster.route_requests == 2
+        nursery.cancel_scope.cancel()
+
+
+async def test_quick_sends_cause_no_route_requests() -> None:
+    async with fake_client(nodes=1) as (cluster, mq):
+        cluster.topics["t"] = 1
+        for _ in range(10):
+            await mq.send("t", b"x")
+            await trio.sleep(1)
+        assert cluster.route_requests == 1
+
+
 async def test_each_poll_is_one_request() -> None:
     async with fake_client(nodes=1) as (cluster, mq):
         cluster.topics["t"] = 1
