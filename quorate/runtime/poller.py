@@ -103,7 +103,11 @@ class _Poller:
         return self._readers.pop(descriptor)
 
     def postpone(self, until: float) -> None:
-        self._postponed_until = until
+        """Stop polling the readers that can wait, or resume if `until` is infinite.
+
+        A postponement is never extended, because busy peers would renew it for ever.
+        """
+        self._postponed_until = until if until == math.inf else min(until, self._postponed_until)
         for descriptor, reader in self._readers.items():
             if reader.can_wait:
                 self._all_descriptors.modify(descriptor, select.POLLIN if until == math.inf else 0)
@@ -137,7 +141,8 @@ class _Poller:
             if left <= 0 or loop.ready:
                 return
             if self._postponed_until < math.inf:
-                if readable := poll(max(0.0, min(left, self._postponed_until - now())) * 1000):
+                left = min(left, self._postponed_until - now())
+                if left > 0 and (readable := poll(left * 1000)):
                     continue
                 self.postpone(math.inf)
                 left = max(0.0, min(until, loop.next_deadline()) - now())

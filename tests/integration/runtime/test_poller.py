@@ -220,3 +220,37 @@ def test_only_readers_that_can_wait_are_postponed(pair, ending):
 
     run(test)
     assert heard == [b"p"] * 5 + [b"c"]
+
+
+@pytest.mark.skipif(not CAN_WATCH, reason="needs the polling task")
+@pytest.mark.parametrize("is_renewed", [False, True], ids=["once", "renewed"])
+def test_a_busy_peer_does_not_extend_a_postponement(pair, is_renewed):
+    (client, patient), (peer, urgent) = pair(), pair()
+    heard = []
+
+    def read_patient():
+        heard.append(patient.recv(1))
+        return False
+
+    def read_urgent():
+        heard.append(urgent.recv(1))
+        if len(heard) == 1:
+            postpone_reads(0.0)
+            client.send(b"c")
+        if is_renewed:
+            postpone_reads(LONG_S)
+        if len(heard) < 10:
+            peer.send(b"p")
+        return len(heard) < 10
+
+    async def test(nursery):
+        nursery.start_soon(read_while, urgent.fileno(), read_urgent)
+        nursery.start_soon(start)
+        await read_while(patient.fileno(), read_patient, can_wait=True)
+
+    async def start():
+        await wait_all_tasks_blocked()
+        peer.send(b"p")
+
+    run(test)
+    assert b"c" in heard[:3]
