@@ -64,9 +64,9 @@ is one of them. Requests are processed without consulting the configuration; the
 than half an election timeout late, the node only restarts that timer.
 
 *Leadership transfer* (dissertation 3.10; `transfer.py`). The leader stops accepting proposals, waits until the target
-has the whole log, and sends TimeoutNow with a ticket, a number that identifies the transfer. The target runs a pre-vote
-with that ticket, which voters grant despite the live leader. If the target cannot win, it fails the pre-vote and no
-node changes its role. After one election timeout the leader accepts proposals again.
+has the whole log and all of it is committed, and sends TimeoutNow with a ticket, a number that identifies the transfer.
+The target runs a pre-vote with that ticket, which voters grant despite the live leader. If the target cannot win, it
+fails the pre-vote and no node changes its role. After one election timeout the leader accepts proposals again.
 
 *Preferred leaders*. A priority shortens a node's random delay before a campaign, and makes the leader of a stable
 group transfer leadership to a node with a higher priority. It never deposes a leader.
@@ -921,6 +921,8 @@ class Raft:
         # no-op.
         if commit > log.commit_index and 0 < self.noop_index <= commit:
             self._commit(commit)
+            if self._transfers.transfer is not None:
+                self._transfers.pursue(self._transfers.transfer)
 
     def _receive_append_reply(self, now: float, peer: str, message: msg.AppendReply) -> None:
         replication = self._replication

@@ -159,9 +159,13 @@ class TransferManager:
 
     def pursue(self, transfer: TransferInProgress) -> None:
         """Send TimeoutNow to the target of a leadership transfer, once the target has the whole log. The message is
-        sent only once per transfer."""
-        progress = self._replication.progress[transfer.target]
-        if not transfer.is_sent and progress.state is PeerState.REPLICATE and progress.written == self._log.last_index:
+        sent only once per transfer.
+
+        The log must also be committed, because a deposed leader cannot tell its clients the outcome of the rest.
+        """
+        progress, log = self._replication.progress[transfer.target], self._log
+        is_level = progress.written == log.commit_index == log.last_index
+        if not transfer.is_sent and progress.state is PeerState.REPLICATE and is_level:
             transfer.is_sent = True
             self._outbox.send(transfer.target, TimeoutNow(self._replication.term, transfer.ticket))
 

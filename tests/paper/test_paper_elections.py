@@ -439,6 +439,20 @@ def test_3_10_a_transfer_to_a_dead_target_ends_after_one_election_timeout() -> N
     assert group.raft("n0").accepts_proposals and group.raft("n0").term == 1
 
 
+def test_3_10_the_target_campaigns_only_once_the_whole_log_is_committed() -> None:
+    group = Group(5)
+    group.elect("n0")
+    index = group["n0"].propose()
+    group["n0"].step(Transfer(group.now, "n1"))
+    group["n0"].end_iteration()
+    delayed = group.take(lambda packet: packet[1] != "n1")
+    group.settle()
+    assert group.raft("n0").progress["n1"].written == index and group.leaders() == ["n0"]
+    group.deliver(delayed)
+    group.settle()
+    assert group.leaders() == ["n1"]
+
+
 def test_3_10_a_ticket_counts_only_where_it_was_given() -> None:
     group = led_group()
     group["n0"].receive("n1", msg.PreVote(2, 99, 1, ticket=4711))
