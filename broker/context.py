@@ -262,7 +262,7 @@ class BrokerContext:
             self.pop_waits.end_all()
         self.drain.role_changed(ready)
         with self.failures.request("requests that waited for a leader"):
-            self.forwarder.leadership_changed()
+            self.forwarder.pump()
         self.registration.wake()
 
     def _ensure_trace_topic(self) -> None:

@@ -8,6 +8,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
@@ -390,6 +391,10 @@ class RaftGroup:
         If two results differ, application messages between the two calls may have been lost.
         """
         return self._driver.peers.connections_to(peer_id) if self._driver is not None else None
+
+    def heard_at(self, peer_id: str) -> float:
+        """Return the monotonic time of the last message from a peer, or -inf if it is not connected."""
+        return self._driver.peers.heard_at(peer_id) if self._driver is not None else -math.inf
 
     def older_members(self, version: int) -> list[str]:
         """Return the members that last connected with a protocol version below `version`. Do not propose entries that

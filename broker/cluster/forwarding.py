@@ -1,8 +1,9 @@
 """Forwards leader-only requests to the leader, so that any node can accept any request.
 
 A request is forwarded at most one hop, over the connection between the Raft nodes. While there is no leader, requests
-wait in order of arrival until they time out. If the leader changes before responding, the request's `Retry` policy
-decides whether it is forwarded again or fails with "outcome unknown".
+wait in order of arrival until they time out. A leader that hands over answers or returns every request, and the next
+leader gets none until it has. If a leader fails before responding, the request's `Retry` policy decides whether it is
+forwarded again or fails with "outcome unknown".
 
 Consecutive sends of one client travel as a `Batch`, which costs little more than a single request. If a batch cannot be
 sent, or must be retried or failed, it is split into its unanswered requests. The rules above then apply to each.
@@ -43,6 +44,8 @@ if TYPE_CHECKING:
     from quorate.runtime.env import Buffer
 
 QUEUED_REQUESTS_MAX: Final = 1_000
+CONGESTED_AT: Final = QUEUED_REQUESTS_MAX // 2
+"""Sends pause at this many queued requests. A `Batch` has no more, so that it fits into the rest of the queue."""
 QUEUED_BYTES_MAX: Final = 64 * 1024 * 1024
 LEADER_WAIT_S: Final = 2.0
 """Default time that an operation waits for a leader."""
@@ -52,6 +55,9 @@ IN_FLIGHT_MAX: Final = 10_000
 """Maximum number of forwarded requests that await a response. Further requests are rejected as overload."""
 IN_FLIGHT_BYTES_MAX: Final = 64 * 1024 * 1024
 """Maximum total size of the forwarded operations that are kept in memory for a possible retry."""
+HELD_MAX: Final = 4 * IN_FLIGHT_MAX
+HELD_BYTES_MAX: Final = 2 * IN_FLIGHT_BYTES_MAX
+"""A leader that is not ready holds what four followers forward before backpressure stops them."""
 RETRY_INTERVAL_S: Final = 0.02
 BUNDLE_BYTES: Final = 512 * 1024
 """Requests or responses are added to one peer message until it would exceed this size."""
@@ -179,8 +185,6 @@ class _Pending:
         "order",
         "payload",
         "respond_until",
-        "sent_term",
-        "sent_to",
         "wait_until",
     )
 
@@ -191,8 +195,6 @@ class _Pending:
         self.payload = payload
         self.operation = operation
         self.nbytes = len(payload[1]) + len(payload[2])
-        self.sent_to: str | None = None
-        self.sent_term = 0
         self.order = order
         """Arrival sequence number, which keeps retried operations in order."""
         wait_s, budget_s = (LEADER_WAIT_S, BUDGET_S) if operation is None else operation.time_limits_s
@@ -206,9 +208,9 @@ class _Pending:
 class _SentBatch:
     """A batch that awaits the leader's responses. It counts against the limits in full until the last one arrives."""
 
-    __slots__ = ("arrived", "batch", "count", "nbytes", "order", "respond_until", "sent_term", "sent_to")
+    __slots__ = ("arrived", "batch", "count", "nbytes", "order", "respond_until")
 
-    def __init__(self, batch: Batch, nbytes: int, arrived: float, order: int, sent_to: str, sent_term: int) -> None:
+    def __init__(self, batch: Batch, nbytes: int, arrived: float, order: int) -> None:
         self.batch = batch
         self.count = batch.unanswered
         self.nbytes = nbytes
@@ -216,8 +218,6 @@ class _SentBatch:
         self.respond_until = arrived + BUDGET_S
         self.order = order
         """The arrival sequence number of the first request."""
-        self.sent_to = sent_to
-        self.sent_term = sent_term
 
     def pending(self, index: int, operation: Operation) -> _Pending:
         """Return the state of the request at `index`, as if it had been forwarded alone."""
@@ -226,6 +226,10 @@ class _SentBatch:
 
 def _changes_leader(sent: _Pending | _SentBatch) -> bool:
     return isinstance(sent, _Pending) and sent.operation is not None and sent.operation.retry is Retry.NOT_NEEDED
+
+
+def _is_send(sent: _Pending | _SentBatch) -> bool:
+    return isinstance(sent, _SentBatch) or (sent.operation is not None and sent.operation.is_send)
 
 
 class ForwardedConnection:
@@ -332,10 +336,19 @@ class Forwarder:
         self._leader_address = leader_address
         self._counters = counters
         self._fronts: dict[int, Execute] = {}
-        self._window = OnewayWindow()
-        self._window_term = 0
+        self._window = OnewayWindow[_Pending]()
+        self._route = ("", 0)
+        """The leader, and its term, that got the requests in flight and those in the window."""
+        self._former_until: float | None = None
+        """While a former leader's responses are awaited, the time at which that ends."""
+        self._is_failing = False
+        """Whether requests time out. Backpressure would then only delay the errors."""
         self._queued: deque[_Pending] = deque()
         self._queued_bytes = 0
+        self._held: deque[_Pending] = deque()
+        """The requests that followers have forwarded to this node while it leads but is not ready."""
+        self._held_bytes = 0
+        self._held_barriers: dict[str, int] = {}
         self._in_flight: dict[int, _Pending | _SentBatch] = {}
         self.in_flight = 0
         """The number of forwarded requests that await a response."""
@@ -353,7 +366,7 @@ class Forwarder:
 
     @property
     def queued(self) -> int:
-        return len(self._queued)
+        return len(self._queued) + len(self._held)
 
     # --------------------------------------------------------------------------------------- confirming the leader
 
@@ -393,23 +406,72 @@ class Forwarder:
 
     # ------------------------------------------------------------------------------------- on the client's node
 
-    def is_congested(self) -> bool:
-        """Return whether one-way sends must pause because too many requests wait for the leader."""
-        if len(self._queued) >= QUEUED_REQUESTS_MAX // 2 or self._queued_bytes >= QUEUED_BYTES_MAX // 2:
+    def is_congested(self, is_oneway: bool) -> bool:
+        """Return whether a client's next send must pause because too many requests wait for the leader."""
+        if (is_oneway or not self._is_failing) and (
+            len(self._queued) >= CONGESTED_AT
+            or self.in_flight >= IN_FLIGHT_MAX // 2
+            or self._queued_bytes + self._in_flight_bytes >= QUEUED_BYTES_MAX // 2
+        ):
             return True
-        if not self._window.is_full or self._window_term != self._raft.term:
+        if not is_oneway or not self._window.is_full:
             return False
         self._send_barrier_if_due()
         return True
 
+    def is_caught_up(self) -> bool:
+        """On a ready leader, execute the waiting requests. Return False if a new send would still overtake one."""
+        if self._queued or self._former_until is not None:
+            self.pump()
+        return self._former_until is None
+
     def _send_barrier_if_due(self) -> None:
-        raft = self._raft
-        if raft.leader_id is None or not self._window.take_barrier(self._clock.monotonic()):
-            return
-        if raft.leader_id in raft.older_members(BARRIERS_SINCE):
+        if self._window.take_barrier(self._clock.monotonic()):
+            self._send_barrier()
+
+    def _send_barrier(self) -> None:
+        leader = self._route[0]
+        if leader in self._raft.older_members(BARRIERS_SINCE):
             self._window.confirm_before(self._next_id)
         else:
-            raft.send_app(raft.leader_id, _HEAD.pack(BARRIER, _WIRE_VERSION, self._next_id))
+            self._send_head(leader, BARRIER, self._next_id)
+
+    def _leader(self) -> str | None:
+        """Return the node that takes requests now, which may be this one, or None if they must wait.
+
+        After a change of leader, this first retries or fails what the former leader has left unanswered.
+        """
+        raft = self._raft
+        leader = raft.leader_id
+        if leader is None or (leader == raft.node_id and not raft.is_ready_leader):
+            return None
+        if self._route != (leader, raft.term):
+            if self._awaits_former_leader():
+                return None
+            self._route, self._former_until, self._is_failing = (leader, raft.term), None, False
+            self._window = OnewayWindow()
+            lost = [request_id for request_id, sent in self._in_flight.items() if not _changes_leader(sent)]
+            for pending, operation in self._take_in_flight(*lost):
+                retry = operation.retry
+                if retry is Retry.NEVER:
+                    operation.fail(_LEADER_CHANGED)
+                else:
+                    pending.maybe_done |= retry is Retry.DEDUPLICATED
+                    self._queue_again(pending)
+        return leader
+
+    def _awaits_former_leader(self) -> bool:
+        """Return whether the former leader may still answer or return sends, which later ones must not overtake.
+
+        A leader that has failed is disconnected, or has been silent for an election timeout, so it delays nothing.
+        """
+        raft, former = self._raft, self._route[0]
+        if raft.connections_to(former) is None or not (self._window or any(map(_is_send, self._in_flight.values()))):
+            return False
+        if self._former_until is None:
+            self._former_until = raft.heard_at(former) + raft.config.election_timeout_ms_min / 1000
+            self._send_barrier()
+        return self._clock.monotonic() < self._former_until
 
     def submit(self, operation: Operation, arrived: float | None = None) -> None:
         """Forward a client request to the leader, waiting for an election if necessary.
@@ -421,14 +483,13 @@ class Forwarder:
         if isinstance(caller, ForwardedConnection):
             caller.bounce()
             return
-        pending = self._pending(caller, operation.payload, operation, arrived)
-        if self._queued or not self._send(pending, operation):
+        pending, leader = self._pending(caller, operation.payload, operation, arrived), self._leader()
+        if self._queued or not self._send(leader, pending, operation):
             self._enqueue(pending)
 
     def submit_batch(self, batch: Batch) -> None:
         """Forward a batch to the leader. If that is not possible now, `submit` each of its requests instead."""
-        raft = self._raft
-        leader = raft.leader_id
+        raft, leader = self._raft, self._leader()
         if (
             leader is not None
             and leader != raft.node_id
@@ -436,7 +497,7 @@ class Forwarder:
             and leader not in raft.older_members(FORWARDED_BATCHES_SINCE)
         ):
             body, request_id = batch.encode(), self._next_id
-            sent = _SentBatch(batch, len(body), self._clock.monotonic(), self._arrivals + 1, leader, raft.term)
+            sent = _SentBatch(batch, len(body), self._clock.monotonic(), self._arrivals + 1)
             if self._has_capacity(sent) and self._send_request(leader, batch, (BATCH_ENCODING, b"", body)):
                 self._arrivals += sent.count
                 self._await_response(request_id, sent)
@@ -451,14 +512,12 @@ class Forwarder:
         at = self._clock.monotonic() if arrived is None else arrived
         return _Pending(caller, payload, operation, at, self._arrivals)
 
-    def _send(self, pending: _Pending, operation: Operation) -> bool:
+    def _send(self, leader: str | None, pending: _Pending, operation: Operation) -> bool:
         """Send the operation to the leader. Return False if no leader is reachable.
 
         If too many requests are already in flight, fail the operation instead and return True.
         """
-        raft = self._raft
-        leader = raft.leader_id
-        if leader is None or leader == raft.node_id:
+        if leader is None or leader == self._raft.node_id:
             return False
         if not operation.is_oneway and not self._has_capacity(pending):
             operation.fail(_TOO_MANY)
@@ -467,13 +526,9 @@ class Forwarder:
         if not self._send_request(leader, operation, pending.payload):
             return False
         if not operation.is_oneway:
-            pending.sent_to = leader
-            pending.sent_term = raft.term
             self._await_response(request_id, pending)
         elif operation.is_send:
-            if self._window_term != raft.term:
-                self._window, self._window_term = OnewayWindow(), raft.term
-            self._window.add(request_id, pending.nbytes)
+            self._window.add(request_id, pending, pending.nbytes)
             self._send_barrier_if_due()
         return True
 
@@ -555,59 +610,55 @@ class Forwarder:
         operation.fail(_LEADER_CHANGED if pending.maybe_done else failure)
         return True
 
-    def leadership_changed(self) -> None:
-        """Handle a leadership change.
-
-        Requests that were sent to the old leader are retried or failed. Requests that waited for a leader are
-        forwarded.
-        """
-        raft = self._raft
-        here = raft.is_ready_leader
-        target = raft.node_id if here else raft.leader_id
-        if target is not None and (here or target != raft.node_id):
-            # The node that these were sent to no longer leads, so the responses may never come.
-            lost = [
-                request_id
-                for request_id, sent in self._in_flight.items()
-                if (sent.sent_to != target or sent.sent_term != raft.term) and not _changes_leader(sent)
-            ]
-            for pending, operation in self._take_in_flight(*lost):
-                retry = operation.retry
-                if retry is Retry.NEVER:
-                    operation.fail(_LEADER_CHANGED)
-                else:
-                    pending.maybe_done |= retry is Retry.DEDUPLICATED
-                    self._queue_again(pending)
-        self.pump()
-
     def pump(self) -> None:
-        """Forward or execute the operations that wait for a leader, and fail the operations that have timed out."""
-        now = self._clock.monotonic()
+        """Forward or execute the operations that wait for a leader, and fail the operations that have timed out.
+
+        Call this when the leadership changes.
+        """
+        now, leader = self._clock.monotonic(), self._leader()
+        self._release_held(now)
         self._expire_queued(now)
-        queued = self._queued
-        raft = self._raft
-        while queued:
-            pending = queued[0]
-            if raft.is_ready_leader:
+        while self._queued:
+            pending = self._queued[0]
+            assert pending.operation is not None
+            if leader == self._raft.node_id:
+                self._is_failing = False
                 self._take_first()
                 self._execute(pending.caller, pending.payload)
-            elif pending.operation is None:
-                if raft.leader_id == raft.node_id:
-                    break
-                self._take_first()
-                self._give_up(pending)
-            elif self._send(pending, pending.operation):
+            elif self._send(leader, pending, pending.operation):
                 self._take_first()
             else:
                 break
         late = [request_id for request_id, sent in self._in_flight.items() if sent.respond_until <= now]
         for _pending, operation in self._take_in_flight(*late):
+            self._is_failing = True
             operation.fail(_TIMED_OUT)
+
+    def _release_held(self, now: float) -> None:
+        """Execute the held requests if this node is ready. Return them if it no longer leads, or if they time out."""
+        raft, held = self._raft, self._held
+        while held and (raft.is_ready_leader or raft.leader_id != raft.node_id or held[0].wait_until <= now):
+            pending = held.popleft()
+            self._held_bytes -= pending.nbytes
+            if raft.is_ready_leader and now < pending.wait_until:
+                self._execute(pending.caller, pending.payload)
+            else:
+                self._give_up(pending)
+        while self._held_barriers and not held:
+            self._pass_barrier(*self._held_barriers.popitem())
+
+    def _pass_barrier(self, peer_id: str, request_id: int) -> None:
+        """Echo a follower's barrier, once each of its earlier sends is committed or has been returned."""
+        if self._held:
+            self._held_barriers[peer_id] = request_id
+        else:
+            self._state.proposer.after_in_flight(lambda _failure: self._send_head(peer_id, BARRIER_PASSED, request_id))
 
     def _expire_queued(self, now: float) -> None:
         """Fail the waiting operations that have timed out. Their timeouts differ, so the whole queue is scanned."""
         expired = [pending for pending in self._queued if pending.wait_until <= now]
         if expired:
+            self._is_failing = True
             self._queued = deque(pending for pending in self._queued if pending.wait_until > now)
             for pending in expired:
                 self._queued_bytes -= pending.nbytes
@@ -650,7 +701,7 @@ class Forwarder:
     async def run(self) -> None:
         """Retry and expire pending operations until cancelled. Cancel-safe."""
         while True:
-            if not self._queued and not self._in_flight:
+            if not self.queued and not self._in_flight:
                 self._work = trio.Event()
                 await self._work.wait()
             await self._clock.sleep(RETRY_INTERVAL_S)
@@ -672,11 +723,13 @@ class Forwarder:
         elif kind == RESPONSE:
             self._deliver(request_id, bytes(payload[_HEAD.size :]))
         elif kind == BARRIER:
-            self._state.proposer.after_in_flight(lambda _failure: self._send_head(peer_id, BARRIER_PASSED, request_id))
+            self._pass_barrier(peer_id, request_id)
         elif kind == BARRIER_PASSED:
             self._window.confirm_before(request_id)
         else:
             self._bounced(request_id)
+        if self._former_until is not None and self._leader() is not None:
+            self.pump()
 
     def _serve(self, peer_id: str, request_id: int, payload: bytes | memoryview) -> None:
         raft = self._raft
@@ -702,11 +755,17 @@ class Forwarder:
         kind = BatchConnection if encoding == BATCH_ENCODING else ForwardedConnection
         conn = kind(self, peer_id, request_id, (host, port), user)
         operation = (encoding, bytes(payload[header_at:body_at]), bytes(payload[body_at:]))
+        if self._held:
+            self._release_held(self._clock.monotonic())
         if raft.is_ready_leader:
             self._execute(conn, operation)
+        elif len(self._held) >= HELD_MAX or self._held_bytes + len(payload) > HELD_BYTES_MAX:
+            conn.bounce()
         else:
-            # This node leads, but the first entry of its term needs one more round trip to commit.
-            self._enqueue(self._pending(conn, operation, None, None))
+            # This node is handing over, or the first entry of its term needs one more round trip to commit.
+            self._held.append(self._pending(conn, operation, None, None))
+            self._held_bytes += self._held[-1].nbytes
+            self._work.set()
 
     def _execute(self, caller: Caller, payload: Payload) -> None:
         try:
@@ -732,6 +791,7 @@ class Forwarder:
         sent = self._in_flight.get(request_id)
         if sent is None:
             return  # it has timed out, or was forwarded again
+        self._is_failing = False
         if isinstance(sent, _SentBatch):
             for index, operation, retryable in sent.batch.respond(response):
                 self._retry(sent.pending(index, operation), retryable)
@@ -752,5 +812,5 @@ class Forwarder:
         if request_id in self._in_flight:
             for pending, _operation in self._take_in_flight(request_id):
                 self._queue_again(pending)
-        elif self._window.remove(request_id):
-            self._counters.count(NOT_LEADER, is_oneway=True)
+        elif (oneway := self._window.remove(request_id)) is not None:
+            self._queue_again(oneway)

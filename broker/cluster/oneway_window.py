@@ -7,7 +7,7 @@ committed, which confirms those sends. While too many sends are unconfirmed, the
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Final, Generic, TypeVar
 
 SENDS_MAX: Final = 768
 """Maximum number of one-way sends that a follower may have forwarded without the leader's confirmation.
@@ -20,24 +20,29 @@ BARRIER_AGAIN_S: Final = 0.5
 """While the limit of unconfirmed sends is reached, the follower asks the leader for confirmation again at this
 interval, in case a message was lost."""
 
+_Send = TypeVar("_Send")
 
-class OnewayWindow:
-    """Tracks the one-way sends that this follower has forwarded and that the leader has not confirmed yet."""
+
+class OnewayWindow(Generic[_Send]):
+    """Keeps the one-way sends that this follower has forwarded until the leader confirms or returns them."""
 
     def __init__(self) -> None:
-        self._sizes: dict[int, int] = {}
+        self._sends: dict[int, tuple[_Send, int]] = {}
         self._bytes = 0
         self._new_sends = 0
         """The number of sends forwarded since the leader was last asked for confirmation."""
         self._new_bytes = 0
         self._barrier_s = 0.0
 
+    def __len__(self) -> int:
+        return len(self._sends)
+
     @property
     def is_full(self) -> bool:
-        return len(self._sizes) >= SENDS_MAX or self._bytes >= BYTES_MAX
+        return len(self._sends) >= SENDS_MAX or self._bytes >= BYTES_MAX
 
-    def add(self, request_id: int, nbytes: int) -> None:
-        self._sizes[request_id] = nbytes
+    def add(self, request_id: int, send: _Send, nbytes: int) -> None:
+        self._sends[request_id] = send, nbytes
         self._bytes += nbytes
         self._new_sends += 1
         self._new_bytes += nbytes
@@ -59,11 +64,11 @@ class OnewayWindow:
 
     def confirm_before(self, request_id: int) -> None:
         """Stop tracking all sends with an id below `request_id`, because the leader has confirmed them."""
-        self._sizes = {sent: nbytes for sent, nbytes in self._sizes.items() if sent >= request_id}
-        self._bytes = sum(self._sizes.values())
+        self._sends = {sent: each for sent, each in self._sends.items() if sent >= request_id}
+        self._bytes = sum(nbytes for _send, nbytes in self._sends.values())
 
-    def remove(self, request_id: int) -> bool:
-        """Stop tracking one send. Return whether it was being tracked."""
-        nbytes = self._sizes.pop(request_id, None)
-        self._bytes -= nbytes or 0
-        return nbytes is not None
+    def remove(self, request_id: int) -> _Send | None:
+        """Stop tracking one send, and return it if it was being tracked."""
+        send, nbytes = self._sends.pop(request_id, (None, 0))
+        self._bytes -= nbytes
+        return send

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final, cast
 
-from broker.cluster.forwarding import BUDGET_S, BUNDLE_BYTES, LEADER_WAIT_S, Operation, Retry
+from broker.cluster.forwarding import BUDGET_S, BUNDLE_BYTES, CONGESTED_AT, LEADER_WAIT_S, Operation, Retry
 from broker.remoting.responses import Client, failure_response
 from broker.remoting.stale_offsets import stale_offset_response
 from broker.service import DISK_FULL, ErrorCode, Failure
@@ -145,7 +145,7 @@ def leading_sends(frames: list[Frame], at: int) -> dict[int, Frame]:
     """
     sends: dict[int, Frame] = {}
     nbytes = 0
-    for index in range(at, len(frames)):
+    for index in range(at, min(len(frames), at + CONGESTED_AT)):
         frame = frames[index]
         header = frame[1]
         nbytes += len(header) + len(frame[2])

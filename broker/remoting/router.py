@@ -155,7 +155,7 @@ class Router:
 
     def take_unparsed(self, reads: list[Unparsed]) -> list[Unparsed]:
         """Store the sends at the start of each socket read on the fast path. See `TakeUnparsed`."""
-        if not self._raft.is_ready_leader or self._is_overloaded():
+        if not self._raft.is_ready_leader or not self._forwarder.is_caught_up() or self._is_overloaded():
             return reads
         self._raft.defer_iteration()
         stored = self._send.store_reads(reads)
@@ -186,7 +186,7 @@ class Router:
                     count = self._handle_pull(self._pulls[code], frames[at], cast(DirectClient, conn))
                 elif code not in self._sends:
                     count = self._handle_others(code, frames, at, conn, is_leader)
-                elif is_leader:
+                elif is_leader and (not can_pause or self._forwarder.is_caught_up()):
                     count = self._handle_sends(code, frames, at, conn, can_pause)
                 else:
                     count = self._handle_sends_on_follower(code, frames, at, conn, can_pause)
@@ -229,12 +229,12 @@ class Router:
 
     def _handle_sends_on_follower(self, code: int, frames: list[Frame], at: int, conn: Client, can_pause: bool) -> int:
         """Forward sends to the leader, as one batch if possible."""
+        if can_pause and self._forwarder.is_congested(is_oneway(frames[at])):
+            cast(DirectClient, conn).pause(PAUSE_S)
+            return 0
         if sends := leading_sends(frames, at):
             self._forward_sends(sends, conn)
             return len(sends)
-        if can_pause and self._forwarder.is_congested() and is_oneway(frames[at]):
-            cast(DirectClient, conn).pause(PAUSE_S)
-            return 0
         self._dispatch(code, frames[at], conn, False)
         return 1
 

@@ -7,6 +7,7 @@ A second connection to each peer carries only probes (`probes.py`).
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
@@ -224,6 +225,10 @@ class Peers:
     def unfetchable(self) -> list[str]:
         """Return the connected peers whose protocol version is too old to support fetch requests."""
         return [peer for peer, link in sorted(self._dialled.items()) if link.version < 2 and not link.is_closed]
+
+    def heard_at(self, peer: str) -> float:
+        link = self._accepted.get(peer)
+        return -math.inf if link is None else link.last_received
 
     def send_app(self, peer: str, payload: bytes) -> bool:
         """Send an application message. Returns False if the peer is not connected, the payload is too large, or the

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 import trio
 import trio.testing
+from attrs import evolve
 
 from broker.cluster import forwarding
 from broker.cluster.forwarding import BUDGET_S, LEADER_WAIT_S, QUEUED_REQUESTS_MAX
@@ -20,6 +21,7 @@ from quorate.remoting.command import encode_command
 from quorate.remoting.frames import Frame, FrameReader, decode_frame
 from tests.support.broker.processor_rig import ProcessorRig, RigConnection
 
+TIMEOUTS = {"election_timeout_ms_min": 1000, "election_timeout_ms_max": 2000}
 KEYED = "UNIQ_KEY\x010A0000051F901B6D7A4F0B1B2C3D0001\x02"
 
 
@@ -159,13 +161,45 @@ async def test_without_a_leader_the_wait_ends_with_14(two: Two) -> None:
     assert [answer.code for answer in reader.received()] == [ResponseCode.SERVICE_NOT_AVAILABLE]
 
 
-async def test_no_more_than_a_thousand_are_held(two: Two) -> None:
+async def test_sends_pause_while_many_wait_for_a_leader(two: Two) -> None:
+    follower = two.follower
+    follower.group.leader_id = None
+    frames = [follower.frame(RequestCode.SEND_MESSAGE_V2, send_ext(""), b"x") for _ in range(QUEUED_REQUESTS_MAX + 24)]
+    rest = follower.router.on_frames(follower.conn, frames)
+    assert rest == frames[forwarding.CONGESTED_AT :] and follower.conn.pauses == 1
+    assert follower.conn.received() == []
+
+
+async def test_in_an_outage_no_more_than_a_thousand_are_held(two: Two) -> None:
     two.follower.group.leader_id = None
+    two.follower.tell(RequestCode.SEND_MESSAGE_V2, send_ext(), b"x", conn=RigConnection())
+    await trio.sleep(LEADER_WAIT_S)
+    two.follower.forwarder.pump()
     for _ in range(QUEUED_REQUESTS_MAX):
         two.follower.tell(RequestCode.SEND_MESSAGE_V2, send_ext(), b"x")
     (answer,) = two.follower.tell(RequestCode.SEND_MESSAGE_V2, send_ext(), b"one too many")
     assert answer.code == ResponseCode.SERVICE_NOT_AVAILABLE
     assert two.follower.forwarder.queued == QUEUED_REQUESTS_MAX
+
+
+@pytest.mark.parametrize("silent_s", [0.0, 0.75, 1.0])
+async def test_a_former_leader_is_awaited_until_it_has_been_silent_for_an_election_timeout(
+    two: Two, monkeypatch: pytest.MonkeyPatch, silent_s: float
+) -> None:
+    follower, heard_at = two.follower, two.follower.env.clock.monotonic()
+    monkeypatch.setattr(follower.group, "config", evolve(follower.group.config, **TIMEOUTS))
+    monkeypatch.setattr(follower.group, "connections_to", lambda _peer: "connected")
+    monkeypatch.setattr(follower.group, "heard_at", lambda _peer: heard_at, raising=False)
+    follower.tell(RequestCode.SEND_MESSAGE_V2, send_ext(), b"first")
+    await trio.sleep(silent_s)
+    follower.group.term += 1
+    follower.group.follow("n2")
+    follower.tell(RequestCode.SEND_MESSAGE_V2, send_ext(), b"second")
+    if silent_s < 1.0:
+        assert all(peer == "n0" for peer, _payload in follower.group.sent)
+        await trio.sleep(1.0 - silent_s)
+        follower.forwarder.pump()
+    assert [b"first" in payload for peer, payload in follower.group.sent if peer == "n2"] == [True, False]
 
 
 async def test_a_lost_response_of_a_send_is_asked_for_again(two: Two) -> None:
@@ -282,7 +316,7 @@ async def test_dropped_one_way_sends_are_counted(two: Two) -> None:
     assert dropped(two.leader) == {"rejected": 1, "overload": 1}
     two.leader.group.follow()
     send()
-    assert dropped(two.follower) == {"no_leader": 1}
+    assert not dropped(two.follower) and two.follower.forwarder.queued == 1
     two.follower.group.leader_id = None
     send()
     await trio.sleep(LEADER_WAIT_S)

@@ -173,7 +173,7 @@ async def test_an_operation_of_any_front_is_held_and_forwarded(services: Service
     follower.broker.forwarder.submit(operation)
     assert follower.broker.forwarder.queued == 1
     follower.group.follow("n0")
-    follower.broker.forwarder.leadership_changed()
+    follower.broker.forwarder.pump()
     services.state.app_message("n1", follower.group.sent.pop()[1])
     follower.state.app_message("n0", services.group.sent.pop()[1])
     assert operation.results == [b"ping from 10.0.0.5:50001"]
