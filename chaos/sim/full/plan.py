@@ -49,7 +49,7 @@ The "orders" workload is left out, because the producers that run in every clust
 WORKLOAD_SHARE: Final = 0.4
 """The probability that a cluster simulation includes each workload in DRAWN."""
 
-Kind = Literal["groups", "cluster"]
+Kind = Literal["groups", "cluster", "transfers"]
 
 KINDS: Final[Mapping[str, int]] = {
     "kill": 3,
@@ -124,6 +124,21 @@ SICK_EVERY: Final = 20
 SICK_FROM_SECONDS: Final = 5.0
 SICK_SECONDS: Final = 20.0
 
+TRANSFERS_EVERY: Final = 25
+TRANSFERS: Final[Mapping[str, Any]] = {
+    "kind": "transfers",
+    "spares": 0,
+    "jitter": 0.0,
+    "segment_bytes": 1 << 20,
+    "retention_bytes": 0,
+    "retention_seconds": 72 * 3600.0,
+    "fault_interval": 0.1,
+    "fault_seconds": 2.0,
+    "kinds": ("transfer",),
+    "workloads": (),
+}
+"""The simulation settings for planned transfers with no other fault, which one seed in `TRANSFERS_EVERY` runs."""
+
 ANY_LENGTH: Final = (0.3, 2.0, 5.0)
 DOWN_LENGTH: Final = (0.05, 0.5, 3.0)
 LENGTHS: Final[Mapping[str, tuple[float, ...]]] = {
@@ -146,7 +161,8 @@ class FullPlan(RunPlan):
     engine: ClassVar[str] = "full"
 
     kind: Kind
-    """The system under test: "groups" for a bare Raft group, or "cluster" for a name server, brokers and clients."""
+    """The system under test: "groups" for a bare Raft group, "cluster" for a name server, brokers and clients, or
+    "transfers" for the same servers with pipelined sends during planned leadership transfers."""
     spares: int
     """The number of extra machines that may join the Raft group during the run."""
     flush: Literal["async", "sync"]
@@ -256,6 +272,8 @@ def draw_plan(seed: int) -> FullPlan:
         return evolve(draw_wide(seed), retention_bytes=limit, **CATCH_UP)
     if seed % SICK_EVERY == 13:
         return draw_sick(seed)
+    if seed % TRANSFERS_EVERY == 18:
+        return evolve(draw_wide(seed), **TRANSFERS)
     if seed % MIXED_EVERY == 2:
         return with_policies(draw_mixed(seed)) if seed % 2 else draw_mixed(seed)
     plan = draw_wide(seed) if seed % 4 == 0 else _narrowed(draw_wide(seed))

@@ -12,12 +12,18 @@ from chaos.sim.full.cluster import ClusterSystem
 from chaos.sim.full.groups import GroupSystem
 from chaos.sim.full.phases import run_phases
 from chaos.sim.full.plan import NAME_LENGTH_MIN, FullPlan, draw_plan
+from chaos.sim.full.transfers import TransferSystem
 from chaos.sim.full.world import World
 from chaos.sim.machines.clock import VirtualTime, collecting_later, probe_scheduler, run_virtually
 from chaos.sim.result import SeedResult
 from chaos.sim.scenario import Scenario, draw_schedule
 from chaos.workloads.catalogue import SIMULATED, WORKLOADS
 
+_SYSTEMS: Final[dict[str, type[GroupSystem | ClusterSystem | TransferSystem]]] = {
+    "groups": GroupSystem,
+    "cluster": ClusterSystem,
+    "transfers": TransferSystem,
+}
 TOTALS = (
     "delivered",
     "elections",
@@ -80,12 +86,12 @@ def run_scenario(scenario: Scenario, *, keep_trace: bool = False, until: float |
     plan = scenario.plan
     assert isinstance(plan, FullPlan)
     world: World | None = None
-    system: GroupSystem | ClusterSystem | None = None
+    system: GroupSystem | ClusterSystem | TransferSystem | None = None
 
     async def main(time: VirtualTime) -> None:
         nonlocal world, system
         world = World(plan, time, keep_trace=keep_trace)
-        system = GroupSystem(world) if plan.kind == "groups" else ClusterSystem(world)
+        system = _SYSTEMS[plan.kind](world)
         with world.checking_boundaries():
             await run_phases(world, system, scenario.faults, until)
 
