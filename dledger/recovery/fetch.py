@@ -43,6 +43,8 @@ RESPONSE_BYTES_MAX = 12 * 1024 * 1024
 """The size limit of any response. It is large enough for the largest entry, or for a list of about 100,000 segments."""
 PER_PEER_MAX = 4
 """The maximum number of queued requests per peer."""
+BURST_SECONDS = 0.020
+"""How much lost time the rate limit makes up for, after a slow read or a late timer."""
 SILENT_SECONDS_MAX = 10.0
 """A fetch times out if the next piece of its response takes longer than this."""
 LEASE_SECONDS = 600.0
@@ -394,11 +396,11 @@ class FetchServer:
                 return
 
     async def _rate_limit(self, nbytes: int) -> None:
-        now = self._monotonic()
-        if self._next_send_at > now:
+        if self._next_send_at > self._monotonic():
             await self._env.clock.sleep_until(self._next_send_at)
-            now = self._monotonic()
-        self._next_send_at = max(now, self._next_send_at) + nbytes * self._seconds_per_byte
+        self._next_send_at = (
+            max(self._monotonic() - BURST_SECONDS, self._next_send_at) + nbytes * self._seconds_per_byte
+        )
 
 
 @define

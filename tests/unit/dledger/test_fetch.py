@@ -100,6 +100,23 @@ async def test_answers_come_back_whole_and_at_the_agreed_rate(tmp_path: Path) ->
         nursery.cancel_scope.cancel()
 
 
+async def test_the_time_to_read_a_response_does_not_lower_the_rate(tmp_path: Path) -> None:
+    class SlowShelf(Shelf):
+        async def respond(self, peer: str, fetch: Fetch) -> FetchResponse:
+            await trio.sleep(0.012)
+            return await super().respond(peer, fetch)
+
+    async with members(tmp_path) as found, trio.open_nursery() as nursery:
+        await connected(found)
+        client = joined(found[0], Shelf(b""), nursery)
+        joined(found[1], SlowShelf(bytes(1 << 20)), nursery, rate=50_000_000)
+        started = trio.current_time()
+        for _ in range(30):
+            assert (await client.ask("n1", FetchKind.CHUNK, 1, 2, 3)).is_ok
+        assert 48e6 < (30 << 20) / (trio.current_time() - started) < 52e6
+        nursery.cancel_scope.cancel()
+
+
 async def test_a_peer_that_the_group_waits_for_is_served_without_throttling(tmp_path: Path) -> None:
     async with members(tmp_path) as found, trio.open_nursery() as nursery:
         await connected(found)
