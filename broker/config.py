@@ -69,7 +69,7 @@ class BrokerConfig(StartupSettings, ChangeableSettings, RuntimeSettings):
     offsets_interval_ms: int = 200
     lock_lease_ms: int = 60_000
     queue_flush_interval_ms: int = 1_000
-    queue_flush_bytes: int = 32_768
+    queue_flush_bytes: int = 65_536
     queue_file_units: int = 300_000
     open_queue_files: int = 256
     index_segment_keys: int = field(default=65_536, validator=validators.ge(16))

@@ -1,7 +1,7 @@
 """ConsumeQueues: per-queue lists of 20-byte index entries ("units") that point to messages in the log.
 
 Writing: units are appended in memory when their log entry is applied, so only committed messages are visible. A queue's
-unwritten units (its "tail") are written to its files by a thread every second, or when they reach 32 KiB. With
+unwritten units (its "tail") are written to its files by a thread every second, or when they reach 64 KiB. With
 thousands of active queues, writing a few units to every file would cost too much. Short tails then stay in memory and
 are saved inside checkpoints.
 
@@ -77,7 +77,7 @@ class QueueTable:
         files: Files,
         data_dir: str,
         *,
-        flush_bytes: int = 32_768,
+        flush_bytes: int = 65_536,
         file_units: int = 300_000,
         open_files: int = 256,
         log: LogReader | None = None,
