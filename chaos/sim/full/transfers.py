@@ -148,8 +148,9 @@ class TransferSystem(ServerSystem):
         if reason == TIMEOUT:  # or the brokers' retry timers would be in step with the transfer's
             await trio.sleep(SPARSE_SECONDS)
         for pipeline in pipelines:
+            share = self._rng.choice((0.0, ONEWAY_SHARE))  # one-way sends have their own backpressure
             for _ in range(self._rng.choice(BURSTS)):
-                pipeline.send(is_oneway=self._rng.random() < ONEWAY_SHARE)
+                pipeline.send(is_oneway=self._rng.random() < share)
         if reason == TIMEOUT:
             await trio.sleep(0.9 * core.config.election_timeout_min)
             self._is_sparse = False
