@@ -13,7 +13,7 @@ from statistics import fmean, median_low
 from typing import Final
 
 from dledger.disk_health import Hysteresis
-from quorate.runtime.node_health import Health
+from quorate.runtime.node_health import FROM_LOAD, Health
 
 RATIO: Final = 4
 MARGIN_SECONDS: Final = 0.010
@@ -87,7 +87,7 @@ class HealthRule:
         """Return this member's delay as a multiple of the highest that is tolerable next to `other`."""
         ours, theirs = own.delays(is_sync=self._is_sync), other.delays(is_sync=self._is_sync)
         causes = [cause for cause in ours if cause in theirs]
-        from_load = sum(ours[cause] for cause in causes if cause in ("loop", "network")) if own.is_busy else 0.0
+        from_load = sum(ours[cause] for cause in causes if cause in FROM_LOAD) if own.is_busy else 0.0
         delay = sum(ours[cause] for cause in causes) - min(from_load, BUSY_SECONDS)
         return delay / (RATIO * sum(theirs[cause] for cause in causes) + MARGIN_SECONDS)
 

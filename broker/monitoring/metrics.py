@@ -164,11 +164,14 @@ def _position_families(statistics: GroupStatistics, labels: Labels) -> Iterator[
         ("loop_saturation", "Fraction of the last second spent on Raft work.", statistics.loop_saturation),
         ("disk_ok", "0 while the disk fails, is full or stalls.", statistics.disk_ok),
         ("disk_slow", "1 while writes go through a thread because one was slow.", statistics.is_disk_slow),
+        ("slow", "1 while this node is much slower than another voter.", statistics.health.is_slow),
         ("disk_usage_ratio", "Used fraction of the file system.", statistics.disk_usage),
         ("voters", "Members that vote.", len(statistics.members)),
         ("learners", "Members that replicate but do not vote.", len(statistics.learners)),
     ):
         yield gauge(f"dledger_{name}", text, labels, value)
+    delays = sorted(by_label(statistics.health.delays()))
+    yield gauges("dledger_delay_seconds", "Recent delay of this node; absent if unknown.", labels, ["cause"], delays)
 
 
 def _peer_families(statistics: GroupStatistics, labels: Labels) -> Iterator[Metric]:

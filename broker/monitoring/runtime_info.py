@@ -142,6 +142,7 @@ def _raft(broker: BrokerContext) -> dict[str, str]:
         "raftEndPosition": str(statistics.end_position),
         "raftPeers": msgspec.json.encode(peers).decode(),
         "raftHeldBy": msgspec.json.encode(held_by(broker)).decode(),
+        "raftHealth": msgspec.json.encode(statistics.health).decode(),
         "raftState": statistics.state,
         "raftWaitsFor": statistics.waits_for,
         "raftMembers": ";".join(statistics.members),

@@ -136,6 +136,7 @@ def _row(one: NodeStatus, security: SecurityStatus | None) -> dict[str, Any]:
     """Return a node's status as a JSON object. The Raft fields are omitted for a name server."""
     row = attrs.asdict(one, filter=attrs.filters.exclude("is_ready"))
     row["held_by"] = msgspec.to_builtins(one.held_by)
+    row["health"] = msgspec.to_builtins(one.health)
     row |= {"security": None if security is None else attrs.asdict(security)}
     if one.kind == "namesrv":
         return {key: row[key] for key in ("name", "kind", "listen", "state", "reason", "problem", "security")}
@@ -173,5 +174,7 @@ def _print_tables(statuses: list[NodeStatus]) -> None:
             click.echo(f"{one.name} {one.progress}")
         if one.problem is not None:
             click.echo(f"{one.name} {one.problem}")
+        if one.health is not None and one.health.causes:
+            click.echo(f"{one.name} has delays: {one.health.text}")
         if one.is_leader and one.held_by is not None:
             click.echo(f"{one.group}: {one.held_by.text}")

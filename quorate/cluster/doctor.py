@@ -29,6 +29,12 @@ CLOCKS_APART_S_MAX = 5.0
 """The largest clock skew between nodes that causes no warning. The measurement itself can be off by up to 2 s."""
 GROUPS_NAMED_MAX = 10
 CHECK_HOSTS = "check the nodes' services and logs on their hosts, and the network"
+DELAYS = {
+    "write": ("a write to its disk takes", "check the disk, and what else uses it"),
+    "sync": ("a sync of its disk takes", "check the disk, and what else uses it"),
+    "loop": ("it lacks CPU: its event loop is late by", "check its CPU quota, and what else runs on its host"),
+    "network": ("its network loses or delays full-sized packets, on average by", "check for packet loss, and the MTU"),
+}
 HANDSHAKE_ADVICE = (
     "give all nodes the same cluster.toml, including `secret` in [cluster], and restart the node whose file differed"
 )
@@ -464,7 +470,18 @@ def _node_problems(about: str, report: RaftReport) -> Iterator[Finding]:
         )
     if report.open_files_max is not None and report.open_files_max < DESCRIPTORS_NEEDED:
         yield _low_file_limit(about, "it", report.open_files_max)
-    if report.is_disk_slow:
+    yield from _check_delays(about, report)
+
+
+def _check_delays(about: str, report: RaftReport) -> Iterator[Finding]:
+    health = report.health
+    verdict = "is much slower than another voter: " if health.is_slow else ""
+    for cause in health.causes:
+        text, next_step = DELAYS[cause]
+        yield Finding(about, "warning", f"{verdict}{text} {health.delays()[cause] * 1000:,.0f} ms", next_step)
+    if health.causes:
+        return  # the figures below are wall-clock times, which any of these causes inflates
+    if report.is_disk_slow and health.write is None:
         yield Finding(about, "warning", "recent writes to its disk were slow")
     if report.loop_saturation > SATURATION_MAX:
         share = f"{report.loop_saturation:.0%}"

@@ -16,6 +16,7 @@ import quorate
 from quorate._admin.requests import map_all
 from quorate._admin.units import duration, size
 from quorate.runtime.env import Env
+from quorate.runtime.node_health import Health
 
 ASK_WITHIN_S = 2.0
 
@@ -90,6 +91,7 @@ class RaftReport(msgspec.Struct, kw_only=True, frozen=True):
     disk_usage: float = 0.0
     disk_watermarks: tuple[float, float, float] = (1.0, 1.0, 1.0)
     is_disk_slow: bool = False
+    health: Health = Health()
     loop_saturation: float = 0.0
     vip_port: int | None = 0
     """None if another process has the port."""

@@ -19,6 +19,7 @@ from quorate._admin.requests import map_all
 from quorate.cluster.layout import RunningNode
 from quorate.cluster.raft_groups import ASK_WITHIN_S, HeldBy, RaftReport, with_cause
 from quorate.runtime.env import Env
+from quorate.runtime.node_health import Health
 
 CATCHING_UP_BYTES = 64 << 20
 """A follower that lags by more than this is shown as catching up. Normal lag under full load is a few MiB."""
@@ -78,6 +79,7 @@ class NodeStatus:
     messages_out: int | None = None
     group_uuid: str | None = None
     held_by: HeldBy | None = None
+    health: Health | None = None
     is_ready: bool = True
     """False until a node with the role of leader has applied the first log entry of its term."""
 
@@ -104,6 +106,8 @@ class NodeStatus:
             parts.append(str(self.log_state))
         elif self.recovering or self.log_state == "recovering":
             parts.append("recovering")
+        if self.health is not None and self.health.is_slow:
+            parts.append("slow")
         return ", ".join(parts)
 
 
@@ -125,6 +129,7 @@ def _report_in(info: Mapping[str, str]) -> RaftReport:
     fields |= {key: fields.get(key, "").replace(";", " ").split() for key in ("members", "learners")}
     peers = msgspec.json.decode(fields.get("peers", "{}"))
     fields["held_by"] = msgspec.json.decode(fields.get("held_by", "null"))
+    fields["health"] = msgspec.json.decode(fields.get("health", "{}"))
     fields["connected"] = {name: peer["connected"] for name, peer in peers.items()}
     fields["handshake_errors"] = {name: peer.get("handshake_error") for name, peer in peers.items()}
     return msgspec.convert(fields, RaftReport, strict=False)
@@ -151,6 +156,7 @@ def _from_runtime_info(node: RunningNode, info: Mapping[str, str]) -> NodeStatus
         messages_out=int(info["msgGetTotalTodayNow"]),
         group_uuid=raft.group_uuid,
         held_by=raft.held_by,
+        health=raft.health,
     )
     if not raft.members:
         return status

@@ -7,6 +7,10 @@ from typing import Annotated, Final
 import msgspec
 
 CAUSES: Final = {"write": "disk writes", "sync": "disk syncs", "loop": "event loop", "network": "network"}
+NOTABLE_SECONDS: Final = {"write": 0.010, "sync": 0.500, "loop": 0.025, "network": 0.010}
+"""The delays from which tools name a cause, even if the other members are no better."""
+FROM_LOAD: Final = ("loop", "network")
+"""The delays that a busy member has without any fault."""
 Seconds = Annotated[float, msgspec.Meta(ge=0, le=1e9)] | None
 
 
@@ -27,3 +31,16 @@ class Health(msgspec.Struct, frozen=True, rename={cause: f"{cause}_seconds" for 
         """Return the known delays that a send waits for, by cause. It waits for a sync only if `is_sync`."""
         found = {cause: getattr(self, cause) for cause in CAUSES if is_sync or cause != "sync"}
         return {cause: seconds for cause, seconds in found.items() if seconds is not None}
+
+    @property
+    def causes(self) -> list[str]:
+        """The causes that deserve an operator's attention. A slow member has at least one, if any delay is known."""
+        ratios = {cause: seconds / NOTABLE_SECONDS[cause] for cause, seconds in self.delays().items()}
+        notable = [cause for cause in ratios if ratios[cause] >= 1 and not (self.is_busy and cause in FROM_LOAD)]
+        return notable or sorted(ratios, key=ratios.__getitem__, reverse=True)[: self.is_slow]
+
+    @property
+    def text(self) -> str:
+        """All delays, such as "disk writes 20.0 ms, disk syncs unknown, ..."."""
+        known = {cause: f"{seconds * 1000:,.1f} ms" for cause, seconds in self.delays().items()}
+        return ", ".join(f"{name} {known.get(cause, 'unknown')}" for cause, name in CAUSES.items())

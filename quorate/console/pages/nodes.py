@@ -126,6 +126,7 @@ async def node(visit: Visit) -> Data:
         "address": address,
         "reason": reason,
         "report": {key: value for key, value in report.items() if key != "settings"},
+        "delays": None if broker is None else broker.raft.health,
         "health": {check: health[check] for check in CHECKS if check in health} if health else {},
         "settings": [each for each in _settings(broker, survey) if visit.matches(each.name, each.description)],
         "properties": [

@@ -122,6 +122,11 @@ def test_a_power_loss_says_what_may_be_missing() -> None:
         ({"disk_usage": 0.86}, "bad", "the oldest messages are deleted"),
         ({"disk_usage": 0.76}, "warning", "without waiting for delete_hour"),
         ({"is_disk_slow": True}, "warning", "slow"),
+        ({"health": {"write_seconds": 0.02}}, "warning", "a write to its disk takes 20 ms"),
+        ({"health": {"sync_seconds": 3.0}}, "warning", "a sync of its disk takes 3,000 ms"),
+        ({"health": {"network_seconds": 0.04}}, "warning", "loses or delays full-sized packets"),
+        ({"health": {"loop_seconds": 0.04}, "is_disk_slow": True, "loop_saturation": 0.9}, "warning", "lacks CPU"),
+        ({"health": {"loop_seconds": 0.02, "write_seconds": 0.0, "is_slow": True}}, "warning", "voter: it lacks CPU"),
         ({"vip_port": None}, "warning", "VIP port (2 below"),
         ({"open_files_max": 1024}, "warning", "it may open 1024 files, of which a broker reserves 512"),
         ({"loop_saturation": 0.9}, "warning", "90%"),
@@ -131,6 +136,10 @@ def test_each_trouble_of_a_node(changes: dict[str, Any], level: str, text: str) 
     (found,) = troubles(node(0, leads=True), node(1, **changes), node(2))
     assert (found.about, found.level) == ("broker-a/n1", level)
     assert text in found.text
+
+
+def test_the_delays_of_a_busy_node_are_no_trouble() -> None:
+    assert not troubles(node(0, leads=True, health={"loop_seconds": 0.1, "is_busy": True}), node(1), node(2))
 
 
 def test_peers_that_lag_or_are_cut_off() -> None:

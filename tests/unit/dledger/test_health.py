@@ -1,0 +1,89 @@
+"""The rule that compares a member's delays with those of the other voters."""
+
+from __future__ import annotations
+
+from itertools import pairwise
+
+import pytest
+
+from dledger.health import KEPT_SECONDS, PAUSE_SECONDS_MAX, RECOVERY_SECONDS, Delay, HealthRule, attribute
+from quorate.runtime.node_health import Health
+
+
+def health(*, is_busy: bool = False, is_slow: bool = False, **delays: float | None) -> Health:
+    usual = {"write": 0.0001, "sync": 0.002, "loop": 0.0005, "network": 0.0002}
+    return Health(**{**usual, **delays}, is_busy=is_busy, is_slow=is_slow)
+
+
+def verdicts(rule: HealthRule, own: Health, other: Health, start: int = 0, rounds: int = 10) -> list[bool]:
+    return [rule.update(now, own, {"n1": other}) for now in range(start, start + rounds)]
+
+
+@pytest.mark.parametrize("cause", ["write", "sync", "loop", "network"])
+def test_any_lasting_delay_makes_a_member_slow(cause: str) -> None:
+    own = health(is_busy=False, is_slow=False, **{cause: 0.04})
+    assert verdicts(HealthRule(is_sync=True), own, health()) == [False] * 3 + [True] * 7
+
+
+@pytest.mark.parametrize(
+    ("own", "other"),
+    [
+        pytest.param(health(write=0.1), health(write=0.06), id="all are slow"),
+        pytest.param(health(write=0.008), health(), id="the difference is small"),
+        pytest.param(health(sync=3.0), health(), id="no send waits for a sync"),
+        pytest.param(health(loop=0.1, network=0.1, is_busy=True), health(), id="it is the busiest"),
+        pytest.param(health(write=0.1), health(write=None), id="the other's delay is unknown"),
+        pytest.param(health(write=0.1), health(is_slow=True), id="the other was slow just now"),
+    ],
+)
+def test_a_member_is_not_slow_if(own: Health, other: Health) -> None:
+    assert not any(verdicts(HealthRule(is_sync=False), own, other))
+
+
+@pytest.mark.parametrize("own", [health(write=0.1, is_busy=True), health(network=0.5, is_busy=True)])
+def test_load_excuses_neither_a_slow_disk_nor_a_black_hole(own: Health) -> None:
+    assert verdicts(HealthRule(is_sync=False), own, health())[-1]
+
+
+def test_a_slow_member_recovers_only_well_below_the_limit_and_after_a_while() -> None:
+    rule = HealthRule(is_sync=False)
+    verdicts(rule, health(write=0.1), health())
+    assert all(verdicts(rule, health(write=0.009), health(), 10, 90))
+    assert rule.take_successor(100, ["n1"]) is None
+    assert verdicts(rule, health(), health(), 100, 30).index(False) == RECOVERY_SECONDS
+
+
+def test_the_successor_is_the_best_available_voter() -> None:
+    rule, voters = HealthRule(is_sync=False), {"n1": health(write=0.01), "n2": health(), "n3": health(write=0.09)}
+    for now in range(5):
+        rule.update(now, health(write=0.1), voters)
+    assert rule.take_successor(5, ["n3"]) is None
+    assert rule.take_successor(5, ["n1", "n2", "n3"]) == "n2"
+    assert rule.take_successor(10, ["n1", "n3"]) == "n1"
+
+
+def test_attempts_back_off_until_there_has_been_none_for_long() -> None:
+    rule = HealthRule(is_sync=False)
+    verdicts(rule, health(write=0.1), health())
+    attempts = [now for now in range(3000) if rule.take_successor(now, ["n1"])]
+    pauses = [later - earlier for earlier, later in pairwise(attempts)]
+    assert pauses == [4, 8, 16, 32, 64, 128, 256, 512, *[PAUSE_SECONDS_MAX] * 3]
+    assert [now for now in range(9000, 9006) if rule.take_successor(now, ["n1"])] == [9000, 9004]
+
+
+def test_a_delay_ignores_short_stalls_and_is_unknown_without_recent_samples() -> None:
+    delay, estimates = Delay(), []
+    for now, sample in enumerate([0.001, 0.001, 0.001, 5.0, 5.0, 0.001]):
+        delay.samples.append(sample)
+        estimates.append(delay.end_round(now))
+    assert estimates == [None, None, 0.001, 0.001, 0.001, 0.001]
+    assert delay.end_round(KEPT_SECONDS + 4) is None
+
+
+def test_a_delay_is_blamed_on_its_cause_alone() -> None:
+    assert attribute(0.06, 0.07, 0.04, 0.05, writes_block=False).causes == ["loop"]
+    assert attribute(0.02, 0.03, 0.035, 0.05, writes_block=True).causes == ["write"]
+
+
+def test_an_unknown_delay_is_shown_as_unknown() -> None:
+    assert Health(loop=0.0012).text == "disk writes unknown, disk syncs unknown, event loop 1.2 ms, network unknown"
