@@ -1,7 +1,7 @@
 """Decides whether a member is slow, by comparing its delays with those of the other voters. Performs no I/O.
 
 There is one rule for every cause: a member adds up the delays that a send would suffer if it led, and is slow if that
-sum stays far above the best other voter's. See docs/decisions/0022-health-is-relative.md.
+sum stays far above the best other voter's. See docs/decisions/0021-health-is-relative.md.
 """
 
 from __future__ import annotations

@@ -29,6 +29,7 @@ Commands:
     add / promote / remove NODE MEMBER    propose at a leader: a new learner, a learner to vote, a member to go
     read NODE TOKEN              ask for a read by index
     disk NODE bad|good           its disk stalls, or works again
+    slow [NODE...]               all nodes learn that these members are slow
     trim NODE INDEX              its log is forgotten up to INDEX, as by retention
     install NODE PEER INDEX      NODE has fetched PEER's closed segments up to INDEX, and starts with them
     restart NODE                 with log and hard state only
@@ -50,7 +51,7 @@ from attrs import evolve
 from dledger.core import effects as fx
 from dledger.core import messages as msg
 from dledger.core.config import RaftConfig
-from dledger.core.events import AcceptLoss, DiskState, Transfer
+from dledger.core.events import AcceptLoss, DiskState, SlowMembers, Transfer
 from dledger.core.log import MemoryLog
 from dledger.core.membership import AddLearner, Change, Members, Promote, Remove
 from dledger.core.types import Entry, EntryType, HardState, Role
@@ -253,6 +254,10 @@ class Script:
 
     def _disk(self, name: str, state: str) -> None:
         self.group[name].step(DiskState(self.group.now, state == "good"))
+
+    def _slow(self, *names: str) -> None:
+        for node in self.group.members.values():
+            node.step(SlowMembers(self.group.now, frozenset(names)))
 
     def _trim(self, name: str, index: str) -> None:
         self.group[name].log.trim(int(index))

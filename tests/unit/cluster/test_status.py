@@ -47,6 +47,7 @@ def test_a_healthy_node_is_its_role_alone() -> None:
     ("changes", "standing"),
     [
         ({"raftRecovering": "true"}, "follower, recovering"),
+        ({"raftHealth": '{"loop_seconds": 0.04, "is_slow": true}'}, "follower, slow"),
         ({"raftState": "installing", "raftRecovering": "true"}, "follower, installing"),
         ({"raftState": "repairing", "raftMembers": ""}, "follower, repairing"),
         ({"raftState": "recovering", "raftMembers": ""}, "follower, recovering"),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 from typing import Any
 
@@ -98,6 +99,12 @@ async def test_a_broker_of_the_previous_release_shows_what_it_can(
         assert "only one node" in (await web.get("/nodes")).text
         assert "reports only RocketMQ properties" in (await web.get("/node?name=broker-a/n0")).text
         assert "brokerName broker-a" in (await web.get("/node?name=broker-a/n0&tab=properties")).text
+
+
+async def test_the_node_page_shows_delays_and_what_is_unknown(tmp_path: Path) -> None:
+    async with whole_cluster(tmp_path) as (mq, namesrv, _), console_of(mq.env, namesrv) as web:
+        await trio.sleep(5)
+        assert re.search(r"event loop [\d.]+ ms, network unknown", (await web.get("/node?name=broker-a/n0")).text)
 
 
 async def test_only_an_administrator_sees_the_users_of_clients(tmp_path: Path) -> None:
