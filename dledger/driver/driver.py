@@ -158,8 +158,7 @@ class Driver:
         self._health = self._new_health_monitor()
         self._reads = Reads()
         self._role_log = RoleLog(log, self._monotonic)
-        self.role = self.core.role
-        self.term = self.core.term
+        self.role, self.term = self.core.role, self.core.term
         self.leader_id: str | None = None
         self.is_ready = False
         """Whether this node is the leader and has applied the no-op entry that starts its term. Its state machine then
@@ -834,7 +833,7 @@ class Driver:
         """Fail requests that have waited too long, update metrics, and queue an event if the disk's health changed."""
         self._housekeeping_from = now + HOUSEKEEPING_SECONDS / 2
         self.applier.orphan_before(now - self._config.orphan_after_ms / 1000)
-        self._health.watch_commits(now)
+        self._health.watch_replication(now)
         if now >= self._samples_from:
             self._samples_from = now + HOUSEKEEPING_SECONDS
             self.saturation.update(now)

@@ -61,9 +61,9 @@ class HealthMonitor:
         self._alert_until = self._busy_until = 0.0
         self._awaited_index = 0
 
-    def watch_commits(self, now: float) -> None:
-        """Sample more often if an entry has stayed uncommitted since the last call. Call this a few times a second."""
-        if self._core.commit_index < self._awaited_index:
+    def watch_replication(self, now: float) -> None:
+        """Sample more often if a follower still lacks an entry that existed at the last call, a moment ago."""
+        if any(each.inflight and each.written < self._awaited_index for each in self._core.progress.values()):
             self._alert_until = now + ALERT_SECONDS
         self._awaited_index = self._core.last_index
 
