@@ -1,7 +1,7 @@
 """Decides whether a member is slow, by comparing its delays with those of the other voters. Performs no I/O.
 
-There is one rule for every cause: a member adds up the delays that a send would suffer if it led, and is slow if that
-sum stays far above the best other voter's. See docs/decisions/0021-health-is-relative.md.
+There is one rule for every cause: a member adds up the delays that a send would suffer if it led, and is slow if they
+stay far above those of another voter. See docs/decisions/0021-health-is-relative.md.
 """
 
 from __future__ import annotations
@@ -17,10 +17,12 @@ from quorate.runtime.node_health import FROM_LOAD, Health
 
 RATIO: Final = 4
 MARGIN_SECONDS: Final = 0.010
-"""A member is much worse than another if its delay exceeds RATIO times the other's by this much."""
+TOTAL_RATIO: Final = 1.5
+"""A member is much worse than another if its delays exceed RATIO times the other's by MARGIN_SECONDS, cause by cause,
+and its total exceeds TOTAL_RATIO times the other's by as much. A delay that both have thus hides no other."""
 BUSY_SECONDS: Final = 0.250
 """How much of a busy member's event-loop and network delay is put down to its load, which any leader would have."""
-SLOW_AFTER_ROUNDS: Final = 4
+SLOW_AFTER_ROUNDS: Final = 5
 RECOVERY_SECONDS: Final = 15.0
 PAUSE_SECONDS_MIN: Final = 4.0
 PAUSE_SECONDS_MAX: Final = 600.0
@@ -88,8 +90,11 @@ class HealthRule:
         ours, theirs = own.delays(is_sync=self._is_sync), other.delays(is_sync=self._is_sync)
         causes = [cause for cause in ours if cause in theirs]
         from_load = sum(ours[cause] for cause in causes if cause in FROM_LOAD) if own.is_busy else 0.0
-        delay = sum(ours[cause] for cause in causes) - min(from_load, BUSY_SECONDS)
-        return delay / (RATIO * sum(theirs[cause] for cause in causes) + MARGIN_SECONDS)
+        excused = min(from_load, BUSY_SECONDS)
+        unusual = sum(max(0.0, ours[cause] - RATIO * theirs[cause]) for cause in causes) - excused
+        total = sum(ours[cause] for cause in causes) - excused
+        tolerable = TOTAL_RATIO * sum(theirs[cause] for cause in causes) + MARGIN_SECONDS
+        return min(unusual / MARGIN_SECONDS, total / tolerable)
 
     def take_successor(self, now: float, available: Container[str]) -> str | None:
         """Return the voter to which this leader should transfer leadership now, if any.

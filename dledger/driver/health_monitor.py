@@ -1,7 +1,7 @@
 """Samples a member's delays, and acts on the verdict of `dledger.health`.
 
-Samples are taken once per round, which lasts a second. While any delay is noticeable they are taken twenty times as
-often, because packet loss and a starved process delay only some of them. Sends are not timed for this.
+Samples are taken once per round, which lasts a second. While any member notices a delay they are taken twenty times
+as often, because packet loss and a starved process delay only some of them. Sends are not timed for this.
 """
 
 from __future__ import annotations
@@ -63,9 +63,14 @@ class HealthMonitor:
 
     def watch_replication(self, now: float) -> None:
         """Sample more often if a follower still lacks an entry that existed at the last call, a moment ago."""
-        if any(each.inflight and each.written < self._awaited_index for each in self._core.progress.values()):
-            self._alert_until = now + ALERT_SECONDS
-        self._awaited_index = self._core.last_index
+        core, awaited = self._core, self._awaited_index
+        if any(each.inflight and each.written < awaited for each in core.progress.values()):
+            self._alert(now)
+        self._awaited_index = core.last_index
+
+    def _alert(self, now: float) -> None:
+        self._alert_until = now + ALERT_SECONDS
+        self._peers.health = replace(self._peers.health, is_alert=True)
 
     async def run(self) -> None:
         clock, store = self._clock, self._store
@@ -73,7 +78,9 @@ class HealthMonitor:
             began, cpu_seconds, position = clock.monotonic(), clock.cpu_seconds(), store.position_end
             now = began
             while now < began + ROUND_SECONDS:
-                is_alert = self._busy_until <= now < self._alert_until
+                members = self._peers.health, *self._peers.reports().values()
+                # Under load, only delays that every sample shows count, so more samples would be wasted CPU time.
+                is_alert = any(each.is_alert for each in members) and not any(each.is_busy for each in members)
                 now = await self._sample(ALERT_SAMPLE_SECONDS if is_alert else ROUND_SECONDS)
             cpu_share = (clock.cpu_seconds() - cpu_seconds) / (now - began)
             if cpu_share >= BUSY_CPU_SHARE or store.position_end - position >= BUSY_BYTES_PER_SECOND * (now - began):
@@ -103,14 +110,14 @@ class HealthMonitor:
         reports = peers.reports()
         seen = [self._loop.samples, *(peers.probers[name].delay.samples for name in reports if name in peers.probers)]
         if any(sample > 2 * MARGIN_SECONDS for samples in seen for sample in samples):
-            self._alert_until = now + ALERT_SECONDS
+            self._alert(now)
         links = {name: prober.delay.end_round(now) for name, prober in peers.probers.items()}
         known = sorted(delay for name in voters if (delay := links.get(name)) is not None)
         needed = majority(len(voters) + 1) - 1
         network = known[needed - 1] if 0 < needed <= len(known) else None
         write, sync, loop = (delay.end_round(now) for delay in (self._write, self._sync, self._loop))
         own = attribute(write, sync, loop, network, writes_block=not self._store.is_slow)
-        own = replace(own, is_busy=now < self._busy_until)
+        own = replace(own, is_busy=now < self._busy_until, is_alert=now < self._alert_until)
         is_slow = self._rule.update(now, own, {name: reports[name] for name in voters if name in reports})
         if is_slow != peers.health.is_slow:
             delays = {cause: round(seconds, 4) for cause, seconds in own.delays(is_sync=is_sync).items()}

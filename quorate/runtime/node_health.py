@@ -25,6 +25,8 @@ class Health(msgspec.Struct, frozen=True, rename={cause: f"{cause}_seconds" for 
     """How much longer than at best a full-sized message takes to a majority of the voters and back."""
     is_busy: bool = False
     """Whether the member has enough work to explain a delay of its event loop and its links."""
+    is_alert: bool = False
+    """Whether the member has just noticed a delay. All members then sample more often, to stay comparable."""
     is_slow: bool = False
 
     def delays(self, *, is_sync: bool = True) -> dict[str, float]:

@@ -32,14 +32,15 @@ class Sickness:
         await trio.sleep_until(SICK_FROM_SECONDS)
         leader = self._system.leader()
         followers = [name for name in plan.members if name != leader]
-        names = {"leader": [leader], "follower": followers[:1], "all": plan.members, "none": []}[plan.sick]
+        leaders = [name for name in plan.members if name == leader]
+        names = {"leader": leaders, "follower": followers[:1], "all": leaders + followers, "none": []}[plan.sick]
         begin: dict[str, Callable[[str], None]] = {
             SLOW_WRITES: self._slow_writes,
             STARVED: self._starve,
             PACKET_LOSS: self._lose_packets,
             BLACK_HOLE: self._drop_large_packets,
         }
-        for name in filter(None, names):
+        for name in names:
             world.note("!!", f"{name} is sick: {plan.sickness}")
             world.faults_applied[plan.sickness] += 1
             begin[plan.sickness](name)

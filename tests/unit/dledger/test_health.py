@@ -22,13 +22,14 @@ def verdicts(rule: HealthRule, own: Health, other: Health, start: int = 0, round
 @pytest.mark.parametrize("cause", ["write", "sync", "loop", "network"])
 def test_any_lasting_delay_makes_a_member_slow(cause: str) -> None:
     own = health(is_busy=False, is_slow=False, **{cause: 0.04})
-    assert verdicts(HealthRule(is_sync=True), own, health()) == [False] * 3 + [True] * 7
+    assert verdicts(HealthRule(is_sync=True), own, health()) == [False] * 4 + [True] * 6
 
 
 @pytest.mark.parametrize(
     ("own", "other"),
     [
         pytest.param(health(write=0.1), health(write=0.06), id="all are slow"),
+        pytest.param(health(write=0.05), health(network=0.05), id="the other is as slow for another reason"),
         pytest.param(health(write=0.008), health(), id="the difference is small"),
         pytest.param(health(sync=3.0), health(), id="no send waits for a sync"),
         pytest.param(health(loop=0.1, network=0.1, is_busy=True), health(), id="it is the busiest"),
@@ -43,6 +44,10 @@ def test_a_member_is_not_slow_if(own: Health, other: Health) -> None:
 @pytest.mark.parametrize("own", [health(write=0.1, is_busy=True), health(network=0.5, is_busy=True)])
 def test_load_excuses_neither_a_slow_disk_nor_a_black_hole(own: Health) -> None:
     assert verdicts(HealthRule(is_sync=False), own, health())[-1]
+
+
+def test_a_delay_that_all_share_hides_no_other() -> None:
+    assert verdicts(HealthRule(is_sync=True), health(sync=0.02, network=0.04), health(sync=0.02))[-1]
 
 
 def test_a_slow_member_recovers_only_well_below_the_limit_and_after_a_while() -> None:
