@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from dledger.config import GroupConfig
 from dledger.core.quorum import majority
 from dledger.core.raft import Raft
-from dledger.health import MARGIN_SECONDS, Delay, HealthRule, attribute
+from dledger.health import Delay, HealthRule, attribute
 from dledger.metrics import GroupMetrics
 from dledger.store.log_store import LogStore
 from dledger.transport.peers import Peers
@@ -23,10 +23,14 @@ from quorate.runtime.node_health import Health
 
 ROUND_SECONDS = 1.0
 ALERT_SAMPLE_SECONDS = 0.05
-ALERT_SECONDS = 5.0
+ALERT_SECONDS = 2.0
+LATE_TIMER_SECONDS = 0.040
+LATE_PROBE_SECONDS = 0.150
+"""A sample this long starts an alert. Ordinary scheduling delays stay below, and a retransmission timeout is above."""
+BUSY_FOR_SECONDS = 5.0
 BUSY_CPU_SHARE = 0.25
 BUSY_BYTES_PER_SECOND = 2_000_000
-"""A member is busy for ALERT_SECONDS after a round in which its CPU usage or the growth of its log was this high."""
+"""A member is busy for BUSY_FOR_SECONDS after a round in which its CPU usage or its log's growth was this high."""
 
 
 class HealthMonitor:
@@ -84,7 +88,7 @@ class HealthMonitor:
                 now = await self._sample(ALERT_SAMPLE_SECONDS if is_alert else ROUND_SECONDS)
             cpu_share = (clock.cpu_seconds() - cpu_seconds) / (now - began)
             if cpu_share >= BUSY_CPU_SHARE or store.position_end - position >= BUSY_BYTES_PER_SECOND * (now - began):
-                self._busy_until = now + ALERT_SECONDS
+                self._busy_until = now + BUSY_FOR_SECONDS
             self._end_round(now)
 
     async def _sample(self, seconds: float) -> float:
@@ -108,8 +112,8 @@ class HealthMonitor:
         core, peers = self._core, self._peers
         voters, is_sync = core.membership.voting_peers, self._config.flush == "sync"
         reports = peers.reports()
-        seen = [self._loop.samples, *(peers.probers[name].delay.samples for name in reports if name in peers.probers)]
-        if any(sample > 2 * MARGIN_SECONDS for samples in seen for sample in samples):
+        probes = [sample for name, each in peers.probers.items() if name in reports for sample in each.delay.samples]
+        if max(self._loop.samples) > LATE_TIMER_SECONDS or max(probes, default=0.0) > LATE_PROBE_SECONDS:
             self._alert(now)
         links = {name: prober.delay.end_round(now) for name, prober in peers.probers.items()}
         known = sorted(delay for name in voters if (delay := links.get(name)) is not None)
