@@ -185,6 +185,7 @@ class _Pending:
         "order",
         "payload",
         "respond_until",
+        "wait_s",
         "wait_until",
     )
 
@@ -197,8 +198,8 @@ class _Pending:
         self.nbytes = len(payload[1]) + len(payload[2])
         self.order = order
         """Arrival sequence number, which keeps retried operations in order."""
-        wait_s, budget_s = (LEADER_WAIT_S, BUDGET_S) if operation is None else operation.time_limits_s
-        self.wait_until = arrived + wait_s
+        self.wait_s, budget_s = (LEADER_WAIT_S, BUDGET_S) if operation is None else operation.time_limits_s
+        self.wait_until = arrived + self.wait_s
         self.respond_until = arrived + budget_s
         self.maybe_done = False
         """True if a former leader may have executed the request. An error must then report "outcome unknown"."""
@@ -342,7 +343,7 @@ class Forwarder:
         self._former_until: float | None = None
         """While a former leader's responses are awaited, the time at which that ends."""
         self._is_failing = False
-        """Whether requests time out. Backpressure would then only delay the errors."""
+        """Whether sends time out. Backpressure would then only delay the errors."""
         self._queued: deque[_Pending] = deque()
         self._queued_bytes = 0
         self._held: deque[_Pending] = deque()
@@ -352,6 +353,7 @@ class Forwarder:
         self._in_flight: dict[int, _Pending | _SentBatch] = {}
         self.in_flight = 0
         """The number of forwarded requests that await a response."""
+        self._sends_in_flight = 0
         self._in_flight_bytes = 0
         self._next_id = first_request_id(state.env.ids)
         self._arrivals = 0
@@ -410,14 +412,15 @@ class Forwarder:
         """Return whether a client's next send must pause because too many requests wait for the leader."""
         if (is_oneway or not self._is_failing) and (
             len(self._queued) >= CONGESTED_AT
-            or self.in_flight >= IN_FLIGHT_MAX // 2
+            or self._sends_in_flight >= IN_FLIGHT_MAX // 2
             or self._queued_bytes + self._in_flight_bytes >= QUEUED_BYTES_MAX // 2
         ):
             return True
         if not is_oneway or not self._window.is_full:
             return False
+        self._leader()  # a new leader gets a new window
         self._send_barrier_if_due()
-        return True
+        return self._window.is_full
 
     def is_caught_up(self) -> bool:
         """On a ready leader, execute the waiting requests. Return False if a new send would still overtake one."""
@@ -466,7 +469,7 @@ class Forwarder:
         A leader that has failed is disconnected, or has been silent for an election timeout, so it delays nothing.
         """
         raft, former = self._raft, self._route[0]
-        if raft.connections_to(former) is None or not (self._window or any(map(_is_send, self._in_flight.values()))):
+        if raft.connections_to(former) is None or not (self._window or self._sends_in_flight):
             return False
         if self._former_until is None:
             self._former_until = raft.heard_at(former) + raft.config.election_timeout_ms_min / 1000
@@ -561,6 +564,7 @@ class Forwarder:
     def _await_response(self, request_id: int, sent: _Pending | _SentBatch) -> None:
         self._in_flight[request_id] = sent
         self.in_flight += sent.count
+        self._sends_in_flight += sent.count * _is_send(sent)
         self._in_flight_bytes += sent.nbytes
         self._work.set()
 
@@ -570,6 +574,7 @@ class Forwarder:
         for request_id in request_ids:
             sent = self._in_flight.pop(request_id)
             self.in_flight -= sent.count
+            self._sends_in_flight -= sent.count * _is_send(sent)
             self._in_flight_bytes -= sent.nbytes
             if isinstance(sent, _SentBatch):
                 unanswered += [(sent.pending(index, operation), operation) for index, operation in sent.batch.split()]
@@ -631,7 +636,7 @@ class Forwarder:
                 break
         late = [request_id for request_id, sent in self._in_flight.items() if sent.respond_until <= now]
         for _pending, operation in self._take_in_flight(*late):
-            self._is_failing = True
+            self._is_failing |= operation.is_send
             operation.fail(_TIMED_OUT)
 
     def _release_held(self, now: float) -> None:
@@ -658,7 +663,8 @@ class Forwarder:
         """Fail the waiting operations that have timed out. Their timeouts differ, so the whole queue is scanned."""
         expired = [pending for pending in self._queued if pending.wait_until <= now]
         if expired:
-            self._is_failing = True
+            # A request with a shorter timeout than a send's expires in a transfer too.
+            self._is_failing |= any(each.wait_s >= LEADER_WAIT_S for each in expired)
             self._queued = deque(pending for pending in self._queued if pending.wait_until > now)
             for pending in expired:
                 self._queued_bytes -= pending.nbytes

@@ -215,7 +215,7 @@ class LostFiles:
                     raise InvariantBroken(f"{queue!r} lost the unit at {offset}, and the log has no such message")
                 at = (offset - first) * UNIT_BYTES
                 content[at : at + UNIT_BYTES] = units[offset]
-        await self._write(path, content, run_in_thread)
+        await self._write(queue, path, content, run_in_thread)
         return True
 
     async def _salvage(self, path: str, nbytes: int) -> tuple[bytearray, set[int]]:
@@ -242,8 +242,12 @@ class LostFiles:
             file.close()
         return content, missing
 
-    async def _write(self, path: str, content: bytearray, run_in_thread: Callable[..., Awaitable[Any]]) -> None:
-        """Write and sync a temporary file, then rename it to `path`."""
+    async def _write(
+        self, queue: QueueState, path: str, content: bytearray, run_in_thread: Callable[..., Awaitable[Any]]
+    ) -> None:
+        """Write and sync a temporary file, then rename it to `path`. Stop if the queue's topic has been deleted."""
+        if queue.gone:
+            return
         self._files.make_dirs(path.rpartition("/")[0])
         file = self._files.open(f"{path}.new", create=True)
         try:
@@ -252,7 +256,8 @@ class LostFiles:
             await file.sync()
         finally:
             file.close()
-        self._files.rename(f"{path}.new", path)
+        if not queue.gone:
+            self._files.rename(f"{path}.new", path)
 
     @staticmethod
     async def _units_of(

@@ -13,6 +13,7 @@ from attrs import evolve
 
 from broker.cluster import forwarding
 from broker.cluster.forwarding import BUDGET_S, LEADER_WAIT_S, QUEUED_REQUESTS_MAX
+from broker.consume.leader_checks import LeaderChecks, Position
 from broker.monitoring.metrics import metrics_page
 from broker.peer_messages import BARRIER
 from quorate._native import hot
@@ -170,6 +171,55 @@ async def test_sends_pause_while_many_wait_for_a_leader(two: Two) -> None:
     assert follower.conn.received() == []
 
 
+def sends_until_paused(rig: ProcessorRig, frames: list[Frame]) -> list[Frame]:
+    pauses = rig.conn.pauses
+    while frames and rig.conn.pauses == pauses:
+        frames = rig.router.on_frames(rig.conn, frames)
+    return frames
+
+
+def hand_over_to_n2(follower: ProcessorRig, monkeypatch: pytest.MonkeyPatch, silent_s: float = 0.0) -> None:
+    """Change the leader. The former one stays connected, and says nothing more."""
+    heard_at = follower.env.clock.monotonic() - silent_s
+    monkeypatch.setattr(follower.group, "config", evolve(follower.group.config, **TIMEOUTS))
+    monkeypatch.setattr(follower.group, "connections_to", lambda _peer: "connected")
+    monkeypatch.setattr(follower.group, "heard_at", lambda _peer: heard_at, raising=False)
+    follower.group.term += 1
+    follower.group.follow("n2")
+
+
+async def test_paused_one_way_sends_resume_if_the_former_leader_never_confirms_them(two, monkeypatch) -> None:
+    follower = two.follower
+    frame = follower.frame(RequestCode.SEND_MESSAGE_V2, send_ext(), b"x", oneway=True)
+    rest = sends_until_paused(follower, [frame] * 1000)
+    hand_over_to_n2(follower, monkeypatch)
+    follower.forwarder.pump()
+    assert rest and sends_until_paused(follower, rest) == rest
+    await trio.sleep(1)
+    assert not sends_until_paused(follower, rest)
+
+
+async def test_an_expired_leader_check_does_not_end_backpressure(two, monkeypatch) -> None:
+    follower = two.follower
+    follower.tell(RequestCode.SEND_MESSAGE_V2, send_ext(""), b"first")
+    hand_over_to_n2(follower, monkeypatch)
+    checks = LeaderChecks(follower.state, follower.forwarder, lambda *_: None)
+    assert checks.start_if_due(RigConnection(), Position("g", "T", 0, 0), lambda _move: None)
+    follower.forwarder.pump()
+    assert sends_until_paused(follower, [follower.frame(RequestCode.SEND_MESSAGE_V2, send_ext(""), b"x")] * 2000)
+    assert follower.conn.received() == []
+
+
+async def test_forwarded_long_polls_pause_no_send(two, monkeypatch) -> None:
+    monkeypatch.setattr(forwarding, "IN_FLIGHT_MAX", 10)
+    follower = two.follower
+    pop = {"consumerGroup": "g", "topic": "T", "queueId": -1, "maxMsgNums": 32, "invisibleTime": 60000}
+    for _ in range(6):
+        follower.tell(RequestCode.POP_MESSAGE, {**pop, "pollTime": 15000, "bornTime": 0}, conn=RigConnection())
+    assert follower.forwarder.in_flight == 6
+    assert not sends_until_paused(follower, [follower.frame(RequestCode.SEND_MESSAGE_V2, send_ext(), b"x")])
+
+
 async def test_in_an_outage_no_more_than_a_thousand_are_held(two: Two) -> None:
     two.follower.group.leader_id = None
     two.follower.tell(RequestCode.SEND_MESSAGE_V2, send_ext(), b"x", conn=RigConnection())
@@ -186,14 +236,10 @@ async def test_in_an_outage_no_more_than_a_thousand_are_held(two: Two) -> None:
 async def test_a_former_leader_is_awaited_until_it_has_been_silent_for_an_election_timeout(
     two: Two, monkeypatch: pytest.MonkeyPatch, silent_s: float
 ) -> None:
-    follower, heard_at = two.follower, two.follower.env.clock.monotonic()
-    monkeypatch.setattr(follower.group, "config", evolve(follower.group.config, **TIMEOUTS))
-    monkeypatch.setattr(follower.group, "connections_to", lambda _peer: "connected")
-    monkeypatch.setattr(follower.group, "heard_at", lambda _peer: heard_at, raising=False)
+    follower = two.follower
     follower.tell(RequestCode.SEND_MESSAGE_V2, send_ext(), b"first")
     await trio.sleep(silent_s)
-    follower.group.term += 1
-    follower.group.follow("n2")
+    hand_over_to_n2(follower, monkeypatch, silent_s)
     follower.tell(RequestCode.SEND_MESSAGE_V2, send_ext(), b"second")
     if silent_s < 1.0:
         assert all(peer == "n0" for peer, _payload in follower.group.sent)

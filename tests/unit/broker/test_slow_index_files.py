@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import pytest
 import trio
 
@@ -122,3 +124,21 @@ async def test_the_key_index_ignores_a_write_from_before_its_reset(tmp_path, is_
     await index.persist(interrupted(reset, is_before=is_before))
     await index.persist(trio.to_thread.run_sync)
     assert [index.lookup("T", key, 9, 0, 9) for key in ("old", "new")] == [[], [3, 1]]
+
+
+@either_order
+async def test_a_topic_can_be_deleted_while_its_queue_file_is_repaired(tmp_path, is_before):
+    log = SimpleNamespace(first_position=0, committed_position=0)
+    table = QueueTable(RealFiles(), str(tmp_path), file_units=10, log=log)
+    append(table, 0, 4)
+    table.flush()
+    queue = table.get("T", 0)
+    table.files._lose(queue, 0, table.files._path(queue, 0))
+
+    def delete():
+        table.stage_delete(b"T")
+        table.apply_delete("T")
+
+    await table.settle(interrupted(delete, is_before=is_before))
+    assert table.get("T", 0) is None and not (tmp_path / "T").exists()
+    table.close()
