@@ -406,6 +406,10 @@ class RaftGroup:
         if self._driver is not None and self._driver.role is Role.LEADER:
             self._driver.leadership.transfer(target)
 
+    def is_slow(self, name: str) -> bool:
+        """Return whether a member is much slower than another voter (`dledger.health`)."""
+        return self._driver is not None and name in self._driver.core.slow
+
     def postpone_preferred_leader(self) -> None:
         """Restart the period of stability after which a leader transfers leadership to a voter of higher priority."""
         if self._driver is not None:
@@ -421,6 +425,9 @@ class RaftGroup:
             await trio.lowlevel.checkpoint()
             return str(NotLeader(self.leader_id))
         driver = self._driver
+        if target in driver.core.slow and driver.core.successors(self._env.clock.monotonic()):
+            await trio.lowlevel.checkpoint()
+            return f"{target} is much slower than another voter; `quorate doctor` shows why"
         outcome = await self._outcome(lambda done: driver.leadership.transfer(target, done), TRANSFER_SECONDS_MAX)
         if outcome is None:  # this node has seen the higher term, but the new leader sends nothing until it is elected
             with self._env.clock.move_on_after(SUCCESSOR_SECONDS_MAX):

@@ -7,7 +7,7 @@ stay far above those of another voter. See docs/decisions/0021-health-is-relativ
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Container, Mapping
+from collections.abc import Mapping
 from math import inf
 from statistics import fmean, median_low
 from typing import Final
@@ -26,6 +26,9 @@ SLOW_AFTER_ROUNDS: Final = 5
 RECOVERY_SECONDS: Final = 15.0
 PAUSE_SECONDS_MIN: Final = 4.0
 PAUSE_SECONDS_MAX: Final = 600.0
+SLOW_FOR_PAUSES: Final = 8
+"""A member that has given up leadership counts as slow for this many pauses, up to PAUSE_SECONDS_MAX. Its fault may
+show only while it leads, and a priority would bring leadership back before it may act again."""
 ROUNDS_MIN: Final = 3
 ROUNDS_MAX: Final = 5
 KEPT_SECONDS: Final = 20.0
@@ -71,19 +74,21 @@ class HealthRule:
         self._is_sync = is_sync
         self._hysteresis = Hysteresis(RECOVERY_SECONDS)
         self._worse_rounds = 0
-        self._better: list[str] = []
-        """The voters that were much better in the latest round, the best first."""
+        self._better: dict[str, float] = {}
+        """The total delay of each voter that was much better in the latest round."""
         self._acted_at = -inf
         self._pause = 0.0
 
     def update(self, now: float, own: Health, voters: Mapping[str, Health]) -> bool:
         """Compare `own` with the current reports of the other voters, once per round. Return whether it is slow."""
         excess = {name: self._excess(own, other) for name, other in voters.items() if not other.is_slow}
-        self._better = sorted((name for name in excess if excess[name] > 1), key=lambda name: -excess[name])
+        better = (name for name in excess if excess[name] > 1)
+        self._better = {name: sum(voters[name].delays(is_sync=self._is_sync).values()) for name in better}
         is_good = max(excess.values(), default=0.0) < 0.5
         self._worse_rounds = 0 if is_good else self._worse_rounds + bool(self._better)
         is_bad = bool(self._better) and self._worse_rounds >= SLOW_AFTER_ROUNDS
-        return not self._hysteresis.update(now, is_good=is_good, is_bad=is_bad)
+        is_stable = self._hysteresis.update(now, is_good=is_good, is_bad=is_bad)
+        return not is_stable or now < self._acted_at + min(SLOW_FOR_PAUSES * self._pause, PAUSE_SECONDS_MAX)
 
     def _excess(self, own: Health, other: Health) -> float:
         """Return this member's delay as a multiple of the highest that is tolerable next to `other`."""
@@ -96,12 +101,14 @@ class HealthRule:
         tolerable = TOTAL_RATIO * sum(theirs[cause] for cause in causes) + MARGIN_SECONDS
         return min(unusual / MARGIN_SECONDS, total / tolerable)
 
-    def take_successor(self, now: float, available: Container[str]) -> str | None:
+    def take_successor(self, now: float, distances: Mapping[str, float]) -> str | None:
         """Return the voter to which this leader should transfer leadership now, if any.
 
-        Each attempt doubles the pause before the next one, until there has been none for twice the longest pause.
+        `distances` has the round-trip time to each available voter. Each attempt doubles the pause before the next one,
+        until there has been none for twice the longest pause.
         """
-        successor = next((name for name in self._better if name in available), None)
+        costs = {name: delay + distances[name] for name, delay in self._better.items() if name in distances}
+        successor = min(costs, key=costs.__getitem__, default=None)
         if successor is None or self._hysteresis.is_stable or now < self._acted_at + self._pause:
             return None
         is_repeated = now - self._acted_at < 2 * PAUSE_SECONDS_MAX

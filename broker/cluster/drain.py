@@ -81,7 +81,7 @@ class Drain:
         """If this node leads, start a transfer to a voter that is not stopping too."""
         if self._raft.is_ready_leader and survey.ready:
             priorities = self._raft.config.priorities
-            target = max(survey.ready, key=lambda peer: priorities.get(peer, 0))
+            target = max(survey.ready, key=lambda peer: (not self._raft.is_slow(peer), priorities.get(peer, 0)))
             self._state.log.info("transferring leadership", to=target)
             self._raft.transfer_leadership(target)
 

@@ -105,8 +105,8 @@ class DiskState(msgspec.Struct, frozen=True):
 
 
 class SlowMembers(msgspec.Struct, frozen=True):
-    """Names the members that are much slower than another voter (`dledger.health`). They are no target for a leadership
-    transfer, and let the others campaign first."""
+    """Names the members that are much slower than another voter (`dledger.health`). They are the last choice for a
+    leadership transfer, and let the others campaign first."""
 
     now: float
     names: frozenset[str]

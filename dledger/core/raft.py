@@ -238,8 +238,9 @@ class Raft:
         return self._transfers.slow
 
     def successors(self, now: float) -> list[str]:
-        """Return the voters that could take over from this leader at once."""
-        return [each.peer for each in self._transfers.ready_voters() if self._replication.is_alive(each.peer, now)]
+        """Return the voters that could take over from this leader at once, and are not slow."""
+        ready = (each.peer for each in self._transfers.ready_voters())
+        return [peer for peer in ready if peer not in self.slow and self._replication.is_alive(peer, now)]
 
     @property
     def reads_waiting(self) -> int:

@@ -4,7 +4,7 @@ A leader that must step down picks the most up-to-date voter. After 30 s of stab
 voter of higher priority, if that voter has been connected for 30 s, has nearly caught up and has a healthy disk. A
 leader whose disk is nearly full transfers to a voter with free space. A high priority also shortens a node's random
 delay before a campaign, but never deposes a leader. A slow member (`dledger.health`) is chosen only by a leader that
-must step down and has no other choice.
+must give up leadership and has no other choice.
 """
 
 from __future__ import annotations
@@ -145,8 +145,6 @@ class TransferManager:
             return f"a transfer to {self.transfer.target} is in progress"
         if target is not None and target not in voting_peers:
             return f"{target} is not another voter of this group"
-        if target in self.slow:
-            return f"{target} is much slower than another voter; `quorate doctor` shows why"
         if not voting_peers:
             return "there is no other voter"
         if target is None:
@@ -233,22 +231,23 @@ class TransferManager:
         wait = config.preferred_after * self._patience if has_space else config.election_timeout_max
         if now - self.undisturbed_since < wait:
             return
-        fit = [
-            each for each in self.ready_voters() if not has_space or now - since[each.peer] >= config.preferred_after
-        ]
-        target = preferred(fit, config.priorities, self._node_id) if has_space else best_successor(fit)
+        fit = self.ready_voters()
+        if has_space:
+            fit = [each for each in fit if each.peer not in self.slow]
+            fit = [each for each in fit if now - since[each.peer] >= config.preferred_after]
+        target = preferred(fit, config.priorities, self._node_id) if has_space else best_successor(fit, self.slow)
         if target is not None:
             self._outbox.effects.append(fx.TransferWanted(target))
             if has_space:
                 self._preferred_at = now
 
     def ready_voters(self) -> list[Progress]:
-        """Return the other voters that have caught up, have a healthy disk and are not slow."""
+        """Return the other voters that have caught up and have a healthy disk."""
         replication = self._replication
         return [
             progress
             for progress in replication.of(self._membership.voting_peers)
-            if progress.disk_ok and progress.peer not in self.slow and replication.has_caught_up(progress.peer)
+            if progress.disk_ok and replication.has_caught_up(progress.peer)
         ]
 
     def _ticket(self) -> int:

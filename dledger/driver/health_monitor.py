@@ -135,7 +135,11 @@ class HealthMonitor:
         slow = frozenset(name for name, report in reports.items() if report.is_slow)
         if slow != core.slow:
             self._set_slow(slow)
-        if core.accepts_proposals and (successor := self._rule.take_successor(now, core.successors(now))):
+        if not core.accepts_proposals:
+            return
+        available = core.successors(now)
+        distances = {name: prober.fastest for name, prober in self._peers.probers.items() if name in available}
+        if successor := self._rule.take_successor(now, distances):
             self._log.warning("transferring leadership because this node is slow", target=successor)
             self._metrics.counters["slow_transfers"] += 1
             self._transfer(successor)

@@ -22,6 +22,8 @@ PROBE = b"".join(encode(KIND_PING, (), bytes(9000)))
 LOST_SECONDS = 0.5
 """The delay that is recorded for a probe that takes this long or longer."""
 SILENT_SECONDS_MAX = 3.0
+FASTEST_KEPT_SECONDS = 60.0
+"""A path can become longer for good, so the shortest round-trip time is kept only this long."""
 
 
 class Prober:
@@ -32,13 +34,14 @@ class Prober:
         self._connect = connect
         self._due = WakeUp()
         self._began = inf
-        self._fastest = LOST_SECONDS
+        self.fastest = LOST_SECONDS
+        self._fastest_at = -inf
         self.delay = Delay()
-        """The round-trip time above the shortest one seen, because distance is no fault."""
+        """The round-trip time above the shortest recent one, because distance is no fault."""
 
     def probe(self) -> None:
         """Send a probe, unless the last one is still in flight."""
-        if self._clock.monotonic() - self._began >= LOST_SECONDS + self._fastest:
+        if self._clock.monotonic() - self._began >= LOST_SECONDS + self.fastest:
             self.delay.samples.append(LOST_SECONDS)
         self._due.notify()
 
@@ -66,9 +69,11 @@ class Prober:
                     if not data:
                         return
                     missing -= len(data)
-            seconds, self._began = self._clock.monotonic() - self._began, inf
-            self._fastest = min(self._fastest, seconds)
-            self.delay.samples.append(min(seconds - self._fastest, LOST_SECONDS))
+            now = self._clock.monotonic()
+            seconds, self._began = now - self._began, inf
+            if seconds <= self.fastest or now >= self._fastest_at + FASTEST_KEPT_SECONDS:
+                self.fastest, self._fastest_at = min(seconds, LOST_SECONDS), now
+            self.delay.samples.append(min(seconds - self.fastest, LOST_SECONDS))
             self._due.clear()
             await self._due.wait()
 

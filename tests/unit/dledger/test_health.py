@@ -54,7 +54,7 @@ def test_a_slow_member_recovers_only_well_below_the_limit_and_after_a_while() ->
     rule = HealthRule(is_sync=False)
     verdicts(rule, health(write=0.1), health())
     assert all(verdicts(rule, health(write=0.009), health(), 10, 90))
-    assert rule.take_successor(100, ["n1"]) is None
+    assert rule.take_successor(100, {"n1": 0}) is None
     assert verdicts(rule, health(), health(), 100, 30).index(False) == RECOVERY_SECONDS
 
 
@@ -62,18 +62,35 @@ def test_the_successor_is_the_best_available_voter() -> None:
     rule, voters = HealthRule(is_sync=False), {"n1": health(write=0.01), "n2": health(), "n3": health(write=0.09)}
     for now in range(5):
         rule.update(now, health(write=0.1), voters)
-    assert rule.take_successor(5, ["n3"]) is None
-    assert rule.take_successor(5, ["n1", "n2", "n3"]) == "n2"
-    assert rule.take_successor(10, ["n1", "n3"]) == "n1"
+    assert rule.take_successor(5, {"n3": 0}) is None
+    assert rule.take_successor(5, {"n1": 0, "n2": 0, "n3": 0}) == "n2"
+    assert rule.take_successor(10, {"n1": 0, "n3": 0}) == "n1"
+
+
+def test_a_near_voter_is_preferred_to_a_distant_one() -> None:
+    rule, voters = HealthRule(is_sync=False), {"far": health(), "near": health(write=0.001)}
+    for now in range(5):
+        rule.update(now, health(write=0.1), voters)
+    assert rule.take_successor(5, {"far": 0.08, "near": 0.001}) == "near"
+
+
+def test_a_member_that_is_slow_only_as_leader_stays_slow_until_it_may_act_again() -> None:
+    rule, now, waits = HealthRule(is_sync=False), 0, []
+    for _ in range(10):
+        verdicts(rule, health(write=0.1), health(), now, 5)
+        assert rule.take_successor(now + 5, {"n1": 0}) == "n1"
+        waits.append(verdicts(rule, health(), health(), now + 5, 700).index(False))
+        now += 5 + waits[-1]
+    assert waits == [32, 64, 128, 256, 512, *[PAUSE_SECONDS_MAX] * 5]
 
 
 def test_attempts_back_off_until_there_has_been_none_for_long() -> None:
     rule = HealthRule(is_sync=False)
     verdicts(rule, health(write=0.1), health())
-    attempts = [now for now in range(3000) if rule.take_successor(now, ["n1"])]
+    attempts = [now for now in range(3000) if rule.take_successor(now, {"n1": 0})]
     pauses = [later - earlier for earlier, later in pairwise(attempts)]
     assert pauses == [4, 8, 16, 32, 64, 128, 256, 512, *[PAUSE_SECONDS_MAX] * 3]
-    assert [now for now in range(9000, 9006) if rule.take_successor(now, ["n1"])] == [9000, 9004]
+    assert [now for now in range(9000, 9006) if rule.take_successor(now, {"n1": 0})] == [9000, 9004]
 
 
 def test_a_delay_ignores_short_stalls_and_is_unknown_without_recent_samples() -> None:
