@@ -100,6 +100,13 @@ async def cluster_of(
         nursery.cancel_scope.cancel()
 
 
+async def roles(cluster: Cluster) -> list[str]:
+    """Return the leader and then the followers, once all have caught up."""
+    leader = await cluster.leader()
+    await cluster.env.clock.sleep(1)
+    return [leader, *(name for name in cluster.nodes if name != leader)]
+
+
 def send_ext(queue: int = 0, key: str = "", topic: str = "T") -> dict[str, Any]:
     properties = f"TAGS\x01TagA\x02UNIQ_KEY\x01{key}\x02KEYS\x01k{key}\x02" if key else "TAGS\x01TagA\x02"
     return {

@@ -347,7 +347,7 @@ async def test_a_rejected_oneway_send_is_dropped_and_counted(tmp_path: Path) -> 
         await rig.rejected("other", send())
         assert rig.broker().sends.counters.dropped_oneway["rejected"] == 1
         page = metrics_page(rig.broker()).decode()
-        assert f'node_id="{rig.leader}",outcome="rejected"}} 2.0' in page and "other" not in page
+        assert f'node_id="{rig.leader}",outcome="rejected"}} 2.0' in page and '"other"' not in page
         assert rig.broker().state.queues.max_offset(T, 0) == 1
 
 

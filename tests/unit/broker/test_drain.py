@@ -14,7 +14,7 @@ from quorate.cli.serve import Assignment, StopPlan, stop_plan
 from quorate.cluster.config import default_text, parse
 from quorate.cluster.layout import Layout
 from quorate.remoting.codes import RequestCode
-from tests.support.broker.node_rig import Cluster, cluster_of, send_ext
+from tests.support.broker.node_rig import Cluster, cluster_of, roles, send_ext
 from tests.support.env import wait_until
 
 DRAIN_S = 1.0
@@ -28,13 +28,6 @@ async def stop(cluster: Cluster, name: str, wait_s: float = 60, *, awaits_routes
     await cluster.nodes[name].stop(DRAIN_S, wait_s=wait_s, awaits_routes=awaits_routes)
     del cluster.nodes[name]
     return cluster.env.clock.monotonic() - started
-
-
-async def roles(cluster: Cluster) -> list[str]:
-    """Return the leader and then the followers, once all have caught up."""
-    leader = await cluster.leader()
-    await cluster.env.clock.sleep(1)
-    return [leader, *(name for name in cluster.nodes if name != leader)]
 
 
 @pytest.mark.slow

@@ -5,9 +5,8 @@ from __future__ import annotations
 import pytest
 import trio
 
-from tests.support.broker.node_rig import cluster_of
+from tests.support.broker.node_rig import cluster_of, roles
 from tests.support.env import wait_until
-from tests.unit.broker.test_drain import roles, stop
 
 
 async def make_slow(cluster, leader, names):
@@ -24,7 +23,7 @@ async def test_a_stopping_leader_hands_over_to_the_healthiest_follower(tmp_path,
         await make_slow(cluster, leader, names)
         group = cluster.nodes[leader].group
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(lambda: stop(cluster, leader, awaits_routes=False))
+            nursery.start_soon(lambda: cluster.nodes.pop(leader).stop(1.0, wait_s=60, awaits_routes=False))
             await wait_until(lambda: group.leader_id in followers)
             assert group.leader_id in (set(followers) - set(names) or names)
 
