@@ -66,7 +66,7 @@ class KafkaCluster(java.ServerGroup):
             }
             file = str(java.write_properties(home / "server.properties", properties))
             program = ["java", *_JVM.split(), _LOG_LEVEL, "-cp", jars]
-            self._format([*program, "kafka.tools.StorageTool", "format", "-t", cluster, "-c", file])
+            self._format([*program, "kafka.tools.StorageTool", "format", f"--cluster-id={cluster}", "-c", file])
             self._servers.append(
                 java.Server(f"n{k}", "broker", self._address(k), [*program, "kafka.Kafka", file], home / "out.log")
             )
