@@ -54,16 +54,19 @@ class Samples:
     """The lag of the slowest follower in bytes, for each sample."""
     own_mb: dict[str, list[float]] = Factory(dict)
     """The anonymous memory of each broker in MB, for each sample."""
+    terms: set[tuple[int, str]] = Factory(set)
+    """The Raft terms that were seen, each with the number of kills before it."""
 
     def sample_memory(self, brokers: list[Broker]) -> None:
         for broker in brokers:
             if broker.pid is not None:
                 self.own_mb.setdefault(broker.name, []).append(anonymous_megabytes(broker.pid))
 
-    async def sample_lag(self, client: quorate.Client, leader: Broker) -> None:
+    async def sample_lag(self, client: quorate.Client, leader: Broker, kills: int) -> None:
         """Record the largest follower lag that the leader reports. Unacknowledged bytes count as lag."""
         info = await client.admin.broker_info(leader.address, timeout=SEND_WITHIN_S)
-        self.behind.append(max(peer["lag"] for peer in json.loads(info["raftPeers"]).values()))
+        self.behind.append(max((peer["lag"] for peer in json.loads(info["raftPeers"]).values()), default=0))
+        self.terms.add((kills, info["raftTerm"]))
 
 
 async def _measure(folder: ClusterDirectory, namesrv: str, options: argparse.Namespace) -> dict[str, Any]:
@@ -80,14 +83,15 @@ async def _measure(folder: ClusterDirectory, namesrv: str, options: argparse.Nam
                         raise RuntimeError(
                             f"the load generator for {leader.name} exited early with {generator.returncode}"
                         )
-                    await sampled.sample_lag(client, leader)
+                    await sampled.sample_lag(client, leader, number)
                     if not number:
                         sampled.sample_memory(folder.brokers())
                 assert leader.pid is not None
                 os.kill(leader.pid, signal.SIGKILL)
                 seconds.append(await time_to_first_acknowledgement(load, time.monotonic(), leader.address))
         await wait_until_healthy(folder, client)
-    return {"kills_s": seconds, "behind": sampled.behind, "own_mb": sampled.own_mb}
+    elections = len(sampled.terms) - len({kills for kills, _term in sampled.terms})
+    return {"kills_s": seconds, "behind": sampled.behind, "own_mb": sampled.own_mb, "elections": elections}
 
 
 def _tenths(samples: list[float]) -> tuple[float, float]:
@@ -104,6 +108,7 @@ def report(found: dict[str, Any]) -> list[str]:
         f" {max(kills):.3f} s, of {len(kills)} (goal: p50 <= {KILL_P50_S:g} s)",
         f"lag of the slowest follower: p50 {percentile(behind, 50) / MIB:.0f} MiB, max {max(behind) / MIB:.0f} MiB, in"
         f" {len(behind)} samples (goal: <= {BEHIND_MAX // MIB} MiB)",
+        f"elections without a kill: {found['elections']} (goal: 0)",
     ]
     for name, samples in found["own_mb"].items():
         before, after = _tenths(samples)
@@ -118,6 +123,8 @@ def missed(found: dict[str, Any]) -> list[str]:
         problems.append(f"kill: p50 {percentile(found['kills_s'], 50):.3f} s")
     if max(found["behind"]) > BEHIND_MAX:
         problems.append(f"a follower was {max(found['behind']) // MIB} MiB behind")
+    if found["elections"]:
+        problems.append(f"{found['elections']} elections without a kill")
     for name, samples in found["own_mb"].items():
         before, after = _tenths(samples)
         if after > before * (1 + GROWTH_MAX):
