@@ -35,13 +35,10 @@ class QueueLag(NamedTuple):
 def consumed_topics(state: BrokerState, clients: ClientTable, group: str, with_offsets: Iterable[str]) -> list[str]:
     """Return the topics that count for a consumer group's lag, including its retry topics.
 
-    `with_offsets` lists the topics in which the group has committed offsets. That list is used if no member is
-    connected. Otherwise the members' subscriptions are used, and the listed topics that the group still holds.
+    These are `with_offsets`, the topics in which the group has committed offsets, and those of its members.
     """
     connected = clients.consumer_group(group)
-    topics = list(with_offsets)
-    if connected is not None and connected.subscriptions:
-        topics = [*connected.subscriptions, *filter(state.holds.__contains__, topics)]
+    topics = {*with_offsets, *(() if connected is None else connected.subscriptions)}
     retries = [name for topic in topics for name in retry_topics_of(state.tables, group, topic)]
     if connected is None or connected.message_model != "BROADCASTING":
         retries.append(retry_topic(group))
@@ -56,6 +53,7 @@ def queue_lags(state: BrokerState, clients: ClientTable, group: str, topic: str)
     connected = clients.consumer_group(group)
     is_broadcast = connected is not None and connected.message_model == "BROADCASTING"
     in_flight = _in_flight(state, group, topic)
+    in_flight[0] += _inherited(state, group, topic)
     closed = sorted(queue_id for queue_id in state.queues.queues_of(topic) if queue_id >= config.read_queue_nums)
     for queue_id in (*range(config.read_queue_nums), *closed):
         _low, resume, high = _bounds(state, group, topic, queue_id)
@@ -71,7 +69,16 @@ def topic_lag(state: BrokerState, group: str, topic: str, queue_ids: Iterable[in
         _low, resume, high = _bounds(state, group, topic, queue_id)
         if resume < high:
             lag += high - resume - _acknowledged_ahead(state, (group, topic, queue_id), resume, high)
-    return lag
+    return lag + _inherited(state, group, topic)
+
+
+def _inherited(state: BrokerState, group: str, topic: str) -> int:
+    """Count the messages that deleted groups have left unfinished, and that have yet to return to their work queue."""
+    holds = state.holds
+    if not (departed := holds.departed(topic)) or group in departed:
+        return 0
+    retries = (topic_lag(state, *pair, state.queues.queues_of(pair[1])) for pair in holds.departed_retries(topic))
+    return sum(retries) + sum(_in_flight(state, each, topic).total() for each in departed)
 
 
 def _acknowledged_ahead(state: BrokerState, queue: QueueKey, resume: int, high: int) -> int:

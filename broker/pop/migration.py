@@ -1,7 +1,8 @@
 """Moves a group's waiting retries to where its current consumers read them.
 
 Pull consumers read `%RETRY%<group>`, and pops read `%RETRY%<group>+<topic>`. A group may change between the two at any
-time, and `quorate dlq resend` always writes to the first. Without this task, those messages would wait for ever.
+time, and `quorate dlq resend` always writes to the first. Without this task, those messages would wait for ever. So
+would the retries of a work queue's deleted group, which return to that queue.
 
 This runs on the leader. One log entry stores the copies and advances the group's offset past the originals, so a crash
 neither loses nor duplicates a message.
@@ -82,7 +83,8 @@ class RetryMigration:
             popping = self._pops.groups_since(now - POPPING_S)
             if not self._state.is_ready_leader:
                 continue
-            for queue, stalled_s in [*self._unread_by_pull_consumers(), *self._unread_by_pops(popping)]:
+            unread = [*self._unread_by_pull_consumers(), *self._unread_by_pops(popping)]
+            for queue, stalled_s in [*(each for each in unread if self._state.groups.get(each[0][0])), *self._left()]:
                 offset, since = before.get(queue, (None, now))
                 if offset != self._next_offset(queue):
                     since = now
@@ -120,6 +122,12 @@ class RetryMigration:
             if queues and (has_grpc or self._state.holds.is_holder(name)):
                 yield from ((queue, 0.0) for queue in queues)
 
+    def _left(self) -> Iterator[tuple[QueueKey, float]]:
+        """Yield each retry queue with messages whose group was the last of a work queue, and has been deleted."""
+        for topic in self._state.tables.departures.groups:
+            for group, name in self._state.holds.departed_retries(topic):
+                yield from ((queue, 0.0) for queue in self._backlogs(group, name))
+
     def _backlogs(self, group: str, topic: str) -> list[QueueKey]:
         queues = self._state.queues
         keys = [(group, topic, queue_id) for queue_id in queues.queues_of(topic)]
@@ -134,6 +142,7 @@ class RetryMigration:
         state = self._state
         group, topic, queue_id = queue
         config = state.topics.get(topic)
+        settings = state.groups.get_pending(group)
         start = offset = self._next_offset(queue)
         end = min(state.queues.max_offset(topic, queue_id), start + MESSAGES_PER_ENTRY)
         records: list[bytes] = []
@@ -151,12 +160,14 @@ class RetryMigration:
             or not state.is_ready_leader
             or self._next_offset(queue) != start
             or state.topics.get_pending(topic) is not config
-            or state.topics.get_pending(retry_topic(group)) is None
+            or state.groups.get_pending(group) is not settings
+            or (settings is not None and state.topics.get_pending(retry_topic(group)) is None)
             or state.groups.is_being_deleted(group)
         ):
             return False
         needed: dict[str, TopicConfig] = {}
         copy_of = self._for_pops if topic == retry_topic(group) else self._for_pull_consumers
+        copy_of = self._for_next_group if settings is None else copy_of
         messages = [message for data in records if (message := copy_of(group, topic, data, needed)) is not None]
         # A pop without messages only advances the offset, and later pops see it before it is committed.
         advance = ("pop", [[*queue, offset, start, 0, 0, 0]])
@@ -200,6 +211,21 @@ class RetryMigration:
             if state.topics.get_pending(target[0]) is None:
                 needed[target[0]] = one_queue_topic(target[0])
         return as_sent(record, target[0].encode(), target[1])
+
+    def _for_next_group(self, group: str, topic: str, data: bytes, needed: dict[str, TopicConfig]) -> Reappend | None:
+        """Return a copy of a deleted group's retry, addressed to its work queue, or None if the retry is dropped."""
+        state, record, origin = self._state, decode_record(data), normal_topic(group, topic)
+        if topic == retry_topic(group):
+            origin = properties_dict(record.properties).get(b"RETRY_TOPIC", b"").decode(errors="replace")
+        config = state.topics.get_pending(origin)
+        if config is None or group not in state.holds.departed(origin):
+            # It waits for a group of the same name, if the offsets do.
+            is_kept = config is not None and state.offsets.has_offsets(group, origin)
+            target = pop_retry_queue(state, group, origin, record.properties, needed) if is_kept else None
+            return target and as_sent(record, target[0].encode(), target[1])
+        wanted = priority_queue(config, [record.properties])
+        queue_id = state.topics.queue_to_write(origin, record.queue_offset if wanted is None else wanted)
+        return as_sent(record, origin.encode(), queue_id or 0)
 
 
 def pop_retry_queue(

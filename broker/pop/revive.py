@@ -111,10 +111,9 @@ class PopReviver:
                 self._batcher.log((), gone, ignore_result)
 
     def _redelivery_of(self, key: BatchKey, bit: int, data: bytes) -> _Redelivery | None:
-        """Build the retry or dead-letter copy of a message. Return None if its group or topic no longer exists."""
+        """Build the retry or dead-letter copy of a message. Return None if its topic no longer exists."""
         state = self._state
-        group = state.groups.find(key.group)
-        if group is None or state.topics.get_pending(key.topic) is None or state.topics.is_being_deleted(key.topic):
+        if state.topics.get_pending(key.topic) is None or state.topics.is_being_deleted(key.topic):
             return None
         record = decode_record(data)
         pairs = pairs_of_retry(record)
@@ -122,8 +121,9 @@ class PopReviver:
         batch = self._table.get(key)
         is_attempt = batch is None or batch.invisible_ms != RELEASED_MS
         origin = normal_topic(key.group, key.topic)
-        limit = max(group.retry_max_times, state.tables.pop_retry_limits.get_pending(key.group) or 0)
-        is_dead = is_attempt and record.reconsume_times >= limit
+        # A deleted group has messages in flight only if they are kept for a later group, whose limit is unknown.
+        group, asked = state.groups.get_pending(key.group), state.tables.pop_retry_limits.get_pending(key.group)
+        is_dead = is_attempt and group is not None and record.reconsume_times >= max(group.retry_max_times, asked or 0)
         if is_dead:
             pairs.setdefault(b"RETRY_TOPIC", origin.encode())
             pairs.setdefault(b"ORIGIN_MESSAGE_ID", offset_msg_id(record.store_host, record.physical_offset).encode())

@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Any
 
-from broker.peer_versions import FENCES_SINCE
+from broker.peer_versions import DEPARTURES_SINCE, FENCES_SINCE
 from broker.service import Done, failure_of
+from broker.state.pop_batches import lower_to_first
 from broker.state.retry_topics import is_shared
 from broker.state.topics import retry_topic
 from dledger.errors import NotLeader, Overloaded, TooLarge
@@ -23,35 +24,52 @@ def delete_topic(state: BrokerState, name: str, done: Done) -> None:
     group = name.removeprefix(RETRY_TOPIC_PREFIX)
     if group != name and state.groups.get_pending(group) is None:
         # `mqadmin deleteSubGroup` deletes the group and then its retry topic, but knows no POP retry topics.
-        topics += _pop_retry_topics(state, group)
+        kept = _kept_topics(group, _work_queues_left(state, group))
+        topics = [topic for topic in (*topics, *_pop_retry_topics(state, group)) if topic not in kept]
     _propose(state, [], topics, done)
 
 
 def delete_group(state: BrokerState, name: str, done: Done, *, clean: bool) -> None:
-    """Propose the deletion of a consumer group.
+    """Propose the deletion of a consumer group. Repeating it changes nothing more.
 
-    If `clean` is true, the group's offsets and retry topics are deleted too, unless they are all that records the
-    unfinished messages of its work queues. Its dead-letter topic is always kept.
+    If `clean` is true, the group's offsets and retry topics are deleted too, except for those that record the
+    unfinished messages of a work queue (`broker.state.departures`). Its dead-letter topic is always kept.
     """
-    clean = clean and not state.holds.keeps_progress(name)
+    work_queues = _work_queues_left(state, name)
+    kept = _kept_topics(name, work_queues)
+    ops: list[tuple[Any, ...]] = [*_last_floors(state, name, work_queues), ("group_del", name, clean and not kept)]
+    if work_queues and not state.raft.older_members(DEPARTURES_SINCE):
+        ops.append(("group_left", name, work_queues, sorted(kept) if clean else None))
     topics = [retry_topic(name), *_pop_retry_topics(state, name)] if clean else []
-    _propose(state, [*_last_floors(state, name, clean=clean), ("group_del", name, clean)], topics, done)
+    _propose(state, ops, [topic for topic in topics if topic not in kept], done)
 
 
-def _last_floors(state: BrokerState, group: str, *, clean: bool) -> Iterator[tuple[Any, ...]]:
+def _work_queues_left(state: BrokerState, group: str) -> list[str]:
+    """Return the work queues that keep a deleted group's unfinished messages."""
+    if state.raft.older_members(DEPARTURES_SINCE) and not state.holds.keeps_progress(group):
+        return []  # an older member keeps all offsets of a group, or none
+    topics = (topic for topic in state.offsets.topics_of(group) if not state.topics.is_being_deleted(topic))
+    return [topic for topic in topics if state.holds.is_last_of_work_queue(group, topic)]
+
+
+def _kept_topics(group: str, work_queues: list[str]) -> set[str]:
+    retries = (pop_retry_topic(group, topic, form) for topic in work_queues for form in (RETRY, RETRY_V2))
+    return {*work_queues, *retries, retry_topic(group)} if work_queues else set()
+
+
+def _last_floors(state: BrokerState, group: str, work_queues: list[str]) -> Iterator[tuple[Any, ...]]:
     """Yield the operations that hide what a group has finished in the work queues that it is the last to leave."""
     holds, offsets = state.holds, state.offsets
-    for topic in offsets.topics_of(group) if state.groups.get(group) else ():
-        is_last = holds.is_last_of_work_queue(group, topic) and holds.are_subscribers_known(topic)
-        if is_last and not state.topics.is_being_deleted(topic):
-            # With its offsets, the group loses its in-flight messages, as it does its retries.
-            first = {} if clean else state.tables.pop.first_in_flight(group, topic)
-            rows = [
-                [queue_id, min(first.get(queue_id, offset), offset, state.queues.max_offset(topic, queue_id))]
-                for queue_id, stored in offsets.of_topic(group, topic).items()
-                if (offset := offsets.unlogged(group, topic, queue_id) or stored)
-            ]
-            yield "topic_floor", topic, rows, True
+    for topic in filter(holds.are_subscribers_known, work_queues) if state.groups.get_pending(group) else ():
+        first: dict[int, int] = {}
+        for each in (group, *holds.departed(topic)):
+            lower_to_first(first, state.tables.pop.of_topic(each, topic))
+        rows = [
+            [queue_id, min(first.get(queue_id, offset), offset, state.queues.max_offset(topic, queue_id))]
+            for queue_id, stored in offsets.of_topic(group, topic).items()
+            if (offset := offsets.unlogged(group, topic, queue_id) or stored)
+        ]
+        yield "topic_floor", topic, rows, True
 
 
 def pop_retry_topics_of(state: BrokerState, topic: str) -> list[str]:

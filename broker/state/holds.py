@@ -140,19 +140,29 @@ class Holds:
         tables = self._tables
         return tables.groups.get(group) is not None and any(map(self.__contains__, tables.offsets.topics_of(group)))
 
+    def departed(self, topic: str) -> list[str]:
+        """Return the deleted groups whose unfinished messages a work queue keeps for its next group."""
+        groups = self._tables.departures.groups.get(topic, ()) if self.is_work_queue(topic) else ()
+        return [group for group in groups if self._tables.groups.get_pending(group) is None]
+
+    def departed_retries(self, topic: str) -> Iterator[tuple[str, str]]:
+        """Yield each (group, retry topic) in which the `departed` groups may have left messages of a work queue."""
+        for group in self.departed(topic):
+            yield from zip(repeat(group), (retry_topic(group), *retry_topics_of(self._tables, group, topic)))
+
     def is_last_of_work_queue(self, group: str, topic: str) -> bool:
-        """Return whether `topic` is a work queue to which no other group will subscribe once the log is committed."""
-        tables = self._tables
-        others = (
-            each for each in tables.offsets.readers_of(topic) if each != group and tables.groups.get_pending(each)
-        )
-        return self.is_work_queue(topic) and next(others, None) is None
+        """Return whether a group is the last subscriber of a work queue, or was so when it was deleted."""
+        groups = self._tables.groups
+        if not self.is_work_queue(topic):
+            return False
+        if groups.get_pending(group) is None and (departed := self.departed(topic)):  # 0.5.0 has recorded none
+            return group in departed
+        return not any(each != group and groups.get_pending(each) for each in self._tables.offsets.groups_of(topic))
 
     def keeps_progress(self, group: str) -> bool:
-        """Return whether a group's offsets and retries outlast it, because it alone knows what its topics have left."""
+        """Return whether all offsets and retries of a group outlast it, because they belong to work queues."""
         topics = [each for each in self._tables.offsets.topics_of(group) if not each.startswith(RETRY_TOPIC_PREFIX)]
-        is_last = (self.is_last_of_work_queue(group, topic) for topic in topics)
-        return bool(topics) and self._tables.groups.get(group) is not None and all(is_last)
+        return bool(topics) and all(self.is_last_of_work_queue(group, topic) for topic in topics)
 
     def owner_of_letters(self, topic: str) -> str | None:
         """Return the group for which `topic` holds dead letters until they are resent or dismissed, if any."""
@@ -162,7 +172,8 @@ class Holds:
     def offset_of(self, group: str, topic: str, queue_id: int) -> int | None:
         """Return the offset from which a queue's messages wait for a subscriber, or None if none of them does.
 
-        An open queue without an offset is newer than the subscription, and a closed one is older.
+        An open queue without an offset is newer than the subscription. A closed one was closed before it, because
+        closing a queue gives its subscribers an offset.
         """
         offset = self._tables.offsets.query(group, topic, queue_id)
         if offset is None:
@@ -174,7 +185,7 @@ class Holds:
         """Return the lowest offset that a group may start at, or be reset to, in a queue.
 
         In a work queue, that excludes what the subscribers have received, even before the queue's floor has followed.
-        Any of them shows where that ends for a new group, and so does a deleted group that has left its offsets.
+        Any of them shows where that ends for a new group, and so does the last group that has left its offsets.
         """
         return self.starts(group, topic, [queue_id])[0]
 
@@ -183,7 +194,9 @@ class Holds:
         offsets, groups = self._tables.offsets, []
         if self.is_work_queue(topic) and self.are_subscribers_known(topic):
             self.started.add(topic)
-            groups = list(islice(self.subscribers(topic), READERS_SAMPLED)) or list(islice(offsets.groups_of(topic), 1))
+            left = sorted(self.departed(topic), key=lambda each: sum(offsets.of_topic(each, topic).values()))
+            groups = list(islice(self.subscribers(topic), READERS_SAMPLED))
+            groups = groups or left[-1:] or list(islice(offsets.groups_of(topic), 1))
             groups += [group] * offsets.has_offsets(group, topic)
         found = []
         for queue_id in queue_ids:
@@ -231,6 +244,10 @@ class Holds:
                     if queue_id not in first or offset < first[queue_id][0]:
                         first[queue_id] = offset, group
             yield from repeat(None, 1 + len(queue_ids) // QUEUES_PER_STEP)
+        for group in self.departed(topic):
+            for queue_id, offset in (yield from self._first_in_flight(group, topic)).items():
+                if queue_id in first and offset < first[queue_id][0]:
+                    first[queue_id] = offset, None
         # A queue that was closed before the groups came is not theirs. What a work queue has left there is unfinished.
         unread = NOTHING_NEEDED if is_read and not self.is_work_queue(topic) else 0
         return {queue_id: first.get(queue_id, (unread, None)) for queue_id in queue_ids}
@@ -263,6 +280,8 @@ class Holds:
                 for name in retries:
                     yield from add(name, (yield from self._unfinished(name, iter([group]))))
                 yield
+            for group, name in self.departed_retries(topic):
+                yield from add(name, (yield from self._unfinished(name, iter([group]))))
             yield
         for group, topic in tables.pop.readers():
             in_flight = yield from self._first_in_flight(group, topic)

@@ -10,7 +10,7 @@ consumers may still use the old offsets after the topic is recreated.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final
 
 from broker.errors import InvariantBroken
@@ -356,17 +356,20 @@ class OffsetTable:
         for unlogged in [key for key in self._delta if key[1] == topic]:
             del self._delta[unlogged]
 
-    def remove_group(self, group: str) -> None:
-        """Remove the offsets of a deleted consumer group, including buffered updates."""
-        for topic in self._committed.pop(group, ()):
+    def remove_group(self, group: str, kept: Collection[str] = ()) -> None:
+        """Remove the offsets of a deleted consumer group, including buffered updates, except in the `kept` topics."""
+        topics = self._committed.pop(group, _NO_TOPICS)
+        for topic in topics:
             self._readers[topic].remove(group)
             if not self._readers[topic]:
                 del self._readers[topic]
         self._writable.pop(group, None)
         self.groups.discard(group)
+        for topic in (topic for topic in topics if topic in kept):
+            self._writable_row(group, topic).update(topics[topic])
         for key in [key for key in self.former.queues if key[0] == group]:
             del self.former.queues[key]
-        for unlogged in [key for key in self._delta if key[0] == group]:
+        for unlogged in [key for key in self._delta if key[0] == group and key[1] not in kept]:
             del self._delta[unlogged]
 
     def snapshot(self) -> LazyRows:

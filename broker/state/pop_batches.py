@@ -11,7 +11,7 @@ That is always after the pop, so a new leader never redelivers a message too ear
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from heapq import heapify, heappop, heappush
 from itertools import chain, islice
 from typing import Any, Final, NamedTuple, TypeVar
@@ -223,7 +223,7 @@ class PopTable:
         return {
             "pop": Operation(self._stage_add, lambda _term, rows: self._add_all(rows), self._discard_add),
             "pop_done": Operation(self._stage_close, lambda _term, rows: self._close_all(rows), self._discard_close),
-            "topic_del": Operation(apply=lambda _term, name, _wall_ms: self._remove(1, name)),
+            "topic_del": Operation(apply=lambda _term, name, _wall_ms: self._remove(lambda owner: owner[1] == name)),
             "group_del": Operation(apply=self._group_deleted),
         }
 
@@ -308,10 +308,14 @@ class PopTable:
     def _group_deleted(self, _term: int, name: str, clean: bool, _wall_ms: int) -> None:
         # A group that keeps its offsets also keeps its in-flight messages, since it may be recreated.
         if clean:
-            self._remove(0, name)
+            self.remove_group(name)
 
-    def _remove(self, part: int, name: str) -> None:
-        for owner in [owner for owner in self._batches if owner[part] == name]:
+    def remove_group(self, group: str, kept: Collection[str] = ()) -> None:
+        """Remove the batches of a deleted consumer group, except in the `kept` topics."""
+        self._remove(lambda owner: owner[0] == group and owner[1] not in kept)
+
+    def _remove(self, is_removed: Callable[[tuple[str, str]], bool]) -> None:
+        for owner in list(filter(is_removed, self._batches)):
             for key, batch in list(self._batches[owner].items()):
                 self._close(key, batch.bits)
 

@@ -18,6 +18,7 @@ import cbor2
 import msgspec
 
 from broker.errors import InvariantBroken, StartupError
+from broker.state.departures import Departures
 from broker.state.fences import TopicFences
 from broker.state.floors import TopicFloors
 from broker.state.groups import GroupTable
@@ -107,6 +108,7 @@ class ReplicatedTables:
         self.floors = self.add("floors", TopicFloors(queues))
         self.purges = self.add("purges", TopicFences("topic_purge"))
         self.known = self.add("known_subscribers", KnownSubscribers())
+        self.departures = self.add("departures", Departures(self.offsets.remove_group, self.pop.remove_group))
         self.windows = self.add("windows", WindowTable(self.moves, env.clock.monotonic))
 
         self.applied_index = 0

@@ -67,6 +67,7 @@ async def play(folder: Path) -> Node:
     log("topic_fence", "Gone", 4_000)
     log("group_put", SubscriptionGroupConfig(group_name="G3"))
     log("group_del", "G3", True)
+    log("group_left", "G3", ["Kept"], ["Kept", "%RETRY%G3"])
     log("half_checked", [[0, 1], [2, 1]])
     log("half_moved", [[0, 3]])
     log("half_settled", [1, 5], [5])

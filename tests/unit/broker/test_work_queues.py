@@ -154,4 +154,4 @@ async def test_the_last_group_of_a_work_queue_leaves_its_retries_to_its_successo
         assert [each.keeps_progress for each in await mq.admin.group_lags()] == [not has_other_topic]
         await mq.admin.delete_group("g")
         assert await mq.admin.groups() == []
-        assert sorted(await finish_all(mq, "g", pop=True)) == ([b"3"] if has_other_topic else [b"0", b"1", b"3"])
+        assert sorted(await finish_all(mq, "g", pop=True)) == [b"0", b"1", b"3"]

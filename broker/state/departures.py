@@ -1,0 +1,50 @@
+"""The replicated table of deleted consumer groups that were the last subscribers of work queues.
+
+Unfinished tasks belong to the queue. So the offsets, in-flight messages and retries of such a group stay, and
+`broker.pop.migration` returns its retries to the queue, where the next group finds them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Sequence
+
+from broker.state.table import Operation
+
+
+class Departures:
+    """Maps each work queue to those groups. A row lasts until its topic or its group is deleted again."""
+
+    def __init__(self, *removers: Callable[[str, Collection[str]], None]) -> None:
+        """Each of `removers` deletes a group's rows from another table, except for those in the given topics."""
+        self._removers = removers
+        self.groups: dict[str, list[str]] = {}
+
+    def operations(self) -> dict[str, Operation]:
+        """["group_left", group, work queues, kept topics] follows a `group_del` that keeps the offsets.
+
+        Unless the last argument is None, the group's offsets and in-flight messages in all other topics are deleted.
+        """
+        return {
+            "group_left": Operation(apply=self._add),
+            "group_del": Operation(apply=self._forget),
+            "topic_del": Operation(apply=self._topic_deleted),
+        }
+
+    def _add(self, _term: int, group: str, work_queues: Sequence[str], kept: Sequence[str] | None) -> None:
+        for topic in work_queues:
+            self.groups.setdefault(topic, []).append(group)
+        for remove in () if kept is None else self._removers:
+            remove(group, frozenset(kept or ()))
+
+    def _forget(self, _term: int, group: str, _clean: bool, _wall_ms: int) -> None:
+        rows = ((topic, [each for each in groups if each != group]) for topic, groups in self.groups.items())
+        self.groups = {topic: groups for topic, groups in rows if groups}
+
+    def _topic_deleted(self, _term: int, topic: str, _wall_ms: int) -> None:
+        self.groups.pop(topic, None)
+
+    def snapshot(self) -> dict[str, list[str]]:
+        return {topic: groups.copy() for topic, groups in self.groups.items()}
+
+    def restore(self, snapshot: dict[str, list[str]] | None) -> None:
+        self.groups = dict(snapshot or {})
