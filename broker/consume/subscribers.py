@@ -5,13 +5,14 @@ A subscription is stored as the group's starting offset in each queue of the top
 
 from __future__ import annotations
 
+from itertools import islice
 from typing import TYPE_CHECKING, Final
 
 import trio
 
 from broker.consume.offsets import is_new_queue
 from broker.service import Done, ErrorCode, Failure
-from broker.state.offsets import ROWS_PER_ENTRY
+from broker.state.offsets import DELTA_LIMIT, ROWS_PER_ENTRY
 from broker.state.proposer import is_committed
 from broker.state.topics import is_subscribable
 from quorate._limits import HEARTBEAT_SUBSCRIPTIONS
@@ -76,6 +77,20 @@ class Subscribers:
                 elif len(self._waiting) < HEARTBEAT_SUBSCRIPTIONS:  # otherwise a later heartbeat adds it
                     self._waiting[group, topic] = None
                     self._added.set()
+
+    def keep_closing(self, topic: str, queue_ids: range) -> str | None:
+        """Give each subscriber an offset in the queues that are about to be closed, or return why that is refused."""
+        state, offsets = self._state, self._state.offsets
+        pending = state.queues.pending.get(topic.encode(), {}).values()
+        lows = {q.queue_id: q.min_offset for q in pending if q.queue_id in queue_ids and q.min_offset < q.next_offset}
+        keys = ((group, topic, each) for group in (state.holds.subscribers(topic) if lows else ()) for each in lows)
+        missing = (key for key in keys if offsets.query(*key) is None and not offsets.has_unlogged(*key))
+        if len(new := list(islice(missing, DELTA_LIMIT))) == DELTA_LIMIT:
+            return f"too many groups have yet to read these queues of {topic}: close fewer at a time, or purge it"
+        for key in new:
+            offsets.update(*key, lows[key[2]])
+        state.proposer.log_offsets()
+        return None
 
     def has_start(self, topic: str) -> bool:
         """Return whether any group would start at the topic's first messages, whatever its members' setting."""

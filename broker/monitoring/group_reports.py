@@ -211,6 +211,8 @@ class GroupReporter:
                 report.queues.append(self._queue_report(group, topic, queue, first, window_s))
                 self._oldest.append((report.queues[-1], self.ages.oldest_of(positions[-1:])))
             yield
+        config = self._state.topics.get(topic)
+        report.is_stranded = config is not None and any(each.queue_id >= config.read_queue_nums for each in lagging)
         self._oldest.append((report, self.ages.oldest_of(positions)))
         return lagging
 

@@ -6,7 +6,7 @@ group. If a request refers to a stored message, the code that reads the message 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from broker.access.service import INSPECT, READ, Right
@@ -186,24 +186,36 @@ def _consume_stats(a: Attempt) -> Failure | None:
     return a.needs([(READ, Kind.GROUP, group)], *[a.access.topic_rights(INSPECT, topic, group) for topic in topics])
 
 
-def _update_group(a: Attempt, group: str, topics: Iterable[str], *more: Right) -> Failure | None:
-    rights = [a.access.topic_rights(READ, topic, group) for topic in topics]
-    return a.needs([(Action.UPDATE, Kind.GROUP, group), *more], *rights)
+def _update_group(a: Attempt, group: str, *more: Right) -> Failure | None:
+    return a.needs([(Action.UPDATE, Kind.GROUP, group), *more])
+
+
+def _moving_offsets(a: Attempt, group: str, topics: Iterable[str]) -> Iterator[Right]:
+    """Yield the rights on the topics in which a group's offsets are set. Get must not change what a topic keeps."""
+    state = a.broker.state
+    for topic in topics:
+        starts_hold = topic in state.holds and not state.offsets.has_offsets(group, topic)
+        is_change = starts_hold or state.holds.is_work_queue(topic)
+        yield from a.access.topic_rights(Action.SUB | Action.UPDATE if is_change else READ, topic, group)
+
+
+def _reset(a: Attempt) -> Failure | None:
+    group = a.field("group")
+    return _update_group(a, group, *_moving_offsets(a, group, [a.field("topic")]))
 
 
 def _clone(a: Attempt) -> Failure | None:
     source, group, named = a.field("srcGroup"), a.field("destGroup"), a.given("topic")
-    failure = _update_group(a, group, named, (Action.GET, Kind.GROUP, source))
+    failure = _update_group(a, group, (Action.GET, Kind.GROUP, source), *_moving_offsets(a, group, named))
     if failure is not None or named:
         return failure
-    topics = a.broker.state.offsets.topics_of(source)
-    rights = (right for topic in topics for right in a.access.topic_rights(READ, topic, group))
+    rights = _moving_offsets(a, group, a.broker.state.offsets.topics_of(source))
     return a.access.check_unnamed(a.principal, rights, "copy the offsets in all of this group's topics")
 
 
 def _set_mode(a: Attempt) -> Failure | None:
     body = decode_request(a.request.body, SetMessageRequestModeRequestBody)
-    return _update_group(a, body.consumer_group, [body.topic])
+    return _update_group(a, body.consumer_group, *a.access.topic_rights(READ, body.topic, body.consumer_group))
 
 
 def _mode_text(a: Attempt) -> str:
@@ -294,9 +306,9 @@ GET_GROUP: Final = on_group(Action.GET, "group")
 GET_GROUP_AND_TOPIC: Final = on_group(Action.GET, "group", with_topic=True)
 GET_CONSUMER: Final = on_group(Action.GET, "consumerGroup")
 
-RESET_OFFSET: Final = Permission(
-    "Update on G; Sub or Get on T", lambda a: _update_group(a, a.field("group"), [a.field("topic")])
-).audited("group", "topic", "timestamp", "queueId", "offset")
+RESET_OFFSET: Final = Permission("Update on G; Sub or Get on T", _reset).audited(
+    "group", "topic", "timestamp", "queueId", "offset"
+)
 CLONE_OFFSETS: Final = Permission("Update on G; Get on the source G; Sub or Get on each T", _clone).audited(
     "srcGroup", "destGroup", "topic"
 )

@@ -85,6 +85,8 @@ class GroupLag:
     """Whether the group consumes a held topic, whose messages are kept until it has finished them."""
     keeps_progress: bool = False
     """Whether its offsets and retries would outlast its deletion, because it consumes only work queues, and alone."""
+    stranded_topics: tuple[str, ...] = ()
+    """The topics in which it has unfinished messages in closed queues. Empty without ages."""
 
 
 @frozen
@@ -516,6 +518,7 @@ def _totals_of(reports: Sequence[GroupReport]) -> GroupLag:
         rate_limit=max(report.rate_limit for report in reports),
         keeps_progress=all(report.keeps_progress for report in reports if _topics_by_group([report])[report.group])
         and bool(topics),
+        stranded_topics=tuple(sorted({part.topic for part in parts if part.is_stranded})),
         holds_messages=any(part.is_held for part in parts),
         is_broadcast=is_broadcast,
         is_mismatched=any(report.is_mismatched for report in reports),

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
 from functools import partial, wraps
+from operator import attrgetter
 from typing import Any, ParamSpec, TypeVar
 
 from msgspec.structs import replace
 
 from quorate._admin.group_progress import GroupReader, lag_of
-from quorate._admin.requests import AdminRequests, map_concurrently
+from quorate._admin.requests import AdminRequests, ClusterReader, map_concurrently
 from quorate._limits import TOPIC_QUEUES
 from quorate._session.arguments import Attributes, Time, attributes_of, ms_of, text_of
 from quorate._session.routes import TopicRoute
@@ -36,7 +37,7 @@ from quorate.remoting.codes import (
     ResponseCode,
 )
 from quorate.remoting.command import Command
-from quorate.remoting.message_types import LITE, LITE_UNSUPPORTED, TOPIC_TYPES, TYPE_ATTRIBUTE
+from quorate.remoting.message_types import LITE, LITE_UNSUPPORTED, TOPIC_TYPES, TYPE_ATTRIBUTE, topic_type
 from quorate.remoting.paging import AFTER, NEXT
 
 P = ParamSpec("P")
@@ -95,11 +96,12 @@ class TopicAdmin(AdminRequests):
         """Create or update a topic on every Raft group, on those of `cluster`, or on those named in `raft_groups`.
 
         The topic is never removed from a Raft group. A draining Raft group takes no new topic: it is skipped, or raises
-        RequestRefused if `raft_groups` names it.
+        RequestRefused if `raft_groups` names it. A Raft group that gains the topic takes over its attributes, and the
+        values that the call keeps. That needs the right to read them: Pub, Sub or Get on the topic.
 
         `message_type` is "mixed" (the default for a new topic), "normal", "fifo", "delay", "transaction" or "priority".
         gRPC producers may send only messages of that type. In a "priority" topic, each queue is one priority level. An
-        existing topic keeps its type if `message_type` is omitted.
+        existing topic keeps its type if `message_type` is omitted, and has one type in all Raft groups.
 
         `attributes` sets the attributes that it names, as in `{"hold.unread": True}`. None restores a default.
 
@@ -120,6 +122,12 @@ class TopicAdmin(AdminRequests):
         names = list(registered) if raft_groups is None else _chosen(raft_groups, registered)
         before = await self._routed_queues(topic)
         wanted: dict[str, TopicConfig] = {}
+        others = [name for name in before if name not in names and name in registered]
+        is_gained = not before.keys() >= set(names)
+        sources = [name for name in before if name in registered] if is_gained else others if message_type else []
+        existing = await self._configs_in(sources, topic, is_needed=is_gained and raft_groups is not None)
+        _check_same_type(message_type, {name: existing[name] for name in others if name in existing})
+        model = max(existing.values(), key=attrgetter("write_queue_nums"), default=None)
         if read_queues is not None:
             closing = [before[name] for name in names if name in before and before[name].read_queue_nums > read_queues]
             await map_concurrently(partial(self._check_drained, topic, read_queues), closing)
@@ -129,12 +137,16 @@ class TopicAdmin(AdminRequests):
             old = await self._config_in(name, topic, before.get(name))
             first = read or write or QUEUES
             default = TopicConfig(topic_name=topic, read_queue_nums=first, write_queue_nums=first)
+            if model is not None:
+                default = replace(model, read_queue_nums=min(model.write_queue_nums, write or TOPIC_QUEUES) or first)
+                default.write_queue_nums = min(default.read_queue_nums, read or TOPIC_QUEUES)
             new = wanted[name] = replace(old or default, **changes)
             new.read_queue_nums = max(new.read_queue_nums, write or 0)
             if old is not None and read_queues is None and new.read_queue_nums < old.read_queue_nums:
                 await self._shrink(name, new, old.read_queue_nums, patch)
             else:
-                await self._put_topic(name, new, patch)
+                inherited = [] if old else [f"+{key}={text}" for key, text in declared_attributes(default).items()]
+                await self._put_topic(name, new, ",".join(filter(None, [*inherited, patch])) or None)
 
         errors = await self._try_each_group(names, change)
         names = [name for name in names if name not in errors]
@@ -142,12 +154,22 @@ class TopicAdmin(AdminRequests):
             is_draining = isinstance(error, RequestRefused) and error.remark.startswith(DRAINING_REMARK)
             if not (is_draining and names and raft_groups is None):
                 raise error
+        await self._wait_routed(topic, {name: wanted[name] for name in names})
+
+    async def _configs_in(self, names: Collection[str], topic: str, *, is_needed: bool) -> dict[str, TopicConfig]:
+        """Return a topic's settings in those of the named Raft groups that respond. Raises Unavailable if none does."""
+        reader = ClusterReader(self, {})
+        found = await reader.ask_each(partial(self._config_in, topic=topic, routed=None, is_needed=is_needed), names)
+        reader.require_any(found)
+        return {name: config for name, config in found.items() if config is not None}
+
+    async def _wait_routed(self, topic: str, wanted: Mapping[str, TopicConfig]) -> None:
         clock = self._client.clock
         deadline = clock.monotonic() + REGISTERED_WITHIN_S
         while clock.monotonic() < deadline:
             try:
                 route = await self.route(topic)
-                if all(_is_routed(wanted[name], name, route) for name in names):
+                if all(_is_routed(config, name, route) for name, config in wanted.items()):
                     return
             except NoRoute as error:
                 self._client.log.debug("not registered yet", topic=topic, reason=str(error))
@@ -177,10 +199,13 @@ class TopicAdmin(AdminRequests):
         data = await self._client.routes.ask_name_server(topic)
         return {} if data is None else {each.broker_name: each for each in data.queue_datas}
 
-    async def _config_in(self, name: str, topic: str, routed: QueueData | None) -> TopicConfig | None:
+    async def _config_in(
+        self, name: str, topic: str, routed: QueueData | None, *, is_needed: bool = False
+    ) -> TopicConfig | None:
         """Return a topic's settings in the Raft group `name`, or None if it does not exist there.
 
-        If the user may not read the settings, or the broker is RocketMQ 4, return those that the route has.
+        If the user may not read the settings, or the broker is RocketMQ 4, return those that the route has. With
+        `is_needed`, such a user gets AccessDenied.
         """
         accept = (ResponseCode.SUCCESS, ResponseCode.TOPIC_NOT_EXIST)
         try:
@@ -188,7 +213,9 @@ class TopicAdmin(AdminRequests):
                 name, RequestCode.GET_TOPIC_CONFIG, {"topic": topic, "lo": False}, accept=accept
             )
         except RequestRefused as error:
-            if not isinstance(error, AccessDenied) and error.code != ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
+            if (
+                is_needed or not isinstance(error, AccessDenied)
+            ) and error.code != ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
                 raise
             if routed is None:
                 return None
@@ -303,6 +330,20 @@ def _is_routed(config: TopicConfig, name: str, route: TopicRoute) -> bool:
         return writable == (config.write_queue_nums if config.perm & PERM_WRITE else 0)
     # A draining Raft group has no writable queues.
     return readable == config.read_queue_nums and writable in (0, config.write_queue_nums)
+
+
+def declared_attributes(config: TopicConfig) -> dict[str, str]:
+    """Return the topic's declared attributes that are valid, and differ from their defaults."""
+    given = config.attributes
+    return {each.name: given[each.name] for each in TOPIC_ATTRIBUTES if each.of(given) != each.default}
+
+
+def _check_same_type(message_type: str | None, others: Mapping[str, TopicConfig]) -> None:
+    """Raise InvalidArgument if a topic would have another type than in the Raft groups `others`."""
+    for name, config in others.items():
+        if message_type is not None and _type_of(message_type) != (kind := topic_type(config.attributes)):
+            text = f"topic {config.topic_name} has the type {kind.lower()} in {name}"
+            raise InvalidArgument(f"{text}; change its type in all of its Raft groups at once")
 
 
 def cluster_topics(info: ClusterInfo) -> set[str]:

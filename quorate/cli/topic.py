@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Collection, Mapping, Sequence
-from functools import partial
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import click
@@ -12,16 +11,16 @@ import click
 import quorate
 from quorate._admin.drain import takes_sends
 from quorate._admin.tasks import queue_names
-from quorate._admin.topics import cluster_topics
+from quorate._admin.topics import cluster_topics, declared_attributes
 from quorate.cli.connect import check_reachable, connected, fail_if_incomplete, incomplete_text, unregistered_groups
-from quorate.cli.exits import NOBODY_REACHED, USAGE, Failure, confirm, print_json, print_result
+from quorate.cli.exits import NOBODY_REACHED, Failure, confirm, print_json, print_result
 from quorate.cli.lazy import LazyGroup
 from quorate.cli.output import number, printable, queue_field, table
 from quorate.cli.target import Target, attribute_options, remote_command
 from quorate.cli.times import TIME, local_time
 from quorate.cluster.hints import command
 from quorate.remoting.attributes import TOPIC_ATTRIBUTES
-from quorate.remoting.bodies import QueueData, TopicConfig
+from quorate.remoting.bodies import QueueData
 from quorate.remoting.codes import PERM_READ, PERM_READ_WRITE, PERM_WRITE
 from quorate.remoting.message_types import TYPE_ATTRIBUTE, topic_type
 from quorate.remoting.names import SYSTEM_NAMES as SYSTEM_NAMES  # a released name
@@ -134,30 +133,19 @@ async def create(
         lacking = [group for group in lacking if groups or await takes_sends(mq.admin, group)]
         has_changes = bool(queues or write_queues or read_queues or permission or message_type or attributes)
         is_untouched = bool(known) and not has_changes and not (groups and lacking)
-        change = partial(
-            mq.admin.create_topic,
-            name,
-            queues=queues,
-            read_queues=read_queues,
-            write_queues=write_queues,
-            perm=PERMISSIONS.get(permission or ""),
-            message_type=message_type,
-            attributes=attributes,
-        )
         current = [known[group] for group in groups if group in known] or known.values()
         count = write_queues or queues or max(current, default=read_queues or QUEUES)
-        if not known or (queues and not (groups or lacking)):
-            await change(raft_groups=groups or None)
-        elif not is_untouched:
-            old = await mq.admin.topic_config(name)
-            if groups and message_type is not None:
-                _check_same_type(old, message_type, set(known) - set(groups))
-            inherited = {**_valid_attributes(old), **attributes}
-            if lacking and (groups or queues):
-                perm = PERMISSIONS.get(permission or "", old.perm)
-                await change(queues=count, perm=perm, order=old.order, attributes=inherited, raft_groups=lacking)
-            if (present := sorted(set(wanted) & set(known))) and has_changes:
-                await change(raft_groups=present)
+        if not is_untouched:
+            await mq.admin.create_topic(
+                name,
+                queues=queues,
+                read_queues=read_queues,
+                write_queues=write_queues,
+                perm=PERMISSIONS.get(permission or ""),
+                message_type=message_type,
+                attributes=attributes,
+                raft_groups=groups or (None if queues else sorted(set(known) & set(wanted))) or None,
+            )
         after = await mq.admin._routed_queues(name) if known or read_queues or write_queues else {}
     shrunk = [each for _, each in sorted(after.items()) if each.read_queue_nums > each.write_queue_nums]
     kept = {each.broker_name: each.read_queue_nums for each in shrunk}
@@ -179,14 +167,6 @@ async def create(
         _print_removed_queues(name, shrunk)
 
 
-def _check_same_type(old: TopicConfig, message_type: str, others: Collection[str]) -> None:
-    """Raise Failure if a topic would have another type than in the Raft groups `others`."""
-    kind = topic_type(old.attributes)
-    if others and message_type.upper() != kind:
-        text = f"topic {old.topic_name} has the type {kind.lower()} in {', '.join(sorted(others))}"
-        raise Failure(f"{text}; change its type without --group", USAGE)
-
-
 def _print_removed_queues(name: str, shrunk: Sequence[QueueData]) -> None:
     for each in shrunk:
         group = each.broker_name
@@ -195,12 +175,6 @@ def _print_removed_queues(name: str, shrunk: Sequence[QueueData]) -> None:
             f"{group} keeps {each.read_queue_nums} queues readable, so that consumers get the messages in the removed "
             f"ones; once they have finished these, `{again}` removes the queues"
         )
-
-
-def _valid_attributes(config: TopicConfig) -> dict[str, str]:
-    """Return the topic's declared attributes that differ from their defaults."""
-    values = ((each, each.of(config.attributes)) for each in TOPIC_ATTRIBUTES)
-    return {each.name: str(value) for each, value in values if value != each.default}
 
 
 @topic.command()
@@ -227,7 +201,7 @@ async def describe(name: str, target: Target, as_json: bool) -> None:
         further["permission"] = next(word for word, bits in PERMISSIONS.items() if bits == perm)
     text += "".join(f", {key.replace('_', ' ')} {value}" for key, value in further.items())
     attributes = {key: value for key, value in config.attributes.items() if key != TYPE_ATTRIBUTE}
-    text += "".join(f", {key}={value}" for key, value in _valid_attributes(config).items() if key in attributes)
+    text += "".join(f", {key}={value}" for key, value in declared_attributes(config).items() if key in attributes)
     text += f", Celery queue {printable(celery_queue)}" if celery_queue else ""
     further |= queue_field(celery_queue)
     further |= {"attributes": attributes} if attributes else {}

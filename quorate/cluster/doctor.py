@@ -159,7 +159,7 @@ def check_name_servers(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
 
 def check_retention(groups: Sequence[GroupLag]) -> Iterator[Finding]:
     """Warn of the consumer groups that leave held messages unread, or lose some to retention. `groups` have ages."""
-    affected = [group for group in groups if group.expiring_topics or group.expired_by_topic or _is_unattended(group)]
+    affected = [g for g in groups if g.expiring_topics or g.expired_by_topic or g.stranded_topics or _is_unattended(g)]
     affected.sort(key=lambda group: not group.expiring_topics)
     for group in affected[:GROUPS_NAMED_MAX]:
         about = f"consumer group {group.group}"
@@ -168,6 +168,10 @@ def check_retention(groups: Sequence[GroupLag]) -> Iterator[Finding]:
             yield Finding(
                 about, "warning", text, "start a consumer, or if it is unused, delete its topics or the group"
             )
+        if group.stranded_topics:
+            text = f"it cannot read its messages in the closed queues of {', '.join(group.stranded_topics)}"
+            reopen = command("topic", "create", group.stranded_topics[0], "--read-queues", "N")
+            yield Finding(about, "warning", text, f"open them again with `{reopen}`")
         if group.expiring_topics:
             yield Finding(
                 about,

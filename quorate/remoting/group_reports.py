@@ -76,6 +76,8 @@ class TopicReport(msgspec.Struct, kw_only=True, omit_defaults=True):
     """The number of messages that retention deleted before the group had finished them, or None if it is unknown."""
     retention_used: float | None = None
     """How near the oldest unfinished message is to deletion by age or size, which is due at 1. Comes with `age_ms`."""
+    is_stranded: bool = False
+    """Whether some of the lag is in closed queues, which no consumer reads. Comes with `age_ms`."""
     queues: list[QueueReport] = []
     """Empty in the response to GROUP_LAGS, which also lacks the following fields."""
     in_flight: int | None = None

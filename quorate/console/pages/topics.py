@@ -247,16 +247,11 @@ async def change(visit: Visit) -> Done:
     ]
     if effects := [*_effects(state, queues, kind, perm), *effects]:
         visit.confirm(f"Change topic {name}?", " ".join(effects), button="Change topic")
+    await visit.admin.create_topic(name, message_type=kind, attributes={}, raft_groups=list(state.reports))
     for group, report in state.reports.items():
         new_perm = report.config.perm & ~PERM_READ_WRITE | perm
         await visit.admin.create_topic(
-            name,
-            queues=queues,
-            perm=new_perm,
-            order=None,
-            message_type=kind,
-            attributes=changes[group],
-            raft_groups=[group],
+            name, queues=queues, perm=new_perm, attributes=changes[group], raft_groups=[group]
         )
     return Done(f"Topic {name} was changed. Clients follow within 30 s, when they refresh its route.")
 

@@ -1,5 +1,7 @@
 """A subscription can be declared before any member connects, and counts in every Raft group that has the topic."""
 
+from contextlib import nullcontext
+
 import pytest
 import trio
 
@@ -12,7 +14,7 @@ from quorate.cluster.checkup import retention_findings
 from quorate.remoting.codes import SCHEDULE_TOPIC, RequestCode
 from tests.support.broker.trims import SHORT, pass_traffic, store
 from tests.support.client.jobs import HELD, WORK, declare, fill, finish_all, receive, reject
-from tests.support.client.whole_cluster import second_raft_group, whole_cluster
+from tests.support.client.whole_cluster import second_raft_group, secured_cluster, whole_cluster
 from tests.support.env import wait_until
 
 
@@ -123,11 +125,11 @@ async def test_a_heartbeat_subscribes_a_group_to_a_held_topic_unless_it_broadcas
         assert list(cluster.nodes["n0"].state.holds.subscribers("jobs")) == ["g"] * (not broadcast)
 
 
-async def test_a_held_topic_counts_for_the_lag_although_no_connected_member_reads_it(tmp_path):
+@pytest.mark.parametrize("attributes", [{}, HELD], ids=["plain", "held"])
+async def test_a_topic_counts_for_the_lag_although_no_connected_member_reads_it(tmp_path, attributes):
     async with whole_cluster(tmp_path) as (mq, _, _):
+        await declare(mq, 0, attributes, "g")
         await fill(mq, 2)
-        await mq.admin.create_topic("jobs", attributes=HELD)
-        await mq.admin.create_group("g", topics=["jobs"])
         await mq.send("other", "x")
         async with mq.subscribe("other", group="g", start="first", pop=True) as inbox:
             await (await receive(inbox)).ack()
@@ -220,3 +222,62 @@ async def test_a_drain_reports_held_dead_letters_whoever_reads_them(tmp_path, al
             assert first.nodes["n0"].state.holds.oldest[0].topic == "%DLQ%g"
             report = await drain.report("broker-a")
             assert [each.kind for each in report.remaining] == ["dead-letters"], (report.remaining, report.is_finished)
+
+
+@pytest.mark.parametrize("attributes", [HELD, WORK], ids=["held", "work queue"])
+async def test_a_raft_group_that_gains_a_topic_takes_over_its_attributes(tmp_path, attributes):
+    async with whole_cluster(tmp_path) as (mq, namesrv, _):
+        await mq.admin.create_topic("jobs", queues=1, attributes={**attributes, "max.message.bytes": 99})
+        await mq.admin.create_group("g", topics=["jobs"])
+        async with second_raft_group(tmp_path, namesrv, group=SHORT) as second:
+            await mq.admin.create_topic("jobs", raft_groups=["broker-b"])
+            assert (
+                second.nodes["n0"].state.topics.get("jobs").attributes
+                == (await mq.admin.topic_config("jobs")).attributes
+            )
+            await send_to_both(mq, 10)
+            await pass_traffic(second.nodes["n0"])
+            assert sorted(map(int, await finish_all(mq, "g"))) == list(range(10))
+
+
+@pytest.mark.parametrize("attributes", [HELD, WORK], ids=["held", "work queue"])
+async def test_an_offline_group_keeps_its_messages_in_a_queue_that_is_added_and_closed(
+    tmp_path, monkeypatch, attributes
+):
+    async with whole_cluster(tmp_path, group=SHORT) as (mq, _, cluster):
+        node = cluster.nodes["n0"]
+        await declare(mq, 2, attributes, "g")
+        await mq.admin.create_topic("jobs", queues=2)
+        await store(node, "jobs", 2, queue_id=1)
+        fields = {"topic": "jobs", "readQueueNums": 1, "writeQueueNums": 1, "perm": 6}
+        with monkeypatch.context() as patch, pytest.raises(quorate.RequestRefused, match="close fewer at a time"):
+            patch.setattr("broker.consume.subscribers.DELTA_LIMIT", 1)
+            await mq.admin.call(cluster.address("n0"), RequestCode.UPDATE_AND_CREATE_TOPIC, fields)
+        await mq.admin.call(cluster.address("n0"), RequestCode.UPDATE_AND_CREATE_TOPIC, fields)
+        await pass_traffic(node)
+        assert await lags(mq) == {"g": 4}
+        assert len(await finish_all(mq, "g")) == 2
+        assert any("closed queues of jobs" in each.text for each in await retention_findings(mq))
+        await mq.admin.create_topic("jobs", read_queues=2)
+        assert len(await finish_all(mq, "g", pop=True)) == 2
+        assert await lags(mq) == {"g": 0} and not await retention_findings(mq)
+
+
+@pytest.mark.parametrize("action", ["Get", "Sub"])
+@pytest.mark.parametrize("attributes", [HELD, WORK], ids=["held", "work queue"])
+@pytest.mark.parametrize("how", ["reset", "clone", "clone all"])
+async def test_get_on_a_held_topic_subscribes_no_group(tmp_path, how, attributes, action):
+    async with secured_cluster(tmp_path) as (mq, namesrv, cluster):
+        await declare(mq, 3, attributes, "source")
+        await mq.admin.create_group("own")
+        secret = await mq.admin.access.create_user("viewer")
+        for resource, actions in (("Topic:jobs", action), ("Group:*", "All")):
+            await mq.admin.access.grant("viewer", resource, [actions])
+        code, fields = RequestCode.CLONE_GROUP_OFFSET, {"srcGroup": "source", "destGroup": "own"}
+        if how == "reset":
+            code, fields = RequestCode.INVOKE_BROKER_TO_RESET_OFFSET, {"group": "own", "timestamp": -1, "isForce": True}
+        fields["topic"] = None if how == "clone all" else "jobs"
+        async with quorate.connect(namesrv, env=cluster.env, credentials=quorate.Credentials("viewer", secret)) as user:
+            with pytest.raises(quorate.AccessDenied) if action == "Get" else nullcontext():
+                await user.admin.call(cluster.address("n0"), code, fields)
+        assert ("own" in cluster.nodes["n0"].state.holds.subscribers("jobs")) == (action == "Sub")

@@ -259,7 +259,7 @@ async def test_a_topic_stays_in_the_groups_that_were_chosen(operator: Operator) 
     await mq.send("audit", b"m")
     assert await operator.groups_of("audit") == ({B}, {B})
 
-    with pytest.raises(Failure, match="has the type delay in broker-b"):
+    with pytest.raises(quorate.InvalidArgument, match="has the type delay in broker-b"):
         await operator.create("audit", A, kind="fifo")
     await operator.create("audit", A)
     first, second = (operator.rig.broker(f"{group}/n0").state.topics.get("audit") for group in (A, B))
