@@ -19,7 +19,8 @@ class Admin(TopicAdmin, GroupAdmin, MessageLookup, DeadLetterAdmin):
     """Manages topics and consumer groups, and inspects messages and nodes. Get it from `Client.admin`.
 
     Every method may raise NoRoute, Unavailable or RequestRefused, and is cancel-safe. A cancelled or failed change may
-    have been applied on some brokers only. All changes are idempotent, so you can repeat the call.
+    have been applied on some brokers only. All changes are idempotent, so you can repeat the call. A second
+    `purge_topic`, or `reset_offsets` to the end, also covers the messages that have arrived since the first.
     """
 
     @property

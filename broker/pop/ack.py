@@ -73,9 +73,9 @@ class AckService:
         The acknowledgement is proposed even if this node has no record of the pop, because a newer leader may have
         served that pop without this node's knowledge.
         """
-        failure = self._validate(caller, key, min(offsets))
+        failure = self._validate_ack(caller, key, min(offsets))
         if failure is None and len(offsets) > 1:
-            failure = self._validate(caller, key, max(offsets))
+            failure = self._validate_ack(caller, key, max(offsets))
         if failure is not None:
             return failure
         if self._is_void(key, offsets, is_ordered):
@@ -98,8 +98,7 @@ class AckService:
         is_void = False
         for key, bits, is_ordered in receipts:
             offsets = offsets_of(key.start, bits)
-            # Retention may have deleted the first messages of the batch, but not the others.
-            failure = self._validate(caller, key, offsets[-1] if offsets else key.start)
+            failure = self._validate_ack(caller, key, offsets[-1] if offsets else key.start)
             if failure is not None:
                 first_failure = first_failure or failure
                 continue
@@ -113,6 +112,11 @@ class AckService:
             self._log(closed, ordered, list(queues), partial(report_expired, done) if is_void else done)
         else:
             done(first_failure or Failure(ErrorCode.MESSAGE_NOT_FOUND, "the request acknowledges nothing"))
+
+    def _validate_ack(self, caller: Caller, key: BatchKey, offset: int) -> Failure | None:
+        """Like `_validate`, but accept a message that is gone. The first acknowledgement may have removed it."""
+        low = self._state.queues.min_offset(key.topic, key.queue_id)
+        return self._validate(caller, key, low if 0 <= offset < low else offset)
 
     def _is_void(self, key: BatchKey, offsets: Sequence[int], is_ordered: bool) -> bool:
         """Return whether an acknowledgement comes too late for any of the messages. A repeated one does not."""

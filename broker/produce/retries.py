@@ -64,6 +64,7 @@ class _Attempt:
     since: float
     due_at: float
     """The earliest time at which the copy can be delivered."""
+    failed_ms: int | None
     waiting: list[Done] = Factory(list)
     is_done: bool = False
 
@@ -72,7 +73,8 @@ class RecentSendBacks:
     """Detects duplicate redelivery requests (send-backs), which consumers send if a response is late or lost.
 
     A message that is delivered again, for example after a reset, and fails again causes an equal request. A request
-    therefore counts as a duplicate only while the first one's copy is still to come.
+    therefore counts as a duplicate only while the first one's copy is still to come, or if both name the same time
+    of failure.
 
     This state is only in the leader's memory, so after a leader change a message may be redelivered twice.
     """
@@ -82,7 +84,7 @@ class RecentSendBacks:
         self._attempts: dict[Key, _Attempt] = {}
         """The send-backs of the last few seconds, oldest first."""
 
-    def begin(self, key: Key, delay_s: float, done: Done) -> Done | None:
+    def begin(self, key: Key, delay_s: float, done: Done, failed_ms: int | None) -> Done | None:
         """Register a consumer's redelivery request. Return a callback, which the caller must call with the outcome.
 
         If the request is a duplicate, return None instead. `done` then receives the outcome of the first request.
@@ -91,9 +93,11 @@ class RecentSendBacks:
         now = self._monotonic()
         self._forget_old(now)
         found = self._attempts.get(key)
-        if found is None or (found.is_done and found.due_at <= now):
+        if found is None or (
+            found.is_done and found.due_at <= now and (failed_ms is None or failed_ms != found.failed_ms)
+        ):
             self._attempts.pop(key, None)  # keeps the oldest first
-            found = self._attempts[key] = _Attempt(now, now + delay_s, [done])
+            found = self._attempts[key] = _Attempt(now, now + delay_s, failed_ms, [done])
             return partial(self._end, key, found)
         if found.is_done:
             done(None)
@@ -137,6 +141,8 @@ class SendBack:
     """
     delay_ms: int | None = None
     """An exact delay for the redelivery. If set, it replaces `delay_level`, unless that is negative."""
+    failed_ms: int | None = None
+    """The time of the failure on the consumer's clock, which is the same in each retry of this request."""
     max_reconsume_times: int | None = None
     """Overrides the consumer group's redelivery limit."""
     origin_topic: str = ""
@@ -281,7 +287,9 @@ class SendBackService:
         levels = self._due_times.levels
         delay_ms = levels[min(level, len(levels)) - 1] if request.delay_ms is None else request.delay_ms
         delay_s = math.inf if dead else delay_ms / 1000
-        finish = self._recent.begin((name, request.position, request.delay_level, dead), delay_s, done)
+        finish = self._recent.begin(
+            (name, request.position, request.delay_level, dead), delay_s, done, request.failed_ms
+        )
         if finish is None:
             return
 

@@ -280,17 +280,26 @@ class AdminProcessor:
         return problem
 
     def purge_topic(self, request: Command, conn: Client) -> bytes | None:
-        """Handle PURGE_TOPIC: hide a topic's messages, or those stored before `beforeMs`, and return their number."""
-        name = require(request.ext, "topic", str)
+        """Handle PURGE_TOPIC: hide a topic's messages, or those stored before `beforeMs`, and return their number.
+
+        The response has the log's `position`. A request that passes it on does nothing if a whole purge has followed.
+        """
+        name, position = require(request.ext, "topic", str), optional(request.ext, "position", int, None)
         if is_system_topic(name, self._broker.config):
             remark = f"The topic[{name}] is conflict with system topic."
             return self._reject(request, ResponseCode.INVALID_PARAMETER, remark)
 
         def response(messages: int) -> bytes:
-            return encode_response(request, ResponseCode.SUCCESS, {"messages": messages})
+            return encode_response(
+                request, ResponseCode.SUCCESS, {"messages": messages, "position": self._state.committed_position}
+            )
 
         done = respond_with(self._broker.loop, request, conn, response)
-        self._broker.topic_retention.purge(conn, name, optional(request.ext, "beforeMs", int, None), done)
+        purged_at = self._state.tables.purges.get_pending(name)
+        if position is not None and purged_at is not None and purged_at >= position:
+            self._state.proposer.after_in_flight(lambda failure: done(failure or 0))
+        else:
+            self._broker.topic_retention.purge(conn, name, optional(request.ext, "beforeMs", int, None), done)
         return None
 
     def delete_topic(self, request: Command, conn: Client) -> bytes | None:

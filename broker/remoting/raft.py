@@ -18,6 +18,7 @@ An error response gives the reason in its remark.
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 from zlib import crc32
 
@@ -28,6 +29,7 @@ from broker.monitoring.runtime_info import held_by
 from broker.remoting.incremental import Listing, LongResponses
 from broker.remoting.responses import Client, respond_when_logged, start_job
 from broker.service import Failure
+from broker.state.proposer import is_committed
 from dledger.core.membership import AddLearner, Change, Promote, Remove
 from dledger.errors import LedgerError, NotLeader
 from dledger.store.checkpoint import pack_checkpoint, read_checkpoint
@@ -114,7 +116,8 @@ class RaftProcessor:
         return self._in_job(self._transfer, request, conn, body.target)
 
     async def _transfer(self, request: Command, conn: Client, target: str | None) -> bytes:
-        reason = await self._raft.transfer_and_wait(target)
+        is_made = target == self._raft.node_id and await self._is_log_committed()
+        reason = None if is_made else await self._raft.transfer_and_wait(target)
         if reason is not None:
             return _reject(request, f"leadership was not transferred: {reason}")
         return _json(request, {"leader": self._raft.leader_id})
@@ -133,10 +136,22 @@ class RaftProcessor:
         except NotLeader as error:
             return _reject(request, str(error), ResponseCode.SERVICE_NOT_AVAILABLE)
         except LedgerError as error:
-            return _reject(request, str(error))
+            if not self._is_made(change) or not await self._is_log_committed():
+                return _reject(request, str(error))
         statistics = self._raft.statistics()
         self._broker.log.info("members changed", change=str(change), by=conn.peer_text)
         return _json(request, {"voters": statistics.members, "learners": statistics.learners})
+
+    async def _is_log_committed(self) -> bool:
+        """Commit an empty entry. That shows that this node leads, and that an earlier, equal request has succeeded."""
+        return await is_committed(partial(self._broker.state.proposer.propose_ops, []))
+
+    def _is_made(self, change: Change) -> bool:
+        now, node = self._raft.statistics(), change.node
+        is_member = node in now.members or node in now.learners
+        if isinstance(change, AddLearner):
+            return is_member and now.addresses.get(node) == change.address
+        return node in now.members if isinstance(change, Promote) else not is_member
 
     def accept_loss(self, request: Command, conn: Client) -> bytes:
         """Handle RAFT_ACCEPT_LOSS, with which an operator accepts possible data loss on this node.

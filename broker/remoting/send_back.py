@@ -55,6 +55,7 @@ def _decode(request: Command) -> SendBack:
         max_reconsume_times=limit if request.version >= VERSION_MAX_RECONSUME_IN_REQUEST else None,
         unit_mode=optional(ext, "unitMode", bool, False),
         delay_ms=delay_ms,
+        failed_ms=optional(ext, "failedMs", int, None),
         origin_topic=ext.get("originTopic") or "",
         client_version=request.version,
         local_retries=min(optional(ext, "reconsumeTimes", int, 0), RETRIES_MAX),

@@ -186,8 +186,9 @@ class AccessAdmin:
         ):
             for each in names:
                 actions[f"{kind}:{each}"] = actions.get(f"{kind}:{each}", action) | action
+        if (addresses := tuple(_listed(sources))) and (is_super or not actions):
+            raise InvalidArgument("sources limit the rights to produce and consume, and cannot limit an administrator")
         with _validating():
-            addresses = tuple(_listed(sources))
             rules = tuple(Rule(Resource.parse(text), allowed, sources=addresses) for text, allowed in actions.items())
             user = UserInfo.of(User(name, secret, is_super, rules=rules), with_secret=True)
         await self._change(RequestCode.AUTH_CREATE_USER, {"username": name}, bodies.encode_user(user), has_secret=True)

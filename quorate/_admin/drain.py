@@ -76,6 +76,11 @@ class DrainReport:
         return [topic.name for topic in self.status.topics if topic.ordered and topic.writable and not topic.internal]
 
     @property
+    def strands_producers(self) -> bool:
+        """Whether some producers have no other Raft group to send to."""
+        return not self.successors or bool(self.only_here or self.pinned)
+
+    @property
     def is_finished(self) -> bool:
         """Whether producers have moved away, and nothing is left that consumers, timers or producers will finish."""
         is_quiet = self.status.draining and self.status.quiet_ms >= QUIET_MS
@@ -85,8 +90,21 @@ class DrainReport:
 class DrainAdmin(AdminRequests):
     """Sends the requests of `quorate raft drain`. Its methods wait for an election, and raise QuorateError."""
 
+    async def change(self, group: str, is_draining: bool, *, may_reorder: bool = False) -> DrainReport:
+        """Start or end a drain, unless producers would fail or lose their order. The report shows what holds now."""
+        report = await self.report(group)
+        is_refused = (is_draining and report.strands_producers) or (report.ordered and not may_reorder)
+        if is_refused or report.status.draining == is_draining:
+            return report
+        await self.set_draining(group, is_draining)
+        report = await self.report(group)
+        if is_draining and report.strands_producers:  # another operator has just drained a topic's other Raft group
+            await self.set_draining(group, False)
+            report.status.draining = False
+        return report
+
     async def set_draining(self, group: str, is_draining: bool) -> None:
-        """Start or end the drain of a Raft group."""
+        """Start or end the drain of a Raft group, whatever that does to its producers."""
         await self._call_group(group, RequestCode.RAFT_DRAIN, body=msgspec.json.encode({"draining": is_draining}))
 
     async def report(self, group: str) -> DrainReport:

@@ -279,8 +279,8 @@ class GroupAdmin(AdminRequests):
         await self._enable_group(text_of("a group", group), is_enabled=True)
 
     async def _enable_group(self, group: str, *, is_enabled: bool) -> None:
-        if is_rocketmq_group(group) and not is_enabled:
-            raise InvalidArgument(f"{group} is a system group, which brokers and tools need")
+        if not is_enabled:
+            refuse_system_group(group)
         await require_group(self, group)
         await self.create_group(group, consume_enable=is_enabled, attributes={})
 
@@ -292,8 +292,9 @@ class GroupAdmin(AdminRequests):
         """Delete a consumer group on all brokers. Its dead letters are kept.
 
         Its offsets and pending retries are deleted too. Pass `clean_offsets=False` to keep them for a later group of
-        the same name. They are always kept if the group consumes only work queues, and is their last subscriber.
+        the same name. A work queue keeps what its last subscriber has not finished for its next group, of any name.
         """
+        refuse_system_group(text_of("a group", group))
         fields = {"groupName": group, "cleanOffset": clean_offsets, "removeOffset": clean_offsets}
         await self._on_each_group(RequestCode.DELETE_SUBSCRIPTIONGROUP, fields)
 
@@ -533,6 +534,11 @@ async def require_group(admin: AdminRequests, group: str) -> None:
 
 def is_rocketmq_group(name: str) -> bool:
     return name in ROCKETMQ_GROUPS or name.startswith("CID_RMQ_SYS_")
+
+
+def refuse_system_group(name: str) -> None:
+    if is_rocketmq_group(name):
+        raise InvalidArgument(f"{name} is a system group, which brokers and tools need")
 
 
 def _place_of(to: object) -> Literal["last", "first"] | int:

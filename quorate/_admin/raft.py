@@ -21,7 +21,8 @@ class RaftAdmin:
     """Manages the membership, leadership and backups of Raft groups. Get it from `Admin.raft`.
 
     `address` is the client address of any node in the group; changes are forwarded to the leader. Every method may
-    raise Unavailable or RequestRefused, and is cancel-safe.
+    raise Unavailable or RequestRefused, and is cancel-safe. A change of members or of the leader that has been made
+    already succeeds, and changes nothing.
     """
 
     def __init__(self, admin: AdminRequests) -> None:

@@ -272,7 +272,8 @@ class TopicAdmin(AdminRequests):
         Raises NoTopic, or QuorateError if a Raft group cannot purge. The other Raft groups are still purged.
         """
         topic = text_of("a topic", topic)
-        fields = {"topic": topic, "beforeMs": None if before is None else ms_of("before", before)}
+        # Without `before`, a first request hides nothing. It fetches the position that makes the second idempotent.
+        fields = {"topic": topic, "beforeMs": 0 if before is None else ms_of("before", before)}
         accept = (ResponseCode.SUCCESS, ResponseCode.REQUEST_CODE_NOT_SUPPORTED)
         counts: list[int] = []
 
@@ -280,6 +281,9 @@ class TopicAdmin(AdminRequests):
             response = await self._call_group(name, RequestCode.PURGE_TOPIC, fields, accept=accept)
             if response.code != ResponseCode.SUCCESS:
                 raise QuorateError(f"Raft group {name} cannot purge {topic}: upgrade it to Quorate 0.4.0 or later")
+            if before is None:
+                whole = {"topic": topic, "position": response.ext.get("position")}
+                response = await self._call_group(name, RequestCode.PURGE_TOPIC, whole)
             counts.append(int(response.ext["messages"]))
 
         if not (names := await self._routed_queues(topic)):

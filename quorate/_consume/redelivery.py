@@ -131,6 +131,7 @@ class Redelivery:
                     "group": self._group,
                     "delayLevel": None if is_beyond_levels else delay_level,
                     "delayMs": delay_ms,
+                    "failedMs": self._client.clock.wall_ms(),
                     "originMsgId": _origin_of(message),
                     "originTopic": message.topic,
                     "unitMode": False,

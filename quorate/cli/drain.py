@@ -79,8 +79,7 @@ async def drain(target: Target, **given: Any) -> None:
             await _undo(admin, report, options)
             return
         if not report.status.draining and not options.is_preview:
-            await _start(admin, report, options)
-            report = await admin.report(group)
+            report = await _start(admin, options)
         if not options.is_preview:
             report = await _wait(admin, mq.clock, report, options)
     obstacle = _obstacle(report, options)
@@ -104,29 +103,22 @@ async def _check_registered(mq: quorate.Client, options: _Options, target: Targe
     fail_if_incomplete({name: why for name, why in down.items() if name == options.group or not options.is_undo})
 
 
-async def _start(admin: DrainAdmin, report: DrainReport, options: _Options) -> None:
+async def _start(admin: DrainAdmin, options: _Options) -> DrainReport:
     """Start the drain. Raises Failure, and leaves the Raft group as it was, if producers would fail or lose order."""
     group = options.group
-    refusal = _placement_problem(report, group) or _order_problem(report, options)
-    if refusal is None:
-        await admin.set_draining(group, True)
-        # Another operator may have drained the other Raft group of a topic at the same time.
-        refusal = _placement_problem(await admin.report(group), group)
-        if refusal is not None:
-            await admin.set_draining(group, False)
-    if refusal is not None:
+    report = await admin.change(group, True, may_reorder=options.accepts_reordering)
+    if not report.status.draining and (refusal := _placement_problem(report, group) or _order_problem(report, options)):
         raise refusal
     if not options.as_json:
         click.echo(f"{group} is draining; `{command('raft', 'drain', group, '--undo')}` ends that", err=True)
+    return report
 
 
 async def _undo(admin: DrainAdmin, report: DrainReport, options: _Options) -> None:
     was_draining = report.status.draining
-    if was_draining:
-        refusal = _order_problem(report, options)
-        if refusal is not None:
-            raise refusal
-        await admin.set_draining(options.group, False)
+    report = await admin.change(options.group, False, may_reorder=options.accepts_reordering)
+    if report.status.draining and (refusal := _order_problem(report, options)):
+        raise refusal
     text = f"{options.group} {'takes sends again' if was_draining else 'is not draining'}"
     print_result({"group": options.group, "draining": False}, text, options.as_json)
 

@@ -10,7 +10,7 @@ import click
 
 import quorate
 from quorate._admin.group_progress import total_of
-from quorate._admin.groups import is_rocketmq_group
+from quorate._admin.groups import refuse_system_group
 from quorate._admin.tasks import queue_names
 from quorate.cli.connect import check_reachable, connected, fail_if_incomplete, unregistered_groups
 from quorate.cli.exits import NOBODY_REACHED, USAGE, Failure, confirm, print_json, print_result
@@ -280,7 +280,7 @@ async def delete(name: str, preview: bool, force: bool, yes: bool, target: Targe
     """Delete consumer group GROUP with its offsets and retries, after showing what is lost.
 
     The messages in its topics and its dead letters are kept. Stop its consumers first, or they create it again. A
-    group that consumes only work queues, and is their last subscriber, leaves its offsets and retries to its successor.
+    work queue keeps what its last subscriber has not finished, including retries, for its next group.
     """
     loss = await _loss(name, target)
     if not as_json:
@@ -304,8 +304,7 @@ async def delete(name: str, preview: bool, force: bool, yes: bool, target: Targe
 
 async def _loss(name: str, target: Target) -> dict[str, Any]:
     """Return what deleting a consumer group would lose, as JSON fields. Raises Failure if a Raft group is down."""
-    if is_rocketmq_group(name):
-        raise Failure(f"{name} is a system group, which brokers and tools need", USAGE)
+    refuse_system_group(name)
     async with connected(target) as mq:
         unavailable = await unregistered_groups(mq, target)
         found = await mq.admin.describe_group(name, unavailable=unavailable)
@@ -336,7 +335,7 @@ def _print_loss(loss: Mapping[str, Any]) -> None:
     rows = [(row["topic"], number(row["offsets"]), number(row["lag"])) for row in loss["topics"]]
     if "keeps_progress" in loss:
         waiting = total_of([loss["retries"], *(row["lag"] for row in loss["topics"])])
-        click.echo(f"its work queues keep {number(waiting)} unfinished messages for a new group of this name")
+        click.echo(f"its work queues keep {number(waiting)} unfinished messages for their next group")
         click.echo(f"to drop them: {command('topic', 'purge', loss['topics'][0]['topic'])}")
     else:
         headings = ("topic", "offsets lost", "unconsumed messages")
