@@ -9,80 +9,61 @@ Consecutive sends of one client travel as a `Batch`, which costs little more tha
 sent, or must be retried or failed, it is split into its unanswered requests. The rules above then apply to each.
 
 One-way sends have no response that could report an overload, so they are slowed down instead (`oneway_window`).
+The leader's side is in `forward_server`.
 """
 
 from __future__ import annotations
 
-import struct
 from bisect import insort
 from collections import deque
 from collections.abc import Callable
 from enum import Enum, auto
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import TYPE_CHECKING, Final, Protocol
 
 import trio
 
-from broker.cluster.oneway_window import OnewayWindow
-from broker.peer_messages import (
-    BARRIER,
-    BARRIER_PASSED,
-    BOUNCED,
-    FORWARDING,
-    REQUEST,
-    RESPONSE,
-    first_request_id,
+from broker.cluster.forward_server import Execute, ForwardServer
+from broker.cluster.forward_server import ForwardedConnection as ForwardedConnection
+from broker.cluster.forward_wire import (
+    BATCH_ENCODING,
+    HEAD,
+    IN_FLIGHT_BYTES_MAX,
+    IN_FLIGHT_MAX,
+    LEADER_WAIT_S,
+    NODE_NAME,
+    REQUEST_REST,
+    WIRE_VERSION,
+    head,
 )
+from broker.cluster.forward_wire import (
+    Payload as Payload,
+)
+from broker.cluster.oneway_window import OnewayWindow
+from broker.peer_messages import BARRIER, BARRIER_PASSED, FORWARDING, REQUEST, RESPONSE, first_request_id
 from broker.peer_versions import BARRIERS_SINCE, FORWARDED_BATCHES_SINCE
-from broker.service import NOT_LEADER, Caller, Done, ErrorCode, Failure, Flushable
+from broker.service import NOT_LEADER, Caller, Done, ErrorCode, Failure
 from quorate.access.control import Principal
 
 if TYPE_CHECKING:
     from broker.counters import SendCounters
     from broker.loop import NodeLoop
     from broker.state.machine import BrokerState
-    from quorate.runtime.env import Buffer
 
 QUEUED_REQUESTS_MAX: Final = 1_000
 CONGESTED_AT: Final = QUEUED_REQUESTS_MAX // 2
 """Sends pause at this many queued requests. A `Batch` has no more, so that it fits into the rest of the queue."""
 QUEUED_BYTES_MAX: Final = 64 * 1024 * 1024
-LEADER_WAIT_S: Final = 2.0
-"""Default time that an operation waits for a leader."""
 BUDGET_S: Final = 2.5
 """Default time that a forwarded request waits for the leader's response, counted from the request's arrival."""
-IN_FLIGHT_MAX: Final = 10_000
-"""Maximum number of forwarded requests that await a response. Further requests are rejected as overload."""
-IN_FLIGHT_BYTES_MAX: Final = 64 * 1024 * 1024
-"""Maximum total size of the forwarded operations that are kept in memory for a possible retry."""
-HELD_MAX: Final = 4 * IN_FLIGHT_MAX
-HELD_BYTES_MAX: Final = 2 * IN_FLIGHT_BYTES_MAX
-"""A leader that is not ready holds what four followers forward before backpressure stops them."""
 RETRY_INTERVAL_S: Final = 0.02
 BUNDLE_BYTES: Final = 512 * 1024
 """Requests or responses are added to one peer message until it would exceed this size."""
-BATCH_ENCODING: Final = 65
-"""The encoding of a `Batch`'s payload. The leader may respond to it with several messages."""
-
-_WIRE_VERSION: Final = 1
-_HEAD = struct.Struct("<BBQ")
-"""The start of every forwarding message: kind, wire version, request id."""
-_REQUEST_REST = struct.Struct("<BBHHII")
-"""The header fields that follow `_HEAD` in a forwarded request.
-
-They are: encoding, length of the client's host, client's port, length of the user's name, header length, body length.
-The name is empty if the forwarding node has not authenticated the request.
-"""
-_NODE_NAME: Final = "@node"
-"""Takes the place of the user's name if the sender is a node of the cluster. No user can have this name."""
 _LEADER_CHANGED: Final = Failure(ErrorCode.OUTCOME_UNKNOWN, "outcome unknown: the leader changed meanwhile")
 _TIMED_OUT: Final = Failure(
     ErrorCode.OUTCOME_UNKNOWN, f"outcome unknown: the leader did not respond within {BUDGET_S} s"
 )
 _TOO_MANY: Final = Failure(ErrorCode.OVERLOADED, "[OVERLOAD]too many requests are being forwarded")
-
-Payload = tuple[int, bytes, bytes]
-"""A serialized operation: (encoding, header, body). The encoding selects the protocol handler."""
 
 
 class Retry(Enum):
@@ -163,16 +144,8 @@ class Batch(Protocol):
         """Return (index, request) for each unanswered request, in order."""
 
 
-Execute = Callable[[Any, Payload], None]
-"""A function `(caller, payload)` that executes a forwarded request on this node. It raises ValueError if it cannot
-parse the payload."""
-
-
 class _Pending:
-    """A client request that waits for a leader, or for the leader's response.
-
-    `operation` is None if the request was forwarded here by another node.
-    """
+    """A client request that waits for a leader, or for the leader's response."""
 
     count = 1
 
@@ -189,16 +162,14 @@ class _Pending:
         "wait_until",
     )
 
-    def __init__(
-        self, caller: Caller, payload: Payload, operation: Operation | None, arrived: float, order: int
-    ) -> None:
-        self.caller = caller
-        self.payload = payload
+    def __init__(self, operation: Operation, arrived: float, order: int) -> None:
+        self.caller = operation.caller
+        self.payload = payload = operation.payload
         self.operation = operation
         self.nbytes = len(payload[1]) + len(payload[2])
         self.order = order
         """Arrival sequence number, which keeps retried operations in order."""
-        self.wait_s, budget_s = (LEADER_WAIT_S, BUDGET_S) if operation is None else operation.time_limits_s
+        self.wait_s, budget_s = operation.time_limits_s
         self.wait_until = arrived + self.wait_s
         self.respond_until = arrived + budget_s
         self.maybe_done = False
@@ -222,106 +193,19 @@ class _SentBatch:
 
     def pending(self, index: int, operation: Operation) -> _Pending:
         """Return the state of the request at `index`, as if it had been forwarded alone."""
-        return _Pending(operation.caller, operation.payload, operation, self.arrived, self.order + index)
+        return _Pending(operation, self.arrived, self.order + index)
 
 
 def _changes_leader(sent: _Pending | _SentBatch) -> bool:
-    return isinstance(sent, _Pending) and sent.operation is not None and sent.operation.retry is Retry.NOT_NEEDED
+    return isinstance(sent, _Pending) and sent.operation.retry is Retry.NOT_NEEDED
 
 
 def _is_send(sent: _Pending | _SentBatch) -> bool:
-    return isinstance(sent, _SentBatch) or (sent.operation is not None and sent.operation.is_send)
-
-
-class ForwardedConnection:
-    """Acts as the client's connection while the leader executes a forwarded request.
-
-    The response is sent to the follower that forwarded the request, which passes it on to the client.
-    """
-
-    __slots__ = (
-        "_forwarder",
-        "_id",
-        "_peer_id",
-        "attributes",
-        "closed_reason",
-        "forwarded_principal",
-        "peer",
-        "principal",
-    )
-
-    is_forwarded = True
-
-    def __init__(
-        self, forwarder: Forwarder, peer_id: str, request_id: int, peer: tuple[str, int], user: str = ""
-    ) -> None:
-        self._forwarder = forwarder
-        self._peer_id = peer_id
-        self._id = request_id
-        self.peer = peer
-        is_node = user == _NODE_NAME
-        self.forwarded_principal = Principal("" if is_node else user, peer[0], is_node) if user else None
-        """The sender as the follower has authenticated it. If None, this node must authenticate each request."""
-        self.principal = self.forwarded_principal
-        self.attributes: dict[str, Any] = {}
-        self.closed_reason: str | None = None
-
-    @property
-    def peer_text(self) -> str:
-        host, port = self.peer
-        return f"{host}:{port}"
-
-    @property
-    def is_closed(self) -> bool:
-        return self.closed_reason is not None
-
-    def write(self, data: Buffer) -> None:
-        """Send one whole response to the follower."""
-        self._forwarder.send_response(self._peer_id, self._id, data)
-
-    def bounce(self) -> None:
-        """Tell the forwarding follower that the request was not executed, so it may try another leader."""
-        self._forwarder.send_bounce(self._peer_id, self._id)
-
-    def flush(self) -> None:
-        """Do nothing, because `write` has already passed the response to the Raft transport."""
-
-    def close(self, reason: str = "") -> None:
-        self.closed_reason = reason
-
-
-class BatchConnection(ForwardedConnection):
-    """The connection of all requests of a forwarded `Batch`. It buffers their responses, like a client's connection.
-
-    `bounce` returns the whole batch, so it must not be called once any of the requests has been executed.
-    """
-
-    __slots__ = ("_responses",)
-
-    def __init__(self, forwarder: Forwarder, peer_id: str, request_id: int, peer: tuple[str, int], user: str) -> None:
-        super().__init__(forwarder, peer_id, request_id, peer, user)
-        self._responses: list[Buffer] = []
-
-    def write(self, data: Buffer) -> None:
-        """Queue one or more whole responses."""
-        self._responses.append(data)
-        self._forwarder.flush_later(self)
-
-    def flush(self) -> None:
-        """Send the queued responses to the follower in one message."""
-        if self._responses:
-            responses, self._responses = self._responses, []
-            super().write(b"".join(responses))
-
-    def close(self, reason: str = "") -> None:
-        """Make the follower close the client's connection. An empty response stands for that."""
-        self.flush()
-        super().write(b"")
-        super().close(reason)
+    return isinstance(sent, _SentBatch) or sent.operation.is_send
 
 
 class Forwarder:
-    """Forwards client requests to the leader, and executes the requests that other nodes forward to this node.
+    """Forwards client requests to the leader, and passes those that other nodes forward here to `server`.
 
     `leader_address()` returns the leader's address, for error messages. `counters` counts dropped one-way sends.
     """
@@ -336,7 +220,6 @@ class Forwarder:
         self._log = state.log
         self._leader_address = leader_address
         self._counters = counters
-        self._fronts: dict[int, Execute] = {}
         self._window = OnewayWindow[_Pending]()
         self._route = ("", 0)
         """The leader, and its term, that got the requests in flight and those in the window."""
@@ -346,10 +229,6 @@ class Forwarder:
         """Whether sends time out. Backpressure would then only delay the errors."""
         self._queued: deque[_Pending] = deque()
         self._queued_bytes = 0
-        self._held: deque[_Pending] = deque()
-        """The requests that followers have forwarded to this node while it leads but is not ready."""
-        self._held_bytes = 0
-        self._held_barriers: dict[str, int] = {}
         self._in_flight: dict[int, _Pending | _SentBatch] = {}
         self.in_flight = 0
         """The number of forwarded requests that await a response."""
@@ -358,17 +237,19 @@ class Forwarder:
         self._next_id = first_request_id(state.env.ids)
         self._arrivals = 0
         self._work = trio.Event()
-        self.served_total = 0
-        self.flush_later: Callable[[Flushable], None] = loop.flush_later
+        self.server = ForwardServer(state, loop, self._wake)
         loop.peer_messages.subscribe(self.receive, *FORWARDING)
 
     def register(self, execute: Execute, *encodings: int) -> None:
         """Register `execute(caller, payload)` as the handler of forwarded requests in the given wire `encodings`."""
-        self._fronts |= dict.fromkeys(encodings, execute)
+        self.server.fronts |= dict.fromkeys(encodings, execute)
 
     @property
     def queued(self) -> int:
-        return len(self._queued) + len(self._held)
+        return len(self._queued) + self.server.held
+
+    def _wake(self) -> None:
+        self._work.set()
 
     # --------------------------------------------------------------------------------------- confirming the leader
 
@@ -418,7 +299,7 @@ class Forwarder:
             return True
         if not is_oneway or not self._window.is_full:
             return False
-        self._leader()  # a new leader gets a new window
+        self._follow_leader()  # a new leader gets a new window
         self._send_barrier_if_due()
         return self._window.is_full
 
@@ -437,44 +318,51 @@ class Forwarder:
         if leader in self._raft.older_members(BARRIERS_SINCE):
             self._window.confirm_before(self._next_id)
         else:
-            self._send_head(leader, BARRIER, self._next_id)
+            self._raft.send_app(leader, head(BARRIER, self._next_id))
 
+    @property
     def _leader(self) -> str | None:
-        """Return the node that takes requests now, which may be this one, or None if they must wait.
+        """The node that takes requests, which may be this one, or None if they must wait. See `_follow_leader`."""
+        raft = self._raft
+        leader = raft.leader_id
+        if self._route != (leader, raft.term) or (leader == raft.node_id and not raft.is_ready_leader):
+            return None
+        return leader
 
-        After a change of leader, this first retries or fails what the former leader has left unanswered.
+    def _follow_leader(self) -> None:
+        """After a change of leader, turn to the new one, and retry or fail what the former one has left unanswered.
+
+        The former leader is awaited first. One that has failed is disconnected, or has been silent for an election
+        timeout, so it delays nothing.
         """
         raft = self._raft
         leader = raft.leader_id
-        if leader is None or (leader == raft.node_id and not raft.is_ready_leader):
-            return None
-        if self._route != (leader, raft.term):
-            if self._awaits_former_leader():
-                return None
-            self._route, self._former_until, self._is_failing = (leader, raft.term), None, False
-            self._window = OnewayWindow()
-            lost = [request_id for request_id, sent in self._in_flight.items() if not _changes_leader(sent)]
-            for pending, operation in self._take_in_flight(*lost):
-                retry = operation.retry
-                if retry is Retry.NEVER:
-                    operation.fail(_LEADER_CHANGED)
-                else:
-                    pending.maybe_done |= retry is Retry.DEDUPLICATED
-                    self._queue_again(pending)
-        return leader
+        if (
+            self._route == (leader, raft.term)
+            or leader is None
+            or (leader == raft.node_id and not raft.is_ready_leader)
+        ):
+            return
+        if self._awaits_former_leader():
+            if self._former_until is None:
+                self._former_until = raft.heard_at(self._route[0]) + raft.config.election_timeout_ms_min / 1000
+                self._send_barrier()
+            if self._clock.monotonic() < self._former_until:
+                return
+        self._route, self._former_until, self._is_failing = (leader, raft.term), None, False
+        self._window = OnewayWindow()
+        lost = [request_id for request_id, sent in self._in_flight.items() if not _changes_leader(sent)]
+        for pending, operation in self._take_in_flight(*lost):
+            retry = operation.retry
+            if retry is Retry.NEVER:
+                operation.fail(_LEADER_CHANGED)
+            else:
+                pending.maybe_done |= retry is Retry.DEDUPLICATED
+                self._queue_again(pending)
 
     def _awaits_former_leader(self) -> bool:
-        """Return whether the former leader may still answer or return sends, which later ones must not overtake.
-
-        A leader that has failed is disconnected, or has been silent for an election timeout, so it delays nothing.
-        """
-        raft, former = self._raft, self._route[0]
-        if raft.connections_to(former) is None or not (self._window or self._sends_in_flight):
-            return False
-        if self._former_until is None:
-            self._former_until = raft.heard_at(former) + raft.config.election_timeout_ms_min / 1000
-            self._send_barrier()
-        return self._clock.monotonic() < self._former_until
+        """Return whether the former leader may still answer or return sends, which later ones must not overtake."""
+        return self._raft.connections_to(self._route[0]) is not None and bool(self._window or self._sends_in_flight)
 
     def submit(self, operation: Operation, arrived: float | None = None) -> None:
         """Forward a client request to the leader, waiting for an election if necessary.
@@ -486,13 +374,16 @@ class Forwarder:
         if isinstance(caller, ForwardedConnection):
             caller.bounce()
             return
-        pending, leader = self._pending(caller, operation.payload, operation, arrived), self._leader()
-        if self._queued or not self._send(leader, pending, operation):
+        self._arrivals += 1
+        pending = _Pending(operation, self._clock.monotonic() if arrived is None else arrived, self._arrivals)
+        self._follow_leader()
+        if self._queued or not self._send(self._leader, pending):
             self._enqueue(pending)
 
     def submit_batch(self, batch: Batch) -> None:
         """Forward a batch to the leader. If that is not possible now, `submit` each of its requests instead."""
-        raft, leader = self._raft, self._leader()
+        self._follow_leader()
+        raft, leader = self._raft, self._leader
         if (
             leader is not None
             and leader != raft.node_id
@@ -508,20 +399,14 @@ class Forwarder:
         for _index, operation in batch.split():
             self.submit(operation)
 
-    def _pending(
-        self, caller: Caller, payload: Payload, operation: Operation | None, arrived: float | None
-    ) -> _Pending:
-        self._arrivals += 1
-        at = self._clock.monotonic() if arrived is None else arrived
-        return _Pending(caller, payload, operation, at, self._arrivals)
-
-    def _send(self, leader: str | None, pending: _Pending, operation: Operation) -> bool:
+    def _send(self, leader: str | None, pending: _Pending) -> bool:
         """Send the operation to the leader. Return False if no leader is reachable.
 
         If too many requests are already in flight, fail the operation instead and return True.
         """
         if leader is None or leader == self._raft.node_id:
             return False
+        operation = pending.operation
         if not operation.is_oneway and not self._has_capacity(pending):
             operation.fail(_TOO_MANY)
             return True
@@ -540,11 +425,11 @@ class Forwarder:
         encoding, header, body = payload
         host, port = request.caller.peer[0].encode(), request.caller.peer[1]
         principal = request.principal
-        user = b"" if principal is None else (_NODE_NAME if principal.is_node else principal.user).encode()
+        user = b"" if principal is None else (NODE_NAME if principal.is_node else principal.user).encode()
         message = b"".join(
             (
-                _HEAD.pack(REQUEST, _WIRE_VERSION, self._next_id),
-                _REQUEST_REST.pack(encoding, len(host), port, len(user), len(header), len(body)),
+                head(REQUEST, self._next_id),
+                REQUEST_REST.pack(encoding, len(host), port, len(user), len(header), len(body)),
                 host,
                 user,
                 header,
@@ -566,7 +451,7 @@ class Forwarder:
         self.in_flight += sent.count
         self._sends_in_flight += sent.count * _is_send(sent)
         self._in_flight_bytes += sent.nbytes
-        self._work.set()
+        self._wake()
 
     def _take_in_flight(self, *request_ids: int) -> list[tuple[_Pending, Operation]]:
         """Stop waiting for the responses to these forwarded messages, and return their unanswered requests."""
@@ -579,7 +464,6 @@ class Forwarder:
             if isinstance(sent, _SentBatch):
                 unanswered += [(sent.pending(index, operation), operation) for index, operation in sent.batch.split()]
             else:
-                assert sent.operation is not None
                 unanswered.append((sent, sent.operation))
         return unanswered
 
@@ -589,7 +473,7 @@ class Forwarder:
             return
         self._queued.append(pending)
         self._queued_bytes += pending.nbytes
-        self._work.set()
+        self._wake()
 
     def _queue_again(self, pending: _Pending) -> None:
         """Put a request back among those that wait for a leader, at the position given by its arrival time."""
@@ -597,7 +481,7 @@ class Forwarder:
             return
         insort(self._queued, pending, key=attrgetter("order"))
         self._queued_bytes += pending.nbytes
-        self._work.set()
+        self._wake()
 
     def reject_withdrawn(self) -> None:
         """Fail the queued requests that are no longer authorized. Call this when permissions change."""
@@ -607,8 +491,8 @@ class Forwarder:
     def _is_rejected(self, pending: _Pending) -> bool:
         """Fail the request and return True if the client's permission for it has been revoked."""
         operation = pending.operation
-        failure = None if operation is None else operation.withdrawn()
-        if operation is None or failure is None:
+        failure = operation.withdrawn()
+        if failure is None:
             return False
         if operation.is_send:
             self._counters.count(failure, operation.is_oneway)
@@ -620,17 +504,17 @@ class Forwarder:
 
         Call this when the leadership changes.
         """
-        now, leader = self._clock.monotonic(), self._leader()
-        self._release_held(now)
+        self._follow_leader()
+        now, leader = self._clock.monotonic(), self._leader
+        self.server.release_held(now)
         self._expire_queued(now)
         while self._queued:
             pending = self._queued[0]
-            assert pending.operation is not None
             if leader == self._raft.node_id:
                 self._is_failing = False
                 self._take_first()
-                self._execute(pending.caller, pending.payload)
-            elif self._send(leader, pending, pending.operation):
+                self.server.execute(pending.caller, pending.payload)
+            elif self._send(leader, pending):
                 self._take_first()
             else:
                 break
@@ -638,26 +522,6 @@ class Forwarder:
         for _pending, operation in self._take_in_flight(*late):
             self._is_failing |= operation.is_send
             operation.fail(_TIMED_OUT)
-
-    def _release_held(self, now: float) -> None:
-        """Execute the held requests if this node is ready. Return them if it no longer leads, or if they time out."""
-        raft, held = self._raft, self._held
-        while held and (raft.is_ready_leader or raft.leader_id != raft.node_id or held[0].wait_until <= now):
-            pending = held.popleft()
-            self._held_bytes -= pending.nbytes
-            if raft.is_ready_leader and now < pending.wait_until:
-                self._execute(pending.caller, pending.payload)
-            else:
-                self._give_up(pending)
-        while self._held_barriers and not held:
-            self._pass_barrier(*self._held_barriers.popitem())
-
-    def _pass_barrier(self, peer_id: str, request_id: int) -> None:
-        """Echo a follower's barrier, once each of its earlier sends is committed or has been returned."""
-        if self._held:
-            self._held_barriers[peer_id] = request_id
-        else:
-            self._state.proposer.after_in_flight(lambda _failure: self._send_head(peer_id, BARRIER_PASSED, request_id))
 
     def _expire_queued(self, now: float) -> None:
         """Fail the waiting operations that have timed out. Their timeouts differ, so the whole queue is scanned."""
@@ -674,15 +538,9 @@ class Forwarder:
         self._queued_bytes -= self._queued.popleft().nbytes
 
     def _give_up(self, pending: _Pending) -> None:
-        """Stop waiting for a leader, and fail the request.
-
-        A request that another node forwarded here is returned to that node instead.
-        """
+        """Stop waiting for a leader, and fail the request."""
         operation = pending.operation
-        if operation is None:
-            assert isinstance(pending.caller, ForwardedConnection)
-            pending.caller.bounce()
-        elif operation.is_oneway:
+        if operation.is_oneway:
             if operation.is_send:
                 self._counters.count(NOT_LEADER, is_oneway=True)
         elif pending.maybe_done:
@@ -696,11 +554,7 @@ class Forwarder:
         """Drop the waiting requests of a closed connection. One-way requests are kept, as they need no response."""
         if not self._queued:
             return
-        keep = [
-            pending
-            for pending in self._queued
-            if pending.caller is not caller or (pending.operation is not None and pending.operation.is_oneway)
-        ]
+        keep = [pending for pending in self._queued if pending.caller is not caller or pending.operation.is_oneway]
         self._queued = deque(keep)
         self._queued_bytes = sum(pending.nbytes for pending in keep)
 
@@ -718,80 +572,26 @@ class Forwarder:
 
     def receive(self, peer_id: str, payload: bytes | memoryview) -> None:
         """Handle a message from another node: a forwarded request, a response, or flow control for one-way sends."""
-        if len(payload) < _HEAD.size:
+        if len(payload) < HEAD.size:
             self._log.warning("forwarded payload is too short", peer=peer_id, size=len(payload))
             return
-        kind, version, request_id = _HEAD.unpack_from(payload)
-        if version != _WIRE_VERSION:
+        kind, version, request_id = HEAD.unpack_from(payload)
+        if version != WIRE_VERSION:
             self._log.warning("forwarded payload has an unknown version", peer=peer_id, version=version)
         elif kind == REQUEST:
-            self._serve(peer_id, request_id, payload)
+            self.server.serve(peer_id, request_id, payload)
         elif kind == RESPONSE:
-            self._deliver(request_id, bytes(payload[_HEAD.size :]))
+            self._deliver(request_id, bytes(payload[HEAD.size :]))
         elif kind == BARRIER:
-            self._pass_barrier(peer_id, request_id)
+            self.server.pass_barrier(peer_id, request_id)
         elif kind == BARRIER_PASSED:
             self._window.confirm_before(request_id)
         else:
             self._bounced(request_id)
-        if self._former_until is not None and self._leader() is not None:
-            self.pump()
-
-    def _serve(self, peer_id: str, request_id: int, payload: bytes | memoryview) -> None:
-        raft = self._raft
-        if raft.leader_id != raft.node_id:
-            # A request travels only one hop. The client's node looks for the leader again.
-            self.send_bounce(peer_id, request_id)
-            return
-        position = _HEAD.size + _REQUEST_REST.size
-        if len(payload) < position:
-            self._log.warning("forwarded request is too short", peer=peer_id, size=len(payload))
-            return
-        encoding, host_length, port, principal_length, header_length, body_length = _REQUEST_REST.unpack_from(
-            payload, _HEAD.size
-        )
-        header_at = position + host_length + principal_length
-        body_at = header_at + header_length
-        if len(payload) != body_at + body_length:
-            self._log.warning("forwarded request has the wrong length", peer=peer_id, size=len(payload))
-            return
-        host = bytes(payload[position : position + host_length]).decode("ascii", "replace")
-        self.served_total += 1
-        user = str(payload[position + host_length : header_at], "ascii", "replace") if principal_length else ""
-        kind = BatchConnection if encoding == BATCH_ENCODING else ForwardedConnection
-        conn = kind(self, peer_id, request_id, (host, port), user)
-        operation = (encoding, bytes(payload[header_at:body_at]), bytes(payload[body_at:]))
-        if self._held:
-            self._release_held(self._clock.monotonic())
-        if raft.is_ready_leader:
-            self._execute(conn, operation)
-        elif len(self._held) >= HELD_MAX or self._held_bytes + len(payload) > HELD_BYTES_MAX:
-            conn.bounce()
-        else:
-            # This node is handing over, or the first entry of its term needs one more round trip to commit.
-            self._held.append(self._pending(conn, operation, None, None))
-            self._held_bytes += self._held[-1].nbytes
-            self._work.set()
-
-    def _execute(self, caller: Caller, payload: Payload) -> None:
-        try:
-            execute = self._fronts.get(payload[0])
-            if execute is None:
-                raise ValueError(f"unknown serialization {payload[0]}")
-            execute(caller, payload)
-        except ValueError as error:
-            self._log.warning("forwarded request cannot be read", peer=caller.peer_text, reason=str(error))
-
-    def _send_head(self, peer_id: str, kind: int, request_id: int) -> None:
-        self._raft.send_app(peer_id, _HEAD.pack(kind, _WIRE_VERSION, request_id))
-
-    def send_bounce(self, peer_id: str, request_id: int) -> None:
-        """Tell the forwarding node that its request was not executed here."""
-        self._send_head(peer_id, BOUNCED, request_id)
-
-    def send_response(self, peer_id: str, request_id: int, data: Buffer) -> None:
-        """Send a response to the forwarding node, or drop it if that node is unreachable."""
-        self._raft.send_app(peer_id, _HEAD.pack(RESPONSE, _WIRE_VERSION, request_id) + data)
+        if self._former_until is not None:
+            self._follow_leader()
+            if self._leader is not None:
+                self.pump()
 
     def _deliver(self, request_id: int, response: bytes) -> None:
         sent = self._in_flight.get(request_id)

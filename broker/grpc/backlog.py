@@ -6,7 +6,8 @@ from collections.abc import Callable, Mapping
 from operator import attrgetter
 from typing import Final
 
-from broker.cluster.forwarding import IN_FLIGHT_BYTES_MAX, Retry
+from broker.cluster.forward_wire import IN_FLIGHT_BYTES_MAX
+from broker.cluster.forwarding import Retry
 from broker.grpc.methods import Method
 from broker.grpc.rpc import Rpc
 from broker.service import ErrorCode, Failure

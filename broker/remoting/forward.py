@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final, cast
 
-from broker.cluster.forwarding import BUDGET_S, BUNDLE_BYTES, CONGESTED_AT, LEADER_WAIT_S, Operation, Retry
+from broker.cluster.forward_wire import LEADER_WAIT_S
+from broker.cluster.forwarding import BUDGET_S, BUNDLE_BYTES, CONGESTED_AT, Operation, Retry
 from broker.remoting.responses import Client, failure_response
 from broker.remoting.stale_offsets import stale_offset_response
 from broker.service import DISK_FULL, ErrorCode, Failure

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, cast
 
-from broker.cluster.forwarding import ForwardedConnection
+from broker.cluster.forward_server import ForwardedConnection
 from broker.remoting.native_access import NativeAccess
 from broker.remoting.permissions import Attempt, Permission
 from broker.remoting.responses import Client

@@ -11,7 +11,9 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Final, cast
 
-from broker.cluster.forwarding import BATCH_ENCODING, BatchConnection, Payload, Retry
+from broker.cluster.forward_server import BatchConnection
+from broker.cluster.forward_wire import BATCH_ENCODING, Payload
+from broker.cluster.forwarding import Retry
 from broker.remoting.forward import RemotingOperation, SendBatch, leading_sends, parse_frames, rejection_fields
 from broker.remoting.gate import Gate
 from broker.remoting.overload import PAUSE_S, Overload, is_oneway

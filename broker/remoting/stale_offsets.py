@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from broker.cluster.forwarding import ForwardedConnection
+from broker.cluster.forward_server import ForwardedConnection
 from broker.remoting.responses import Client, respond_later
 from quorate.remoting.codes import ResponseCode
 from quorate.remoting.command import Command, encode_response

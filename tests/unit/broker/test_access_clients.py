@@ -233,10 +233,10 @@ async def test_the_follower_and_the_leader_both_check(tmp_path: Path) -> None:
         await rig.rejected("producer", send(), rig.follower)
         rig.set_users(user("other", is_enabled=False), at=rig.leader)
         await rig.rejected("other", Request(Code.END_TRANSACTION), rig.follower)
-        served = rig.broker().forwarder.served_total
+        served = rig.broker().forwarder.server.served_total
         await rig.rejected("consumer", send(), rig.follower)
         await rig.rejected("consumer", send(T, "REPLY_TO_CLIENT\x01c\x02"), rig.follower)  # is forwarded alone
-        assert rig.broker().forwarder.served_total == served
+        assert rig.broker().forwarder.server.served_total == served
         # The leader takes the follower's word for who the user is.
         rig.set_users(evolve(user("topic-owner", f"Pub Topic:{T}"), secret="new-secret"), at=rig.leader)
         await rig.ok("topic-owner", send(), rig.follower)
@@ -343,11 +343,11 @@ async def test_the_vip_port_is_checked(tmp_path: Path) -> None:
 async def test_a_rejected_oneway_send_is_dropped_and_counted(tmp_path: Path) -> None:
     async with secured(tmp_path) as rig:
         client = await rig.client()
-        await client.invoke_oneway(rig.cluster.address(rig.leader), await rig.signed("other", send()))
-        await rig.rejected("other", send())
+        await client.invoke_oneway(rig.cluster.address(rig.leader), await rig.signed("group-owner", send()))
+        await rig.rejected("group-owner", send())
         assert rig.broker().sends.counters.dropped_oneway["rejected"] == 1
         page = metrics_page(rig.broker()).decode()
-        assert f'node_id="{rig.leader}",outcome="rejected"}} 2.0' in page and '"other"' not in page
+        assert f'node_id="{rig.leader}",outcome="rejected"}} 2.0' in page and "group-owner" not in page
         assert rig.broker().state.queues.max_offset(T, 0) == 1
 
 

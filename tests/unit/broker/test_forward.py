@@ -12,7 +12,8 @@ import trio.testing
 from attrs import evolve
 
 from broker.cluster import forwarding
-from broker.cluster.forwarding import BUDGET_S, LEADER_WAIT_S, QUEUED_REQUESTS_MAX
+from broker.cluster.forward_wire import LEADER_WAIT_S
+from broker.cluster.forwarding import BUDGET_S, QUEUED_REQUESTS_MAX
 from broker.consume.leader_checks import LeaderChecks, Position
 from broker.monitoring.metrics import metrics_page
 from broker.peer_messages import BARRIER
@@ -414,7 +415,7 @@ async def test_an_unreachable_leader_is_like_none(two: Two) -> None:
 @pytest.mark.parametrize("payload", [b"", b"\x01", bytes(10), b"\x01\x01" + bytes(8), b"\x01\x02" + bytes(30)])
 async def test_garbage_from_a_peer_is_ignored(two: Two, payload: bytes, capfd: pytest.CaptureFixture[str]) -> None:
     two.leader.forwarder.receive("n1", payload)
-    assert two.leader.forwarder.served_total == 0 and two.leader.group.sent == []
+    assert two.leader.forwarder.server.served_total == 0 and two.leader.group.sent == []
 
 
 async def test_view_message_of_what_is_not_committed_here_asks_the_leader(two: Two) -> None:

@@ -9,7 +9,7 @@ import pytest
 import trio
 import trio.lowlevel
 
-from broker.cluster.forwarding import LEADER_WAIT_S
+from broker.cluster.forward_wire import LEADER_WAIT_S
 from broker.remoting.routes import Effect, Lead
 from quorate.remoting.codes import RequestCode, ResponseCode
 from quorate.remoting.fastjson import loads

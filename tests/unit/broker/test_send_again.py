@@ -13,7 +13,7 @@ import trio
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from broker.cluster.forwarding import ForwardedConnection
+from broker.cluster.forward_server import ForwardedConnection
 from broker.state.maintenance import Maintenance
 from broker.storage.dedup import DedupFiles, SavedGeneration
 from quorate.remoting.codes import RequestCode, ResponseCode

@@ -9,7 +9,9 @@ from typing import Any
 import pytest
 from attrs import Factory, define
 
-from broker.cluster.forwarding import BUDGET_S, LEADER_WAIT_S, ForwardedConnection, Payload, Retry
+from broker.cluster.forward_server import ForwardedConnection
+from broker.cluster.forward_wire import LEADER_WAIT_S, Payload
+from broker.cluster.forwarding import BUDGET_S, Retry
 from broker.context import BrokerContext
 from broker.pop.ack import Receipt
 from broker.pop.service import PopRequest

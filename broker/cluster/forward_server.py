@@ -1,0 +1,233 @@
+"""The leader's side of `broker.cluster.forwarding`: executes the requests that followers forward.
+
+A leader that is not ready holds them in order of arrival. A node that does not lead returns them.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from broker.cluster.forward_wire import (
+    BATCH_ENCODING,
+    HEAD,
+    IN_FLIGHT_BYTES_MAX,
+    IN_FLIGHT_MAX,
+    LEADER_WAIT_S,
+    NODE_NAME,
+    REQUEST_REST,
+    Payload,
+    head,
+)
+from broker.peer_messages import BARRIER_PASSED, BOUNCED, RESPONSE
+from quorate.access.control import Principal
+
+if TYPE_CHECKING:
+    from broker.loop import NodeLoop
+    from broker.service import Caller, Flushable
+    from broker.state.machine import BrokerState
+    from quorate.runtime.env import Buffer
+
+HELD_MAX: Final = 4 * IN_FLIGHT_MAX
+HELD_BYTES_MAX: Final = 2 * IN_FLIGHT_BYTES_MAX
+"""A leader that is not ready holds what four followers forward before backpressure stops them."""
+
+Execute = Callable[[Any, Payload], None]
+"""A function `(caller, payload)` that executes a forwarded request on this node. It raises ValueError if it cannot
+parse the payload."""
+
+
+class ForwardedConnection:
+    """Acts as the client's connection while the leader executes a forwarded request.
+
+    The response is sent to the follower that forwarded the request, which passes it on to the client.
+    """
+
+    __slots__ = (
+        "_id",
+        "_peer_id",
+        "_server",
+        "attributes",
+        "closed_reason",
+        "forwarded_principal",
+        "peer",
+        "principal",
+    )
+
+    is_forwarded = True
+
+    def __init__(
+        self, server: ForwardServer, peer_id: str, request_id: int, peer: tuple[str, int], user: str = ""
+    ) -> None:
+        self._server = server
+        self._peer_id = peer_id
+        self._id = request_id
+        self.peer = peer
+        is_node = user == NODE_NAME
+        self.forwarded_principal = Principal("" if is_node else user, peer[0], is_node) if user else None
+        """The sender as the follower has authenticated it. If None, this node must authenticate each request."""
+        self.principal = self.forwarded_principal
+        self.attributes: dict[str, Any] = {}
+        self.closed_reason: str | None = None
+
+    @property
+    def peer_text(self) -> str:
+        host, port = self.peer
+        return f"{host}:{port}"
+
+    @property
+    def is_closed(self) -> bool:
+        return self.closed_reason is not None
+
+    def write(self, data: Buffer) -> None:
+        """Send one whole response to the follower."""
+        self._server.send_response(self._peer_id, self._id, data)
+
+    def bounce(self) -> None:
+        """Tell the forwarding follower that the request was not executed, so it may try another leader."""
+        self._server.send_bounce(self._peer_id, self._id)
+
+    def flush(self) -> None:
+        """Do nothing, because `write` has already passed the response to the Raft transport."""
+
+    def close(self, reason: str = "") -> None:
+        self.closed_reason = reason
+
+
+class BatchConnection(ForwardedConnection):
+    """The connection of all requests of a forwarded `Batch`. It buffers their responses, like a client's connection.
+
+    `bounce` returns the whole batch, so it must not be called once any of the requests has been executed.
+    """
+
+    __slots__ = ("_responses",)
+
+    def __init__(self, server: ForwardServer, peer_id: str, request_id: int, peer: tuple[str, int], user: str) -> None:
+        super().__init__(server, peer_id, request_id, peer, user)
+        self._responses: list[Buffer] = []
+
+    def write(self, data: Buffer) -> None:
+        """Queue one or more whole responses."""
+        self._responses.append(data)
+        self._server.flush_later(self)
+
+    def flush(self) -> None:
+        """Send the queued responses to the follower in one message."""
+        if self._responses:
+            responses, self._responses = self._responses, []
+            super().write(b"".join(responses))
+
+    def close(self, reason: str = "") -> None:
+        """Make the follower close the client's connection. An empty response stands for that."""
+        self.flush()
+        super().write(b"")
+        super().close(reason)
+
+
+class _Held(NamedTuple):
+    conn: ForwardedConnection
+    payload: Payload
+    nbytes: int
+    until: float
+
+
+class ForwardServer:
+    """Serves forwarded requests. After a call of `on_held`, call `release_held` regularly while any is `held`."""
+
+    def __init__(self, state: BrokerState, loop: NodeLoop, on_held: Callable[[], None]) -> None:
+        self._state = state
+        self._clock = state.env.clock
+        self._raft = state.raft
+        self._log = state.log
+        self._on_held = on_held
+        self.fronts: dict[int, Execute] = {}
+        """The handler of each encoding."""
+        self._held: deque[_Held] = deque()
+        self._held_bytes = 0
+        self._held_barriers: dict[str, int] = {}
+        self.served_total = 0
+        self.flush_later: Callable[[Flushable], None] = loop.flush_later
+
+    @property
+    def held(self) -> int:
+        return len(self._held)
+
+    def serve(self, peer_id: str, request_id: int, payload: bytes | memoryview) -> None:
+        """Execute, hold or return the request in a follower's message."""
+        raft = self._raft
+        if raft.leader_id != raft.node_id:
+            # A request travels only one hop. The client's node looks for the leader again.
+            self.send_bounce(peer_id, request_id)
+            return
+        position = HEAD.size + REQUEST_REST.size
+        if len(payload) < position:
+            self._log.warning("forwarded request is too short", peer=peer_id, size=len(payload))
+            return
+        encoding, host_length, port, principal_length, header_length, body_length = REQUEST_REST.unpack_from(
+            payload, HEAD.size
+        )
+        header_at = position + host_length + principal_length
+        body_at = header_at + header_length
+        if len(payload) != body_at + body_length:
+            self._log.warning("forwarded request has the wrong length", peer=peer_id, size=len(payload))
+            return
+        host = bytes(payload[position : position + host_length]).decode("ascii", "replace")
+        self.served_total += 1
+        user = str(payload[position + host_length : header_at], "ascii", "replace") if principal_length else ""
+        kind = BatchConnection if encoding == BATCH_ENCODING else ForwardedConnection
+        conn = kind(self, peer_id, request_id, (host, port), user)
+        operation = (encoding, bytes(payload[header_at:body_at]), bytes(payload[body_at:]))
+        if self._held:
+            self.release_held(self._clock.monotonic())
+        if raft.is_ready_leader:
+            self.execute(conn, operation)
+        elif len(self._held) >= HELD_MAX or self._held_bytes + len(payload) > HELD_BYTES_MAX:
+            conn.bounce()
+        else:
+            # This node is handing over, or the first entry of its term needs one more round trip to commit.
+            nbytes = header_length + body_length
+            self._held.append(_Held(conn, operation, nbytes, self._clock.monotonic() + LEADER_WAIT_S))
+            self._held_bytes += nbytes
+            self._on_held()
+
+    def execute(self, caller: Caller, payload: Payload) -> None:
+        try:
+            execute = self.fronts.get(payload[0])
+            if execute is None:
+                raise ValueError(f"unknown serialization {payload[0]}")
+            execute(caller, payload)
+        except ValueError as error:
+            self._log.warning("forwarded request cannot be read", peer=caller.peer_text, reason=str(error))
+
+    def send_bounce(self, peer_id: str, request_id: int) -> None:
+        """Tell the forwarding node that its request was not executed here."""
+        self._raft.send_app(peer_id, head(BOUNCED, request_id))
+
+    def send_response(self, peer_id: str, request_id: int, data: Buffer) -> None:
+        """Send a response to the forwarding node, or drop it if that node is unreachable."""
+        self._raft.send_app(peer_id, head(RESPONSE, request_id) + data)
+
+    def release_held(self, now: float) -> None:
+        """Execute the held requests if this node is ready. Return them if it no longer leads, or if they time out."""
+        raft, held = self._raft, self._held
+        while held and (raft.is_ready_leader or raft.leader_id != raft.node_id or held[0].until <= now):
+            conn, payload, nbytes, until = held.popleft()
+            self._held_bytes -= nbytes
+            if raft.is_ready_leader and now < until:
+                self.execute(conn, payload)
+            else:
+                conn.bounce()
+        while self._held_barriers and not held:
+            self.pass_barrier(*self._held_barriers.popitem())
+
+    def pass_barrier(self, peer_id: str, request_id: int) -> None:
+        """Echo a follower's barrier, once each of its earlier sends is committed or has been returned."""
+        if self._held:
+            self._held_barriers[peer_id] = request_id
+            return
+
+        def echo(_failure: object) -> None:
+            self._raft.send_app(peer_id, head(BARRIER_PASSED, request_id))
+
+        self._state.proposer.after_in_flight(echo)
