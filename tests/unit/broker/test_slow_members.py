@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 import trio
+from prometheus_client.parser import text_string_to_metric_families
 
+from broker.monitoring.metrics import metrics_page
+from quorate.runtime.node_health import Health
 from tests.support.broker.node_rig import cluster_of, roles
 from tests.support.env import wait_until
 
@@ -45,3 +50,20 @@ async def test_a_leader_without_space_hands_over_although_all_followers_are_slow
         group = cluster.nodes[leader].group
         monkeypatch.setattr(group._driver.disk, "is_stable", lambda: False)
         await wait_until(lambda: group.leader_id in followers)
+
+
+async def test_the_metrics_show_the_verdict_and_each_known_delay(tmp_path):
+    def health_metrics(node):
+        families = text_string_to_metric_families(metrics_page(node.broker).decode())
+        samples = (each for family in families for each in family.samples)
+        wanted = ("dledger_slow", "dledger_delay_seconds")
+        return {each.labels.get("cause", "slow"): each.value for each in samples if each.name in wanted}
+
+    async with cluster_of(3, tmp_path) as (cluster, _client):
+        leader, name, _other = await roles(cluster)
+        await make_slow(cluster, leader, [name])
+        assert [health_metrics(cluster.nodes[each])["slow"] for each in (leader, name)] == [0, 1]
+        cluster.nodes[name].group._driver.peers.health = Health(write=0.1, loop=0.0, network=0.02)
+        assert health_metrics(cluster.nodes[name]) == {"slow": 0, "write": 0.1, "loop": 0.0, "network": 0.02}
+        cluster.nodes[name].group._driver._health._metrics.counters["slow_transfers"] += 1
+        assert re.search(rb"\ndledger_slow_transfers_total{.*} 1.0\n", metrics_page(cluster.nodes[name].broker))

@@ -5,9 +5,12 @@ from __future__ import annotations
 from itertools import pairwise
 
 import pytest
+import trio
 
 from dledger.health import KEPT_SECONDS, PAUSE_SECONDS_MAX, RECOVERY_SECONDS, Delay, HealthRule, attribute
+from dledger.transport.probes import FASTEST_KEPT_SECONDS, PROBE, Prober
 from quorate.runtime.node_health import Health
+from tests.support.env import test_env
 
 
 def health(*, is_busy: bool = False, is_slow: bool = False, **delays: float | None) -> Health:
@@ -100,6 +103,39 @@ def test_a_delay_ignores_short_stalls_and_is_unknown_without_recent_samples() ->
         estimates.append(delay.end_round(now))
     assert estimates == [None, None, 0.001, 0.001, 0.001, 0.001]
     assert delay.end_round(KEPT_SECONDS + 4) is None
+
+
+class Echo:
+    """A connection whose peer returns each probe after `seconds`."""
+
+    seconds = 0.001
+
+    async def connect(self) -> Echo:
+        return self
+
+    async def send_parts(self, _parts: list[bytes]) -> None:
+        await trio.sleep(self.seconds)
+
+    async def receive_some(self, _nbytes: int) -> bytes:
+        return PROBE
+
+    def abort(self) -> None:
+        pass
+
+
+async def test_a_path_that_becomes_longer_for_good_counts_as_a_delay_only_for_a_while(tmp_path) -> None:
+    clock, echo, delays_ms = test_env(tmp_path).clock, Echo(), []
+    prober = Prober(clock, echo.connect)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(prober.run)
+        for second in range(int(FASTEST_KEPT_SECONDS) + 20):
+            echo.seconds = 0.001 if second < 5 else 0.017
+            prober.probe()
+            await clock.sleep(1)
+            delays_ms.append(round(1000 * (prober.delay.end_round(second) or 0.0)))
+        nursery.cancel_scope.cancel()
+    assert set(delays_ms[10 : int(FASTEST_KEPT_SECONDS)]) == {16} and set(delays_ms[-10:]) == {0}
+    assert prober.fastest == pytest.approx(0.017, abs=0.0005)
 
 
 def test_a_delay_is_blamed_on_its_cause_alone() -> None:
