@@ -21,7 +21,9 @@ from quorate.runtime.env import Env
 
 TOPIC: Final = "Pipelined"
 """It must have one queue."""
+IDLE_TOPIC: Final = "Idle"
 PULL_SECONDS: Final = 10.0
+POLL_MS: Final = 20_000
 _BODY: Final = re.compile(rb"<<send (\d+) of ([\w -]+)>>")
 
 Dial = Callable[[str], Awaitable[Connection]]
@@ -74,6 +76,16 @@ class RemotingPipeline(Pipeline):
         else:
             self._asked.append(self._connection.ask(command, trio.Event()))
 
+    def pull(self) -> None:
+        """Pull for a new group, which a follower behind a group address checks with the leader. Ignore the response."""
+        self._connection.ask(_pull(f"group{self.sent}", IDLE_TOPIC, 0), trio.Event()).drop()
+
+    def long_poll(self, group: str) -> None:
+        """Start a pop that waits on the leader. Ignore the response."""
+        fields = {"consumerGroup": group, "topic": IDLE_TOPIC, "queueId": "-1", "maxMsgNums": "1", "bornTime": "0"}
+        fields |= {"invisibleTime": "60000", "pollTime": str(POLL_MS), "initMode": "0"}
+        self._connection.ask(Command(RequestCode.POP_MESSAGE, 0, ext=fields), trio.Event()).drop()
+
     async def wait(self) -> None:
         """Wait for the responses to all sends so far."""
         while self._asked:
@@ -111,14 +123,17 @@ class GrpcPipeline(Pipeline):
                 self.problems.append(f"a send of {self.name} fails: {sent.status.message}")
 
 
+def _pull(group: str, topic: str, offset: int) -> Command:
+    fields = {"consumerGroup": group, "topic": topic, "queueId": "0", "queueOffset": str(offset), "maxMsgNums": "1000"}
+    fields |= {"sysFlag": "4", "commitOffset": "0", "suspendTimeoutMillis": "0", "subscription": "*", "subVersion": "0"}
+    return Command(RequestCode.PULL_MESSAGE, 0, ext=fields)
+
+
 async def read_back(connection: Connection, pipelines: Sequence[Pipeline], offset: int) -> int:
     """Show each pipeline its messages, from `offset` to the end of the queue. Return the offset of that end."""
     by_name = {each.name.encode(): each for each in pipelines}
-    fields = {"consumerGroup": "TOOLS_CONSUMER", "topic": TOPIC, "queueId": "0", "maxMsgNums": "1000", "sysFlag": "4"}
-    fields |= {"commitOffset": "0", "suspendTimeoutMillis": "0", "subscription": "*", "subVersion": "0"}
     while True:
-        pull = Command(RequestCode.PULL_MESSAGE, 0, ext={**fields, "queueOffset": str(offset)})
-        response = await connection.request(pull, PULL_SECONDS)
+        response = await connection.request(_pull("TOOLS_CONSUMER", TOPIC, offset), PULL_SECONDS)
         if response.code != ResponseCode.SUCCESS:
             return offset
         for number, name in _BODY.findall(response.body):

@@ -123,6 +123,30 @@ SICKNESSES: Final = (SLOW_WRITES, STARVED, PACKET_LOSS, BLACK_HOLE)
 SICK_EVERY: Final = 20
 SICK_FROM_SECONDS: Final = 5.0
 SICK_SECONDS: Final = 20.0
+SICK: Final[Mapping[str, Any]] = {
+    "kind": "groups",
+    "spares": 0,
+    "latency": 0.0005,
+    "jitter": 0.0,
+    "segment_bytes": 262_144,
+    "retention_bytes": 0,
+    "retention_seconds": 72 * 3600.0,
+    "fault_interval": 1e9,
+    "fault_seconds": SICK_FROM_SECONDS + SICK_SECONDS,
+    "kinds": ("transfer",),
+    "workloads": (),
+}
+DISTANCE: Final = "a distant voter"
+FULL_DISK: Final = "a full disk"
+PRIORITY: Final = "a priority"
+COMPLICATIONS: Final[Mapping[str, Mapping[str, Any]]] = {
+    DISTANCE: {"sick": "leader"},
+    FULL_DISK: {"sick": "followers"},
+    # Long enough for the sick node to get leadership back twice.
+    PRIORITY: {"sick": "leader", "fault_seconds": 140.0, "rate": 3.0, "drift": 0.0},
+}
+"""What else may bear on leadership in a run with slow writes, each with the settings that it needs."""
+COMPLICATED_SHARE: Final = 0.3
 
 TRANSFERS_EVERY: Final = 25
 TRANSFERS: Final[Mapping[str, Any]] = {
@@ -198,7 +222,9 @@ class FullPlan(RunPlan):
     """How long the "handlers" workload cuts off a member."""
     sickness: str = ""
     """One of SICKNESSES, or "" for none."""
-    sick: Literal["leader", "follower", "all", "none"] = "none"
+    sick: Literal["leader", "follower", "followers", "all", "none"] = "none"
+    complication: str = ""
+    """One of COMPLICATIONS, or "" for none."""
     delete_when_full: bool = True
     hot_bytes: int = 0
     """How much of the end of its log a broker assumes to be in the page cache, or 0 for the real figure."""
@@ -239,6 +265,8 @@ class FullPlan(RunPlan):
             return f"names of groups have {NAME_LENGTH_MIN} to {GROUP_LENGTH_MAX} characters"
         if self.sickness and (self.sickness not in SICKNESSES or self.kind != "groups"):
             return f'a sickness needs the kind "groups", and is one of: {", ".join(SICKNESSES)}'
+        if self.complication and (self.complication not in COMPLICATIONS or self.sickness != SLOW_WRITES):
+            return f'a complication needs the sickness "{SLOW_WRITES}", and is one of: {", ".join(COMPLICATIONS)}'
         if unknown := sorted(set(self.workloads) - SIMULATED.keys()):
             return f"unknown workload {unknown[0]!r}; known are {', '.join(SIMULATED)}"
         features = handlers.CHOICES if HANDLERS in self.workloads else tuple(FEATURES)
@@ -252,6 +280,7 @@ class FullPlan(RunPlan):
         names += f", {' and '.join(self.workloads)}" if self.workloads else ""
         names += f" ({', '.join(self.features)})" if self.features else ""
         names += f", {self.sickness} on {self.sick}" if self.sickness else ""
+        names += f" and {self.complication}" if self.complication else ""
         names += f", an outage of {self.outage_s:g} s" if self.outage_s else ""
         return (
             f"{self.kind}, {self.spares} spares, flush={self.flush}, latency {self.latency * 1000:.1f} ms, "
@@ -290,24 +319,14 @@ def draw_sick(seed: int) -> FullPlan:
     rng = stream(seed, "sick plan")
     sickness = rng.choice(SICKNESSES)
     sick: Any = rng.choice(("leader", "leader", "leader", "follower", "all", "all", "none"))
-    return evolve(
-        draw_wide(seed),
-        kind="groups",
-        spares=0,
-        latency=0.0005,
-        jitter=0.0,
-        segment_bytes=262_144,
-        retention_bytes=0,
-        retention_seconds=72 * 3600.0,
-        rate=rng.choice((20.0, 60.0)),
-        record_bytes_max=rng.choice((32, 2000)),
-        fault_interval=1e9,
-        fault_seconds=SICK_FROM_SECONDS + SICK_SECONDS,
-        kinds=("transfer",),
-        workloads=(),
-        sickness=sickness,
-        sick=sick,
-    )
+    rate, record_bytes_max = rng.choice((20.0, 60.0)), rng.choice((32, 2000))
+    plan = evolve(draw_wide(seed), **SICK, rate=rate, record_bytes_max=record_bytes_max, sickness=sickness, sick=sick)
+    return evolve(plan, **complicated(rng.choice(list(COMPLICATIONS)))) if rng.random() < COMPLICATED_SHARE else plan
+
+
+def complicated(complication: str) -> Mapping[str, Any]:
+    """Return the settings for a run with slow writes and one of COMPLICATIONS."""
+    return {**SICK, "sickness": SLOW_WRITES, "complication": complication, **COMPLICATIONS[complication]}
 
 
 def draw_mixed(seed: int) -> FullPlan:

@@ -9,8 +9,18 @@ from typing import Final
 import trio
 
 from chaos.sim.full.groups import GroupSystem, Operation
-from chaos.sim.full.plan import BLACK_HOLE, PACKET_LOSS, SICK_FROM_SECONDS, SLOW_WRITES, STARVED
-from chaos.sim.full.world import World
+from chaos.sim.full.nemesis import NEARLY_FULL_SHARE
+from chaos.sim.full.plan import (
+    BLACK_HOLE,
+    DISTANCE,
+    FULL_DISK,
+    PACKET_LOSS,
+    PRIORITY,
+    SICK_FROM_SECONDS,
+    SLOW_WRITES,
+    STARVED,
+)
+from chaos.sim.full.world import POLL_SECONDS, World
 
 WRITE_SECONDS: Final = 0.1
 STOPPED_SECONDS: Final = 0.08
@@ -18,6 +28,9 @@ PERIOD_SECONDS: Final = 0.1
 LOSS: Final = 0.1
 RECOVERY_SECONDS: Final = 15.0
 SLOWDOWN_MAX: Final = 2
+DISTANT_SECONDS: Final = 0.04
+ABSENCE_SECONDS: Final = 32.0
+"""How long a node that has given up leadership stays without it. This doubles each time."""
 
 
 class Sickness:
@@ -29,24 +42,54 @@ class Sickness:
 
     async def run(self) -> None:
         world, plan = self._world, self._world.plan
+        if plan.complication == DISTANCE:
+            for origin, target in world.links_of(self._system.victim):
+                world.network.link(origin, target).distance = DISTANT_SECONDS
         await trio.sleep_until(SICK_FROM_SECONDS)
+        if plan.complication == PRIORITY:
+            await self._sicken_while_leading(self._system.victim)
         leader = self._system.leader()
         followers = [name for name in plan.members if name != leader]
         leaders = [name for name in plan.members if name == leader]
-        names = {"leader": leaders, "follower": followers[:1], "all": leaders + followers, "none": []}[plan.sick]
+        choices = {"leader": leaders, "follower": followers[:1], "followers": followers, "all": leaders + followers}
+        for name in choices.get(plan.sick, ()):
+            self.begin(plan.sickness, name)
+        if plan.complication == FULL_DISK and leader is not None:
+            await trio.sleep(RECOVERY_SECONDS)
+            disk = world.machines[leader].disk
+            disk.reserved = int(disk.quota * NEARLY_FULL_SHARE)
+        await trio.sleep_until(plan.fault_seconds - 1)
+        if problem := self._problem(leader):
+            world.fail(f"with {plan.sickness} on {plan.sick}, {problem}")
+
+    def begin(self, sickness: str, name: str) -> None:
         begin: dict[str, Callable[[str], None]] = {
             SLOW_WRITES: self._slow_writes,
             STARVED: self._starve,
             PACKET_LOSS: self._lose_packets,
             BLACK_HOLE: self._drop_large_packets,
         }
-        for name in names:
-            world.note("!!", f"{name} is sick: {plan.sickness}")
-            world.faults_applied[plan.sickness] += 1
-            begin[plan.sickness](name)
-        await trio.sleep_until(plan.fault_seconds - 1)
-        if problem := self._problem(leader):
-            world.fail(f"with {plan.sickness} on {plan.sick}, {problem}")
+        self._world.note("!!", f"{name} is sick: {sickness}")
+        self._world.faults_applied[sickness] += 1
+        begin[sickness](name)
+
+    async def _sicken_while_leading(self, name: str) -> None:
+        """Give the preferred node slow writes whenever it leads, and check that leadership neither sticks nor flaps."""
+        world, system, absence = self._world, self._system, 0.0
+        while True:
+            left_at = world.time.now
+            while system.leader() != name:  # noqa: ASYNC110 - no event to wait for
+                await trio.sleep(POLL_SECONDS)
+            if (seconds := world.time.now - left_at) < absence - POLL_SECONDS:
+                world.fail(f"{name} leads again {seconds:.0f} s after it gave up leadership, not {absence:.0f} s")
+            self.begin(SLOW_WRITES, name)
+            with trio.move_on_at(world.time.now + RECOVERY_SECONDS) as limit:
+                while system.leader() == name:  # noqa: ASYNC110 - no event to wait for
+                    await trio.sleep(POLL_SECONDS)
+            if limit.cancelled_caught:
+                world.fail(f"with {SLOW_WRITES} and {PRIORITY}, {name} still leads")
+            world.machines[name].disk.write_seconds = 0.0
+            absence = max(ABSENCE_SECONDS, 2 * absence)
 
     def _slow_writes(self, name: str) -> None:
         self._world.machines[name].disk.write_seconds = WRITE_SECONDS
@@ -71,7 +114,12 @@ class Sickness:
         moves = sum(group.statistics().counters["slow_transfers"] for group in system.groups.values())
         if sick != "leader" and moves:
             return f"health caused {moves} leadership transfers"
-        if sick == "all":
+        if self._world.plan.complication == FULL_DISK:
+            return f"{first_leader} still leads with {FULL_DISK}" if system.leader() == first_leader else None
+        if self._world.plan.complication == DISTANCE:  # every quorum has the sick or the distant node, and is slow
+            leader = system.leader()
+            return f"{leader} leads, and is sick or distant" if leader in (first_leader, system.victim) else None
+        if sick in ("followers", "all"):
             return None
         before = _latencies(system.operations, 0.0, SICK_FROM_SECONDS)
         after = _latencies(system.operations, SICK_FROM_SECONDS + RECOVERY_SECONDS, self._world.time.now)

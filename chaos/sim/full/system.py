@@ -17,7 +17,7 @@ import trio
 from chaos.sim.full.acknowledgement_check import AcknowledgementChecker
 from chaos.sim.full.catch_up import fall_behind
 from chaos.sim.full.mistakes import make_mistake
-from chaos.sim.full.plan import INITIAL_MEMBERS
+from chaos.sim.full.plan import INITIAL_MEMBERS, PRIORITY
 from chaos.sim.full.quorum_check import proven_on
 from chaos.sim.full.recovery_check import RecoveryChecker
 from chaos.sim.full.vote_check import VoteChecker
@@ -97,6 +97,7 @@ class RaftSystem(ABC):
             delete_hour=-1,
             fetch_bytes_per_second=plan.fetch_bytes_per_second,
             segments_behind_bytes=plan.segments_behind_bytes,
+            priorities={self.victim: 1} if plan.complication == PRIORITY else {},
             join=name in self._joins,
             format_if_empty=name not in self._formatted and name not in self._joins,
             **settings,

@@ -44,6 +44,8 @@ class Link:
         self.rng = rng
         self.latency = latency
         self.jitter = jitter
+        self.distance = 0.0
+        """Seconds that every packet takes on top of the random latency."""
         self.is_cut = False
         self.loss = 0.0
         """The probability that a packet is lost and must be sent again."""
@@ -53,7 +55,7 @@ class Link:
 
     def draw(self) -> float:
         rng = self.rng
-        seconds = self.latency * (0.5 + rng.random())
+        seconds = self.distance + self.latency * (0.5 + rng.random())
         if self.jitter and rng.random() < self.jitter:
             seconds += rng.random() * 0.1
         return seconds

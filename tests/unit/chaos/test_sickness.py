@@ -7,13 +7,23 @@ from typing import Any
 import pytest
 from attrs import evolve
 
-from chaos.sim.full.plan import BLACK_HOLE, SICKNESSES, SLOW_WRITES, FullPlan, draw_sick
+from chaos.sim.full.plan import (
+    BLACK_HOLE,
+    COMPLICATIONS,
+    SICK,
+    SICKNESSES,
+    SLOW_WRITES,
+    FullPlan,
+    complicated,
+    draw_wide,
+)
 from chaos.sim.full.run import run_plan
 from dledger.health import HealthRule
 
 
 def plan(sickness: str, sick: Any, **changes: Any) -> FullPlan:
-    return evolve(draw_sick(1), **{"sickness": sickness, "sick": sick, "rate": 10.0, "record_bytes_max": 32, **changes})
+    settings = {**SICK, "sickness": sickness, "sick": sick, "rate": 10.0, "record_bytes_max": 32, **changes}
+    return evolve(draw_wide(1), **settings)
 
 
 @pytest.mark.parametrize(
@@ -26,6 +36,12 @@ def test_leadership_moves_only_if_the_leader_alone_is_sick(sickness: str, sick: 
 
 def test_a_leader_whose_entries_are_lost_in_a_black_hole_is_replaced() -> None:
     assert run_plan(plan(BLACK_HOLE, "leader", record_bytes_max=4000)).violation is None
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("complication", COMPLICATIONS)
+def test_leadership_neither_sticks_nor_flaps_with(complication: str) -> None:
+    assert run_plan(plan(**complicated(complication))).violation is None
 
 
 @pytest.mark.slow
