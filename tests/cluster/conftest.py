@@ -2,11 +2,20 @@
 
 from __future__ import annotations
 
+import signal
 from collections.abc import Iterator
 
 import pytest
 
 from quorate.runtime.system.ports import take_ports
+
+
+@pytest.fixture(autouse=True)
+def interrupt_on_sigterm() -> Iterator[None]:
+    """Clusters run in sessions of their own, so a test that is terminated must unwind to stop them."""
+    before = signal.signal(signal.SIGTERM, signal.default_int_handler)
+    yield
+    signal.signal(signal.SIGTERM, before)
 
 
 @pytest.fixture

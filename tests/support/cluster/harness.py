@@ -18,6 +18,7 @@ from typing import Any
 from attrs import define, field
 
 from chaos.live.disks import Disks
+from quorate.cli.exits import NOBODY_REACHED
 from quorate.cluster.config import default_text
 from quorate.runtime.real import real_env
 from quorate.runtime.system.ports import take_ports
@@ -260,15 +261,22 @@ def cluster(
             path.write_text(config)
             arguments += ["--config", str(path)]
         started = time.monotonic()
-        ran = quorate(*arguments, environment=None if disks is None else disks.environment, python=python)
-        running = Cluster(data, json.loads(ran.stdout), base, time.monotonic() - started, disks)
-        try:
-            yield running
-        except BaseException:
-            print(running.last_logs())
-            raise
+        try:  # the supervisor is detached, so it outlives an `up` that is interrupted or times out
+            ran = quorate(*arguments, environment=None if disks is None else disks.environment, python=python)
+            running = Cluster(data, json.loads(ran.stdout), base, time.monotonic() - started, disks)
+            try:
+                yield running
+            except BaseException:
+                print(running.last_logs())
+                raise
         finally:
-            quorate("down", "--data", str(data), check=False)
+            stop_cluster(data)
+
+
+def stop_cluster(data: Path) -> None:
+    """Stop the cluster in `data`, if one runs. Fail if it may still run."""
+    ran = quorate("down", "--data", str(data), check=False)
+    assert ran.returncode in (0, NOBODY_REACHED), f"the cluster in {data} may still run: {ran.stdout}{ran.stderr}"
 
 
 def differing(parts: Sequence[bytes]) -> int | None:
